@@ -21,7 +21,7 @@ services:
       x-swarmlet:
         min-available: 2  # a commit needs the primary and one replica
         # Patroni's own checks also pass a replica that does not replicate. PostgreSQL's alone
-        # passes one that Patroni still takes for starting, and would not promote.
+        # passes one that Patroni still lists as starting, and would not promote.
         ready:
           command: >-
             /usr/lib/postgresql/15/bin/psql -Atc "select (not pg_is_in_recovery() or exists

@@ -1,7 +1,8 @@
 """A long line: a new network namespace, whose packets reach the present one after a delay.
 
 Not every kernel has netem, and a relay of TCP would hide the windows of both ends. So this program
-carries packets between two TUN devices. It prints a line when they are ready.
+carries packets between two TUN devices. It prints a line when they are ready. Run it on a host of
+a playground, since it adds one of them to the present namespace.
 """
 
 import ctypes

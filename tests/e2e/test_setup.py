@@ -195,7 +195,7 @@ def test_upgrade_from_0_2_stops_at_a_failure_and_loses_no_request(make_laptop, t
     assert backups.open_state(backup.read_bytes(), passphrase)
 
 
-def test_reboot_stops_at_a_dead_node_goes_on_and_keeps_a_task_with_its_data(make_laptop):
+def test_an_interrupted_reboot_resumes_and_a_task_returns_to_its_volume(make_laptop):
     laptop = make_laptop(2)
     cluster = Cluster(laptop.playground)
     command = ("node", "reboot", "--all", "--yes", "--run", "echo patched >>/root/patches")

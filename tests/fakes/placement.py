@@ -67,6 +67,12 @@ class PlacementWorld(World):
         self.service(a_service(name, **options))
         self.run()
 
+    def go_on(self, seconds=120, step=5):
+        """Let time pass, while the leader and the agents do their work."""
+        for _ in range(0, seconds, step):
+            self.run()
+            self.pass_time(step)
+
     def drain(self, node_id):
         self.nodes(a_node(node_id, availability=Availability.DRAIN))
 

@@ -269,6 +269,11 @@ class World:
     def ok(self, *commands: AnyCommand) -> None:
         assert self.do(*commands) == [None] * len(commands)
 
+    def ok_in_format(self, level: int, *commands: AnyCommand) -> None:
+        """Commit commands as a leader does that writes this format."""
+        batch = decode(encode(commands, self.now, level))
+        assert not any(fsm.apply(self.store, batch, self.store.index + 1))
+
     def nodes(self, *nodes: Node) -> None:
         self.ok(*(PutNode(node=node, expect=self._version(node.id)) for node in nodes))
 

@@ -58,7 +58,7 @@ def test_connections_to_a_removed_task_or_lost_node_are_reset(fresh, way):
         tcp(client_space, "10.10.9.12", 80)
 
 
-def test_containers_reach_a_member_that_does_not_serve_and_the_node_does_not(fresh):
+def test_only_containers_reach_an_unready_task_that_is_named_like_its_service(fresh):
     """The proxy of routes connects from the node, and must go on waiting."""
     client_space, host = fresh.containers["web1"].space, fresh.hosts[1].space
     name = fresh.tables.services[fresh.tables.tasks["web2"].service_id].name

@@ -126,14 +126,16 @@ def test_a_tightened_policy_resets_a_client_whose_server_is_reset_already(lan):
 
 
 def _is_reset(sock):
-    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == 7
+    return sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == 7  # TCP_CLOSE
 
 
 @pytest.mark.parametrize(
     ("mode", "side", "first"),
     [(MODES[0], "from", 2), (MODES[1], "from", 1), (MODES[0], "to", 1), (MODES[1], "to", 2)],
 )
-def test_a_tightened_policy_resets_both_idle_ends_on_every_way(lan, mode, side, first):
+def test_a_tightened_policy_resets_client_and_server_of_each_forbidden_connection(
+    lan, mode, side, first
+):
     bridge_nf(lan, mode)
     ports = (PublishedPort("tcp", 8081, 81),)
     lan.tables.services["db"] = replace(lan.tables.services["db"], ports=ports)
@@ -199,7 +201,7 @@ def test_a_flushed_firewall_opens_nothing_while_the_daemon_is_stopped(lan, mode)
     assert is_served(lan.containers["bad1"].space, DB, 80)
 
 
-def test_the_doctor_names_a_port_without_a_seal_until_it_has_one(lan):
+def test_doctor_warns_while_the_tc_filter_of_a_policy_cannot_be_installed(lan):
     host = lan.hosts[1]
     lan.settle()
     links = json.loads(host.space.run("ip", "-j", "link", "show", "type", "veth"))

@@ -1,7 +1,7 @@
 """No request of one stack's deployer touches what another stack made, uses or was granted.
 
 Stacks with overlapping names come and go in a random order, through the real API. The test keeps
-its own diary of who did what, and judges each request that succeeds by that.
+its own record of who did what, and judges each request that succeeds by that.
 """
 
 from collections import Counter, defaultdict
@@ -71,7 +71,7 @@ class Story:
         return [(s, v) for s, g in self.store.grants.items() for v in g.values.get(kind, ())]
 
     def require_own(self, stack, kind, name):
-        """A thing is a stack's if it was the first, or if nobody else was promised it."""
+        """Check that the stack used the object first, or that no other stack has a grant for it."""
         if kind in {"host", "backup"}:
             own = max((v for s, v in self.granted(kind) if s == stack and covers(v, name)), key=len)
             used = [(s, n) for (k, n), stacks in self.used.items() for s in stacks if k == kind]
@@ -194,7 +194,7 @@ def deployer_of(stack):
 
 
 @pytest.mark.parametrize("kind", CHOICES)
-async def test_no_request_of_one_stack_touches_what_is_anothers(tmp_path, kind):
+async def test_no_request_of_a_deployer_touches_an_object_of_another_stack(tmp_path, kind):
     done = Counter()
     async with fake_engine(tmp_path / "engine.sock") as engine:
         script(engine, "/networks", [])

@@ -65,13 +65,10 @@ class Night(World):
         self.messages[message["ID"]] = message
         for problem in (p for p in message["Problems"] if p["Kind"] != "receiver-failing"):
             statuses = self.received[problem["Kind"], problem["Object"]]
-            old, self._severities[problem["ID"]] = (
-                self._severities.get(problem["ID"]),
-                problem["Severity"],
-            )
-            if (
-                statuses[-1:] != [problem["Status"]] or old == problem["Severity"]
-            ):  # else it is worse
+            has_new_severity = self._severities.get(problem["ID"]) != problem["Severity"]
+            self._severities[problem["ID"]] = problem["Severity"]
+            # A problem that has become worse is rightly reported again.
+            if statuses[-1:] != [problem["Status"]] or not has_new_severity:
                 statuses.append(problem["Status"])
         if self.rng.random() < 0.1:
             self.counts["leader lost before it stored a delivery"] += 1

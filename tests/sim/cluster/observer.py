@@ -1,6 +1,6 @@
-"""An observer outside the cluster: what it suffers must be listed and sent, and nothing else.
+"""An observer outside the cluster: each outage that it sees must be listed and notified.
 
-It knows containers, the list of problems and its receiver, and none of the product's judgments.
+It finds outages by looking at the containers, without asking the product.
 """
 
 import json
@@ -43,7 +43,7 @@ class Observer:
         return [(sender, "send_request", self.receive), (probe, "disk_space", lambda _: ())]
 
     def begin_anew(self) -> None:
-        """Be patient again: the cluster has just got a service or the receiver."""
+        """Restart all deadlines, because a service or the receiver has just been created."""
         self._well_at = dict.fromkeys(self._well_at, self.world.clock.now)
 
     async def receive(self, _url: str, request) -> DeliveryResult:

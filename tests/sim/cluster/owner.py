@@ -88,7 +88,7 @@ class Owner:
             await self.world.call("POST", f"/services/{name}/update?version={version}", spec)
 
     async def finish(self) -> None:
-        """Let the damage outlast the observer's patience, perhaps with a lost machine; clean up."""
+        """Wait until each outage must have been reported, perhaps with a machine off; clean up."""
         world, observer = self.world, self.observer
         lost = world.rng.choice(list(world.machines.values()))
         if is_lost := not self.is_calm and world.rng.random() < 0.4:

@@ -26,7 +26,7 @@ async def test_updates_of_all_members_and_a_drain_keep_a_majority_through_a_lost
 
 
 @story(workers=2, uses="budgets", breaks={"stop-without-second-count": 19})
-async def test_two_loops_that_decide_at_once_do_not_both_use_the_budget(world, n1):
+async def test_a_drain_and_an_update_at_once_stop_only_one_of_three_members(world, n1):
     for name in SHAPES[1]:
         await world.create(voter_spec(name, 1) | {"UpdateConfig": None})
     (drained,) = world.running("voter-a")
@@ -37,7 +37,7 @@ async def test_two_loops_that_decide_at_once_do_not_both_use_the_budget(world, n
 
 
 @story(workers=2, uses="budgets", breaks={"returning-node-is-trusted": 19})
-async def test_a_member_that_lost_power_counts_only_when_it_runs_again(world, n1, n3):
+async def test_an_update_waits_until_a_member_that_lost_power_serves_again(world, n1, n3):
     spec = voter_spec("voters", 3)
     spec["TaskTemplate"]["Placement"] = {"MaxReplicas": 1}
     await world.create(spec)

@@ -1,4 +1,4 @@
-"""Stories of what an observer outside the cluster suffers, and what it is told."""
+"""Stories of outages that an observer outside the cluster sees, and of their notifications."""
 
 import trio
 from swarmlet.model.https.certificates import DAY
@@ -24,7 +24,7 @@ GUARDS = ("only-ended-tasks-are-missed", "only-failed-runs-count", "cause-hides-
 
 
 @story(breaks=dict.fromkeys(GUARDS, PROMISE), reaches=("observer's patience ran out",))
-async def test_outages_are_told_however_they_come_about(world):
+async def test_deaf_crashing_and_exiting_services_and_a_hung_job_cause_notifications(world):
     versions = {"deaf": "deaf:1", "crashing": "crashes:1", "leaving": "completes:1"}
     for port, name in enumerate(versions, 8000):
         policy = {"RestartPolicy": {"Condition": "on-failure"}}
@@ -39,7 +39,7 @@ async def test_outages_are_told_however_they_come_about(world):
 
 
 @story(reaches=("observer's patience ran out",))
-async def test_a_run_that_lasted_through_months_without_power_excuses_no_later_one(world, n1):
+async def test_a_hung_job_is_reported_although_an_earlier_run_spanned_a_long_power_cut(world, n1):
     await schedule(world, "dump", "completes:1")
     await world.until(lambda: list(n1.engine.running("dump")))
     n1.power_off()
@@ -76,7 +76,7 @@ async def test_without_a_fault_nothing_is_listed_or_sent(world, n2):
 
 
 @story(managers=3)
-async def test_a_lost_manager_and_then_a_lost_quorum_are_told(world, n1, n2, n3):
+async def test_a_lost_manager_is_notified_and_a_lost_quorum_is_listed_first(world, n1, n2, n3):
     async with observed(world) as observer:
         n3.power_off()
         (down,) = await world.until(lambda: observer.received, every=1)

@@ -136,7 +136,7 @@ async def test_a_companion_runs_until_its_main_task_has_stopped(world, n1):
 
 
 @story(uses="sidecars", breaks={"sidecar-skips-release": 18})
-async def test_a_new_sidecar_reaches_only_the_canary_and_goes_back_with_it(world, n1):
+async def test_a_new_sidecar_runs_only_beside_the_canary_and_is_rolled_back_with_it(world, n1):
     def images():
         return sorted(container["Image"] for container in n1.engine.running("app"))
 

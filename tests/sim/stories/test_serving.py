@@ -47,7 +47,7 @@ async def test_an_update_waits_for_a_slow_server_through_a_lost_leader(world, n1
 
 
 @story(breaks={"no-time-to-serve": 20})
-async def test_a_version_that_never_listens_is_taken_back(world):
+async def test_a_version_that_never_listens_is_rolled_back(world):
     await world.create(web(2))
     old = {task.id for task in world.view.tasks()}
     await update(world, "deaf:1", UpdateState.ROLLBACK_COMPLETED)
@@ -57,7 +57,7 @@ async def test_a_version_that_never_listens_is_taken_back(world):
 
 
 @story()
-async def test_ports_are_remembered_without_history_and_through_a_second_bad_update(world):
+async def test_a_second_bad_update_must_still_listen_at_the_ports_of_the_last_good_one(world):
     swarm = await world.request("GET", "/swarm")
     spec = swarm["Spec"] | {"Orchestration": {"TaskHistoryRetentionLimit": 0}}
     await world.request("POST", f"/swarm/update?version={swarm['Version']['Index']}", spec)
@@ -86,7 +86,7 @@ async def test_a_sleeping_service_does_not_accept_a_version_that_never_listens(w
 
 
 @story()
-async def test_a_task_that_waits_at_a_wrong_route_serves_when_the_route_is_corrected(world):
+async def test_a_task_serves_once_the_wrong_port_of_its_route_is_corrected(world):
     spec = service_spec("web", "serves:1", Labels=route_labels("a.test", tls="off", port="81"))
     await world.request("POST", "/services/create", spec)
     (task,) = await world.until(lambda: [t for t in world.view.tasks() if t.status.unready])

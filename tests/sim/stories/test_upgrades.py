@@ -16,7 +16,7 @@ def _older_format(monkeypatch):
 
 
 @story(workers=1)
-async def test_nodes_that_were_upgraded_first_count_as_new_once_the_format_is_raised(world):
+async def test_upgraded_nodes_are_known_to_check_readiness_once_the_format_is_raised(world):
     def are_new():
         return {node.description.checks_readiness for node in world.view.nodes()}
 

@@ -212,7 +212,9 @@ async def test_usage_sent_to_the_leader_omits_just_started_tasks_and_outdated_sa
 
 
 @pytest.mark.parametrize("unified", [True, False])
-async def test_kills_for_memory_are_dated_and_unwatched_ones_by_the_start(tmp_path, unified):
+async def test_an_oom_kill_has_the_time_of_its_sample_or_else_of_the_start_of_its_task(
+    tmp_path, unified
+):
     bench = Bench(tmp_path)
     bench.kernel.unified = unified
     bench.tasks = [running("t1", "web", 17, began=5)]

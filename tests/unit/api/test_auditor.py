@@ -268,7 +268,9 @@ async def test_a_new_join_token_is_recorded_by_its_name(api, log):
         ("stacks/shop/grants", {"Add": {"port": ["80", "81"]}}, ("Add.port=80", "Add.port=81")),
     ],
 )
-async def test_an_entry_has_the_details_that_tell_what_was_done(api, log, target, body, details):
+async def test_an_audit_entry_has_the_options_of_its_request_but_no_secret(
+    api, log, target, body, details
+):
     await ask(api, "POST", f"/swarmlet/{target}", body)
     assert [entry.details for entry in entries(log)] == [details]
 
@@ -305,7 +307,7 @@ def test_a_log_of_an_earlier_release_opens(log):
     assert [(entry.fields, entry.details) for entry in entries(log)] == [(("Role",), ())]
 
 
-def test_the_last_use_of_a_certificate_outlives_the_daemon_but_not_the_certificate(log):
+def test_the_last_use_of_a_certificate_is_saved_until_the_certificate_is_gone(log):
     log.note_use("a1", 10**18)
     log.note_use("b2", 10**18)
     assert AuditLog(log.directory).last_uses({"a1"}) == {"a1": 10**18}

@@ -207,7 +207,7 @@ def test_logs_exit_quietly_when_the_pipe_closes(api, tmp_path, shop, follow):
         ("\x1b]8;;http://a\x1b\\link\x1b]8;;\x07\ta\x00b\u202e\x1b", "link\ta b  "),
     ],
 )
-def test_a_line_is_shown_as_its_text(line, shown):
+def test_a_log_line_is_shown_without_escape_sequences_and_overwritten_text(line, shown):
     assert shown_text(line) == shown
 
 
@@ -231,7 +231,7 @@ def new_york():
 
 
 @pytest.mark.usefixtures("new_york")
-def test_an_end_without_a_date_is_today():
+def test_until_with_only_a_time_of_day_means_today():
     now = dt.datetime(2026, 1, 1, tzinfo=dt.UTC)
     assert float(to_unix_time("--until", "20:00", now)) == now.timestamp() + 3600
 

@@ -42,7 +42,7 @@ def listing(api, *entries, stale=""):
         api.headers["Swarmlet-Stale"] = stale
 
 
-def test_status_is_one_calm_line_without_a_problem(api, cli):
+def test_status_prints_one_line_if_there_is_no_problem(api, cli):
     listing(api)
     assert cli("status") == (0, "No problems.\n", "")
     assert cli("status", "--format", "json") == (0, "", "")
@@ -74,7 +74,7 @@ def test_status_prints_the_entries_or_their_ids_for_programs(api, cli):
     ("stale", "entries", "status"),
     [(NO_LEADER, (), 5), (NO_LEADER, (NODE,), 5), (UNREPORTED, (), 6), (UNREPORTED, (NODE,), 9)],
 )
-def test_status_is_not_calm_about_what_was_not_checked(api, cli, stale, entries, status):
+def test_status_warns_and_fails_if_the_list_may_be_incomplete(api, cli, stale, entries, status):
     listing(api, *entries, stale=stale)
     done = cli("status")
     assert done.status == status
@@ -114,7 +114,7 @@ def web(api):
 
 @pytest.mark.usefixtures("web")
 @pytest.mark.parametrize(("owner", "is_own"), [("web", True), ("pool", True), ("other", False)])
-def test_service_with_a_problem_in_its_group_does_not_run_as_asked(api, cli, owner, is_own):
+def test_why_shows_the_problems_of_a_service_and_of_its_sidecars(api, cli, owner, is_own):
     listing(api, WEB | {"Service": owner}, NODE)
     output = cli("service", "why", "web").out
     assert output.startswith("outage: web is down") is is_own

@@ -9,11 +9,11 @@ from swarmlet.control import evictions, lost_nodes, planned_work
 from swarmlet.control.budgets import budget_of
 from swarmlet.model.budgets import GROUP, MIN_AVAILABLE, NAME, Minimum
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import NodeState, TaskState, TaskStatus, UpdateState
+from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.serving import TIMED_OUT
 from swarmlet.model.specs import Placement, PortConfig, UpdateConfig
 from swarmlet.model.volumes.records import OperationKind
-from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskAnnotation, TaskReport
+from swarmlet.state.commands import ChangeTasks, TaskAnnotation
 
 from tests.fakes.placement import PlacementWorld, policy
 from tests.fakes.volumes import VolumeWorld, with_volumes
@@ -43,14 +43,8 @@ class Counting:
         self.least = min(self.least, self.serving())
         return outcomes
 
-    def go_on(self, seconds=120, step=5):
-        for _ in range(0, seconds, step):
-            self.run()
-            self.pass_time(step)
-
     def set_unready(self, task, reason="no leader"):
-        status = TaskStatus(state=TaskState.RUNNING, at=self.now, unready=reason)
-        self.ok(ReportTasks(node_id=task.node_id, reports=(TaskReport(task.id, status),)))
+        self.report(task.id, TaskState.RUNNING, unready=reason)
 
     def images(self):
         return sorted(task.spec.container.image for task in self.store.tasks() if task.serves)
@@ -103,7 +97,7 @@ def test_a_wrong_minimum_is_refused(text):
         MIN_AVAILABLE.parse(text)
 
 
-def test_a_budget_without_effect_is_refused_and_one_without_room_gets_a_warning():
+def test_a_useless_budget_is_refused_and_one_that_allows_no_stop_gets_a_warning():
     assert (
         "no effect alone" in dict(GROUP.problems(members(labels={NAME.name: "a"}).spec))[NAME.name]
     )
@@ -202,7 +196,7 @@ def test_of_two_drains_at_once_one_waits_until_it_is_overridden(replicas, order)
 
 @pytest.mark.parametrize("update", [None, ALL_AT_ONCE], ids=["at once", "gradually"])
 @pytest.mark.parametrize(("first", "second"), [("n0", "n1"), ("n1", "n0")])
-def test_two_drains_do_not_each_take_what_the_other_needs(first, second, update):
+def test_two_drains_do_not_deadlock_over_the_budgets_of_two_services(first, second, update):
     shape = {"placement": ONE_PER_NODE, "update": update}
     world = deployed(members(**shape), members(service_id="db", **shape))
     world.set_unready(next(t for t in world.wanted("db") if t.node_id == "n2"))
@@ -214,7 +208,7 @@ def test_two_drains_do_not_each_take_what_the_other_needs(first, second, update)
     assert Counter(t.node_id for t in world.store.tasks() if t.serves) == {second: 2, "n2": 2}
 
 
-def test_a_forgotten_override_ends():
+def test_an_override_of_a_budget_expires():
     world = with_one_member_down()
     annotations = [TaskAnnotation(id=task.id, is_overridden=True) for task in world.wanted()]
     world.ok(*evictions.annotation_commands(annotations))
@@ -247,7 +241,7 @@ def test_services_that_name_a_budget_are_updated_in_turn():
     assert (world.images(), world.least) == (["app:2"] * 3, 2)
 
 
-def test_services_that_roll_back_out_of_a_shared_budget_count_until_the_last_is_done():
+def test_a_shared_budget_holds_until_the_last_of_its_services_has_rolled_back():
     world = deployed(*(a_service(name, replicas=1, labels={STACK_LABEL: "db"}) for name in "abc"))
     for name in "abc":
         world.update(a_member(name, image="app:2"))
@@ -278,7 +272,7 @@ def test_a_budget_does_not_block_the_update_that_repairs_it(broken):
     assert (world.images(), world.least) == (["app:2"] * 3, 3 - broken)
 
 
-def test_a_member_whose_check_only_takes_too_long_is_spared_for_minutes():
+def test_a_drain_waits_minutes_before_it_stops_a_member_whose_check_times_out():
     world = with_one_member_down()
     slow = next(task for task in world.wanted() if task.node_id == "n0")
     world.set_unready(slow, f"readiness check failed: {TIMED_OUT} 5s")
@@ -289,7 +283,7 @@ def test_a_member_whose_check_only_takes_too_long_is_spared_for_minutes():
     assert world.places().get("n0") is None
 
 
-def test_members_that_are_unready_for_an_election_are_not_stopped():
+def test_a_drain_does_not_stop_members_that_have_only_just_become_unready():
     world = deployed(members(placement=ONE_PER_NODE))
     tasks = world.wanted()
     for task in tasks:
@@ -341,7 +335,7 @@ def test_two_moves_of_volumes_take_turns(labels, least):
     assert world.least == least
 
 
-def test_without_a_budget_work_warns_before_it_leaves_no_majority_of_members_with_volumes():
+def test_a_stop_that_leaves_a_minority_of_tasks_with_volumes_gets_a_warning():
     world = with_own_volumes()
     first, second, _ = world.wanted()
     assert planned_work.risk_warnings(world.store, [first]) == []

@@ -31,7 +31,7 @@ def test_a_peer_record_uses_the_data_address_of_its_node():
     assert [peer and peer.addr for peer in peers] == ["10.0.0.1", "192.168.7.1"]
 
 
-def test_only_a_task_with_a_host_name_says_that_it_has_no_process():
+def test_only_the_record_of_a_task_with_a_host_name_says_whether_it_has_a_process():
     """The others' records would change once more at each start, for nothing."""
     world = fakes.World()
     world.nodes(fakes.a_node("a"))

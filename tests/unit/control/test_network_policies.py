@@ -172,7 +172,9 @@ def _end(world, name, network, labels=None, **fields):
         ("nodes", "none", 80, False),
     ],
 )
-def test_network_why_knows_where_networks_lead(world, source, target, port, allowed):
+def test_network_why_considers_published_ports_and_host_none_and_internal_networks(
+    world, source, target, port, allowed
+):
     inner = a_network("inner")
     world.ok(PutNetwork(network=replace(inner, spec=replace(inner.spec, internal=True))))
     world.ok(PutNetwork(network=a_network("outer")))

@@ -41,11 +41,6 @@ class Cluster(PlacementWorld):
         self.record(turn, Availability.DRAIN)
         return turn
 
-    def go_on(self):
-        for _ in range(6):
-            self.run()
-            self.pass_time(5)
-
     def places(self):
         return [task.node_id for task in self.store.tasks() if task.serves]
 
@@ -88,7 +83,7 @@ def test_a_managed_volume_interrupts_its_service_by_its_policy(policy, gap):
     assert (outlook.interrupted, outlook.held) == ([f"name-db, {gap}"], {})
 
 
-def test_a_job_is_named_and_not_waited_for():
+def test_the_plan_names_a_running_job_but_the_reboot_does_not_wait_for_it():
     world = Cluster(a_service("other", replicas=0))
     world.goal = lambda _: TaskState.RUNNING
     world.service(a_job(total=1, placement=ON_N0))
@@ -135,7 +130,7 @@ def test_a_task_with_local_data_is_waited_for_although_it_did_not_serve(service)
 
 
 @pytest.mark.parametrize("way", ["node rm", "label-rm"])
-def test_a_person_can_let_a_task_start_without_its_lost_node(way):
+def test_a_task_starts_elsewhere_once_its_lost_node_or_the_reboot_label_is_removed(way):
     world = Cluster(with_volume(a_service(replicas=1)))
     world.begin()
     world.go_on()
@@ -158,7 +153,7 @@ def test_a_task_that_starts_elsewhere_is_waited_for_before_the_reboot():
     assert world.outlook().moving == ["name-web (0 of 1 serve)"]
 
 
-def test_a_service_that_was_scaled_down_meanwhile_lacks_nothing():
+def test_a_reboot_does_not_wait_for_a_service_that_was_scaled_down_meanwhile():
     world = Cluster(a_service(replicas=2, placement=ON_N0))
     world.begin()
     world.update(a_service(replicas=0, placement=ON_N0))
@@ -166,7 +161,7 @@ def test_a_service_that_was_scaled_down_meanwhile_lacks_nothing():
     assert world.outlook().lacking == []
 
 
-def test_members_that_cannot_leave_count_together_for_their_budget():
+def test_a_budget_holds_the_reboot_of_a_node_with_the_data_of_several_members():
     assert not Cluster(a_service(labels=MAJORITY)).outlook().waiting
     world = Cluster(with_volume(a_service(labels=MAJORITY)), nodes=3)
     assert not world.outlook().waiting
@@ -188,5 +183,5 @@ def test_a_reboot_that_waits_for_a_budget_can_be_overridden():
 
 
 @pytest.mark.parametrize("text", ["", "yes", "[]", '{"held": 1}'])
-def test_a_label_that_a_person_has_spoilt_counts_for_nothing(text):
+def test_a_malformed_reboot_label_is_ignored(text):
     assert PROGRESS.read({PROGRESS.name: text}) is None

@@ -7,11 +7,11 @@ from swarmlet.control.forwarding import task_record
 from swarmlet.control.placement.rebalancer import is_unsettled
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
-from swarmlet.model.objects import ContainerStatus, TaskState, TaskStatus, UpdateState
+from swarmlet.model.objects import ContainerStatus, TaskState, UpdateState
 from swarmlet.model.serving import COMMAND, EXPOSE, HTTP, TIMEOUT
 from swarmlet.model.specs import PortConfig, UpdateConfig
 from swarmlet.runtime.clock import SECOND
-from swarmlet.state.commands import DeleteService, ReportTasks, TaskReport
+from swarmlet.state.commands import DeleteService
 
 from tests.fakes.routes import routed, routing_world
 from tests.fakes.world import World, a_job, a_network, a_node, a_service, result_of
@@ -27,8 +27,7 @@ def world():
 
 
 def report(world, task, state=TaskState.RUNNING, **fields):
-    status = TaskStatus(state=state, at=world.now, **fields)
-    world.ok(ReportTasks(node_id=task.node_id, reports=(TaskReport(task.id, status),)))
+    world.report(task.id, state, **fields)
 
 
 def inherited(world) -> dict[int, tuple[int, ...]]:
@@ -72,7 +71,7 @@ def test_a_task_must_listen_at_the_new_target_of_a_published_port(world):
     assert "listens on 80 and on 8000" in warning
 
 
-def test_the_successor_of_a_standby_inherits_nothing_and_a_new_slot_all(world):
+def test_a_task_inherits_the_ports_of_its_slot_or_in_a_new_slot_of_all_tasks(world):
     world.service(a_service(replicas=2))
     world.run()
     for task in world.wanted():
@@ -92,7 +91,7 @@ def test_scaling_down_removes_a_task_that_does_not_serve_first(world, replicas, 
     assert [task.slot for task in world.wanted()] == left
 
 
-def test_a_job_has_no_rule(world):
+def test_the_tasks_of_a_job_need_not_listen_anywhere(world):
     world.service(a_job("web"))
     world.settle()
     assert build_assignment(world.store, world.wanted()[0]).serving is None
@@ -114,7 +113,7 @@ def test_a_changing_reason_does_not_put_off_the_failure_of_an_update(world, labe
 
 
 @pytest.mark.parametrize(("pid", "fails"), [(0, False), (7, True)])
-def test_a_time_that_is_set_also_limits_a_process_that_is_not_healthy_yet(world, pid, fails):
+def test_an_explicit_ready_timeout_also_limits_the_wait_for_the_health_check(world, pid, fails):
     world.service(a_service(replicas=1))
     world.run()
     world.update(a_service(replicas=1, image="slow", labels={TIMEOUT.name: "10s"}))
@@ -144,7 +143,7 @@ def test_an_update_waits_for_a_new_task_that_stops_serving(world, recovers):
     assert world.finish().state is (UpdateState.COMPLETED if recovers else UpdateState.PAUSED)
 
 
-def test_an_unready_task_stays_but_counts_nowhere():
+def test_an_unready_task_keeps_running_without_traffic_and_its_service_is_unsettled():
     world = routing_world()
     world.service(routed("web", "shop.test"))
     world.run()

@@ -106,7 +106,7 @@ def test_a_mark_ends_with_its_problem():
     assert not marked(apply_board(cluster, Board(at=boards.NOW, problems=ProblemList())))
 
 
-def test_rows_are_judged_only_for_a_manager_without_a_list():
+def test_rows_are_marked_by_their_own_state_only_if_the_manager_is_older():
     failing = replace(ROWS.services[2], health=HealthSummary(cause="failing", reason="exit 1"))
     rows = BoardRows(services=(failing,), nodes=(boards.node("wrk-1", state="down"),))
     assert not marked(apply_board(cluster_with(rows=rows), Board(at=boards.NOW)))

@@ -1,6 +1,7 @@
 """The forwarder's reconciliation loop, with a fake kernel that can be made to fail."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from unittest import mock
 
 import pytest
 import trio
@@ -142,7 +143,8 @@ def rig(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "watch_rules", no_watch)
     monkeypatch.setattr(stale_flows, "delete_flows", delete_flows)
     monkeypatch.setattr(stale_flows, "set_members", datagrams)
-    monkeypatch.setattr(module.network_policies, "unseal", datagrams)
+    for name in ("seal", "unseal"):  # they would run this machine's tc
+        monkeypatch.setattr(module.network_policies, name, mock.AsyncMock(return_value=""))
     monkeypatch.setattr(rtnetlink, "namespace_ids", numbers)
     forwarder, kernel, nft = Forwarder(tmp_path), FakeKernel(), FakeNft()
     monkeypatch.setattr(forwarder, "_kernel", kernel)

@@ -92,7 +92,7 @@ def test_conflict_between_services_of_a_file_is_reported_at_the_later_one(servic
     assert message in line
 
 
-def test_guards_name_the_stack_s_own_secret_and_login_service():
+def test_guards_name_the_stacks_own_secret_and_login_service():
     routes = (
         "[{hosts: a.test, port: 1, password: 'secret:users', login: 'http://sso:9091/verify'},"
         " {hosts: b.test, port: 1, login: infra_sso/verify}]"
@@ -127,5 +127,5 @@ def test_headers_are_a_mapping_or_a_list_and_keep_their_commas(headers):
 @pytest.mark.parametrize(
     "headers", ['{A: "b\\r\\nC: d"}', "{Content-Length: 0}", "{'a b': c}", "A"]
 )
-def test_header_that_is_more_than_text_is_an_error(headers):
+def test_a_malformed_or_reserved_header_is_an_error(headers):
     assert errors_of(service("web", f"{{hosts: a.test, port: 1, request-headers: {headers}}}"))

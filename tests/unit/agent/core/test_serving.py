@@ -39,7 +39,7 @@ def new_judge(status=None, *, has_check=False):
         (replace(RULE, inherited=(80, 9000)), "it does not listen at ports 80, 9000"),
     ],
 )
-def test_routed_ports_are_required_and_inherited_ones_if_they_are_declared(rule, unready):
+def test_a_task_must_listen_at_routed_ports_and_at_declared_ports_of_its_predecessor(rule, unready):
     assert look(new_judge(), rule=rule).unready == unready
 
 
@@ -60,7 +60,7 @@ def test_a_process_that_ends_before_its_ports_are_read_is_not_taken_for_serving(
     assert judge.verdict(LATER) == Serving()  # it lives on, so this node cannot see its ports
 
 
-def test_a_task_that_served_is_taken_out_by_the_second_look_and_keeps_its_ports():
+def test_a_running_task_is_unready_when_its_port_is_found_closed_twice():
     judge = new_judge(RUNNING)
     assert look(judge, runs=True, now=0) == Serving((80,))
     assert look(judge, runs=True, now=0) == Serving((80,), DEAF)
@@ -71,7 +71,7 @@ def test_a_new_process_of_a_running_task_must_listen_anew():
     assert look(new_judge(replace(RUNNING, halted=True)), runs=True).unready == DEAF
 
 
-def test_two_failed_checks_take_a_task_out_and_a_changing_reason_is_seldom_reported():
+def test_two_failed_checks_make_a_task_unready_and_its_reason_is_seldom_updated():
     judge, reasons = new_judge(RUNNING, has_check=True), []
     for now in range(600):
         judge.see_check(f"failure {now}", now)

@@ -558,7 +558,7 @@ async def test_a_daemon_that_starts_on_a_full_disk_uses_the_latest_records(
 
 
 @pytest.mark.parametrize("is_tightened", [False, True])
-async def test_a_boot_closes_all_services_if_a_new_policy_has_not_reached_the_disk(
+async def test_after_a_boot_all_traffic_is_denied_if_a_new_policy_could_not_be_saved(
     fake, directory, monkeypatch, is_tightened
 ):
     db, file = ServiceRecord(id="db", name="db"), ForwardingFile(directory)

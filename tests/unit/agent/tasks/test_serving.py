@@ -82,7 +82,9 @@ def watcher(engine=None):
     )
 
 
-async def test_the_check_of_a_running_task_keeps_its_port(nursery, autojump_clock, monkeypatch):
+async def test_the_http_check_of_a_running_task_ignores_a_change_of_its_port(
+    nursery, autojump_clock, monkeypatch
+):
     async def answer(_address, port, *_):
         await trio.lowlevel.checkpoint()
         return "" if port == 80 else "accepts no connection"

@@ -653,7 +653,7 @@ async def test_a_task_is_stopped_only_after_its_clients_have_left(fake, director
         await rig.until(assignment, TaskState.SHUTDOWN)
 
 
-async def test_a_group_waits_for_its_clients_only_once(fake, directory):
+async def test_a_task_and_its_sidecar_drain_their_connections_only_once(fake, directory):
     networks, main = BusyNetworks(), task()
     sidecar = msgspec.structs.replace(task(), main_task=main.task_id)
     async with running(fake.socket_path, directory / "state", places=networks) as rig:

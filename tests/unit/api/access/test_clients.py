@@ -101,7 +101,7 @@ async def test_an_overlapping_stack_is_refused_beside_a_deployer(api, own, other
     assert (await ask(api, "POST", "/services/create", service_body("shop-admin"))).status == 201
 
 
-async def test_an_overlap_holds_up_no_revocation_and_no_limit(api):
+async def test_a_client_with_overlapping_stack_names_can_still_be_restricted(api):
     await create(api, "deployer", "shop", "shop_admin")
     assert (await create(api, "deployer", "shop", name="second")).status == 201
     await renew(api)
@@ -119,7 +119,7 @@ async def renew(api) -> Reply:
     return await ask(api, "POST", "/swarmlet/clients/ci/renew", {"SigningRequest": REQUEST})
 
 
-async def test_a_limit_lasts_through_a_renewal_and_a_time_as_a_viewer(api):
+async def test_deploy_only_survives_a_renewal_and_a_change_of_role(api):
     await create(api, "deployer", "shop")
     await update(api, DeployOnly=True)
     assert (await renew(api)).json["DeployOnly"]
@@ -129,7 +129,7 @@ async def test_a_limit_lasts_through_a_renewal_and_a_time_as_a_viewer(api):
     assert not (await update(api, DeployOnly=False)).json["DeployOnly"]
 
 
-async def test_no_limit_and_no_renewal_while_a_manager_would_drop_them(api, backend):
+async def test_deploy_only_and_renewal_are_refused_while_a_manager_is_older(api, backend):
     await create(api, "deployer", "shop")
     backend.store.format = formats.V0_3
     assert "older release" in (await update(api, DeployOnly=True)).message

@@ -533,7 +533,7 @@ async def test_an_admins_new_service_gets_the_closed_host_of_a_deployers_stack(
 # --- what a deployer is told, and commands of several requests ------------------------------------
 
 
-async def test_a_deployment_says_that_a_short_name_is_dropped(shop):
+async def test_a_deployment_warns_that_its_alias_in_a_shared_network_is_dropped(shop):
     shop.grant("--network proxy")
     spec = shop_json(template={"Networks": [{"Target": "proxy", "Aliases": ["web"]}]})
     checked = await shop.ok("POST", "/swarmlet/stacks/shop/check", {"Services": [spec]})
@@ -567,7 +567,9 @@ async def test_a_deployers_first_change_says_what_happens_to_an_admins_tasks(sho
         ({"Volumes": ["shop_data", "blog_data"]}, 404),
     ],
 )
-async def test_the_changes_of_one_command_are_judged_together(shop, changes, status):
+async def test_the_check_of_several_changes_refuses_all_if_one_is_not_allowed(
+    shop, changes, status
+):
     await shop.write(shop_json(template=limits()))
     await shop.write(shop_json("shop_root", container=BIND), as_admin=True)
     shop.grant("--cpus 2")

@@ -1,4 +1,4 @@
-"""Every refusal is in the audit log as one, and a client that may only deploy is refused more."""
+"""Each refused request is in the audit log, and what a deploy-only client may not do."""
 
 import json
 from contextlib import suppress
@@ -36,7 +36,7 @@ from tests.unit.api.access.test_routes import (
 )
 from tests.unit.api.http_client import ask, ask_as, connected
 
-PIPELINE = replace(DEPLOYER, deploy_only=True)
+DEPLOY_ONLY = replace(DEPLOYER, deploy_only=True)
 CHANGES = "/swarmlet/changes/check"
 
 
@@ -53,7 +53,7 @@ def api(engine, backend, log):
 
 @pytest.fixture
 def ended(ids, log, monkeypatch):
-    """The entries that are kept, after both stacks were deployed."""
+    """The audit entries of the requests that follow the deployment of both stacks."""
     kept, end = [], log.end
 
     def note(entry, series):
@@ -75,14 +75,16 @@ def filtered(path, key, value):
 
 
 @CALLERS
-async def test_each_route_beyond_the_role_leaves_a_refusal(api, ended, caller):
+async def test_each_request_that_the_role_forbids_is_audited_as_refused(api, ended, caller):
     for route in (route for route in ALL_ROUTES if not caller.has(route.permission)):
         await request(api, caller, route, "shop_web")
         assert results(ended) == {"refused"}, title(route)
 
 
 @pytest.mark.parametrize("caller", [DEPLOYER, VIEWER], ids=["deployer", "viewer"])
-async def test_each_route_leaves_a_refusal_for_a_foreign_object(api, ids, ended, caller):
+async def test_each_request_for_another_stacks_object_is_audited_as_refused(
+    api, ids, ended, caller
+):
     for route in (route for route in finite_routes(caller) if "{" in title(route)):
         for reference in references(ids, "bank"):
             reply = await request(api, caller, route, reference)
@@ -91,7 +93,7 @@ async def test_each_route_leaves_a_refusal_for_a_foreign_object(api, ids, ended,
                 assert is_refused, f"{title(route)}: {reference}"
 
 
-async def test_no_read_of_own_objects_is_a_refusal(api, ids, ended):
+async def test_reads_of_own_or_missing_objects_are_not_audited(api, ids, ended):
     for route in (route for route in finite_routes(DEPLOYER) if route.method == "GET"):
         own = ["shop"] if route.resource == "stacks" else ["shop_web", "shop_gone"]
         for reference in own:
@@ -122,7 +124,7 @@ async def test_no_read_of_own_objects_is_a_refusal(api, ids, ended):
         ("POST", CHANGES, {"Services": ["shop_web", "bank_web"]}, "bank_web"),
     ],
 )
-async def test_a_refusal_that_looks_like_a_missing_object_names_it(
+async def test_the_audit_log_names_a_foreign_object_that_was_hidden_from_the_client(
     api, ended, method, target, body, name
 ):
     await ask_as(api, DEPLOYER, method, target, body)
@@ -155,9 +157,11 @@ async def test_a_deployment_that_its_check_refuses_is_recorded_with_its_settings
         ("POST", "/swarmlet/volumes/shop_data/verify", {"Command": "sh"}),
     ],
 )
-async def test_a_pipeline_neither_enters_nor_removes(api, backend, ended, method, target, body):
+async def test_a_deploy_only_client_can_neither_enter_containers_nor_destroy_data(
+    api, backend, ended, method, target, body
+):
     index = backend.store.index
-    reply = await ask_as(api, PIPELINE, method, target, body)
+    reply = await ask_as(api, DEPLOY_ONLY, method, target, body)
     assert (reply.status, "may only deploy" in reply.message) == (403, True)
     assert (results(ended), backend.store.index) == ({"refused"}, index)
 
@@ -186,7 +190,7 @@ def manage(backend, *service_ids):
     backend.apply(ReplaceVolumeGroups(expect={"shop_data": group.version}, groups=(owned,)))
 
 
-async def test_a_pipeline_cannot_roll_a_stack_back_to_fewer_backups(api, backend, ids):
+async def test_a_deploy_only_client_cannot_roll_back_to_keeping_fewer_backups(api, backend, ids):
     spec = backed_up(backend)
     fewer = spec | {"Labels": spec["Labels"] | {"swarmlet.backup.keep": "1"}}
     ident = (await ask(api, "POST", "/services/create", fewer)).json["ID"]
@@ -196,38 +200,45 @@ async def test_a_pipeline_cannot_roll_a_stack_back_to_fewer_backups(api, backend
     assert (await ask_as(api, DEPLOYER, "POST", target, spec)).status == 200
     manage(backend, ident)
     path, body = "/swarmlet/stacks/shop/rollback", {"To": version}
-    assert "delete backups" in (await ask_as(api, PIPELINE, "POST", path, body)).message
+    assert "delete backups" in (await ask_as(api, DEPLOY_ONLY, "POST", path, body)).message
     assert (await ask_as(api, DEPLOYER, "POST", path, body)).status == 200
 
 
-async def test_a_template_hides_no_volume_from_the_rule_for_backups(api, backend, ids):
+async def test_a_templated_volume_name_does_not_let_a_deploy_only_client_delete_backups(
+    api, backend, ids
+):
     spec = backed_up(backend) | {"Name": "shop_data"}
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = "{{.Service.Name}}"
-    reply = await ask_as(api, PIPELINE, "POST", "/services/create", spec)
+    reply = await ask_as(api, DEPLOY_ONLY, "POST", "/services/create", spec)
     assert "delete backups" in reply.message
 
 
-async def test_the_password_of_backups_outlives_a_pipelines_removal_of_the_service(
+async def test_a_deploy_only_client_cannot_remove_the_backup_secret_of_a_removed_service(
     api, backend, ids
 ):
     ident = (await ask(api, "POST", "/services/create", backed_up(backend))).json["ID"]
-    assert (await ask_as(api, PIPELINE, "DELETE", f"/services/{ident}")).status == 200
+    assert (await ask_as(api, DEPLOY_ONLY, "DELETE", f"/services/{ident}")).status == 200
     manage(backend)
-    assert "backups need" in (await ask_as(api, PIPELINE, "DELETE", "/secrets/shop_secret")).message
+    assert (
+        "backups need" in (await ask_as(api, DEPLOY_ONLY, "DELETE", "/secrets/shop_secret")).message
+    )
 
 
-async def test_a_pipeline_keeps_the_backups_and_their_password(api, backend, ids):
+async def test_a_deploy_only_client_can_neither_keep_fewer_backups_nor_remove_their_secret(
+    api, backend, ids
+):
     spec = backed_up(backend)
     assert (
-        "delete backups" in (await ask_as(api, PIPELINE, "POST", "/services/create", spec)).message
+        "delete backups"
+        in (await ask_as(api, DEPLOY_ONLY, "POST", "/services/create", spec)).message
     )
     ident = (await ask(api, "POST", "/services/create", spec)).json["ID"]
     manage(backend, ident)
     for keep, status in (("1", 403), ("9", 200)):
         spec["Labels"]["swarmlet.backup.keep"] = keep
         target = f"/services/{ident}/update?version={backend.store.service(ident).written}"
-        assert (await ask_as(api, PIPELINE, "POST", target, spec)).status == status
-    for caller, status in ((PIPELINE, 403), (DEPLOYER, 204)):
+        assert (await ask_as(api, DEPLOY_ONLY, "POST", target, spec)).status == status
+    for caller, status in ((DEPLOY_ONLY, 403), (DEPLOYER, 204)):
         assert (await ask_as(api, caller, "DELETE", "/secrets/shop_secret")).status == status
 
 
@@ -242,7 +253,7 @@ async def test_a_dialog_of_the_web_page_that_is_refused_is_recorded(
     assert results(ended) == {"refused"}
 
 
-async def test_a_connection_to_the_image_store_leaves_its_steps_with_the_client(
+async def test_each_push_and_removal_of_an_image_is_audited_with_its_client(
     api, ended, monkeypatch
 ):
     steps = [("image.store", "shop_web"), ("image.store", "bank_web"), ("image.remove", "shop_web")]
@@ -261,7 +272,7 @@ async def test_a_connection_to_the_image_store_leaves_its_steps_with_the_client(
 
     monkeypatch.setattr(images, "_store", store)
     headers = [("Host", "x"), ("Connection", "Upgrade"), ("Upgrade", "tcp")]
-    async with connected(HttpServer(lambda exchange: api.handle(exchange, PIPELINE))) as client:
+    async with connected(HttpServer(lambda exchange: api.handle(exchange, DEPLOY_ONLY))) as client:
         head = h11.Request(method="POST", target="/swarmlet/images/connect", headers=headers)
         await client.send(head, h11.EndOfMessage())
         await served.wait()
@@ -271,7 +282,9 @@ async def test_a_connection_to_the_image_store_leaves_its_steps_with_the_client(
     ]
 
 
-async def test_a_refused_volume_of_a_stack_makes_its_removal_a_refusal(api, engine, ended):
+async def test_the_removal_of_a_stacks_volumes_is_audited_as_refused_if_one_is_foreign(
+    api, engine, ended
+):
     labels = {STACK_LABEL: "shop"}
     script(engine, "/volumes", {"Volumes": [{"Name": "bank_data", "Labels": labels}]})
     engine.scripts["/volumes"] = engine.scripts["/v1.41/volumes"]
@@ -282,7 +295,9 @@ async def test_a_refused_volume_of_a_stack_makes_its_removal_a_refusal(api, engi
     }
 
 
-def test_a_session_of_the_web_page_has_the_limit_of_its_client():
+def test_a_web_session_of_a_deploy_only_client_is_deploy_only():
     times = {"created_at": 0, "expires_at": 1}
     client = ApiClient(name="ci", serial="1", roots=(), deploy_only=True, **times)
-    assert WebSession(name="ci", role=PIPELINE.role, client=client, **times).caller("").deploy_only
+    assert (
+        WebSession(name="ci", role=DEPLOY_ONLY.role, client=client, **times).caller("").deploy_only
+    )

@@ -108,7 +108,7 @@ async def test_a_volume_with_the_prefix_but_another_stacks_label_is_foreign(api,
         ).status == 404
 
 
-async def test_a_service_that_names_another_stacks_volume_does_not_show_it(api, backend, ids):
+async def test_mounting_another_stacks_volume_does_not_let_a_deployer_inspect_it(api, backend, ids):
     group = VolumeGroup(names=("shop_bank_data",), shared=True, owners=((ids["shop_web"], 1),))
     backend.apply(commands.ReplaceVolumeGroups(expect={}, groups=(group,)))
     assert (await ask_as(api, DEPLOYER, "GET", "/swarmlet/volumes/shop_bank_data")).status == 404

@@ -66,7 +66,7 @@ async def test_running_service_is_warned_when_it_joins_or_leaves_a_group(api):
     assert b"no longer a sidecar of vpn" in answer.body
 
 
-async def test_update_by_another_client_that_lacks_the_labels_keeps_the_group(api, backend):
+async def test_a_sidecar_stays_one_when_a_docker_client_updates_it_without_the_labels(api, backend):
     await create_vpn(api)
     labels = {OF.name: "vpn", KIND.name: "companion"}
     await create(api, sidecar(Labels=labels))

@@ -164,7 +164,7 @@ def test_a_client_is_revoked_if_remote_access_cannot_be_turned_on(api, cli):
     assert api.sent("DELETE /swarmlet/clients/ci")
 
 
-def test_the_printed_line_leads_our_commands_to_a_manager(api, cli, tmp_path):
+def test_client_create_prints_variables_that_point_both_clients_at_a_manager(api, cli, tmp_path):
     api.on("POST /swarmlet/clients/create", (201, SIGNED))
     api.on("GET /info", {"Swarm": {"NodeAddr": "fd00::2", "Cluster": {"Spec": {}}}})
     api.on("GET /nodes", [])
@@ -185,7 +185,7 @@ def test_a_credential_without_a_manager_does_not_become_the_local_admin(tmp_path
         contexts.resolve_addresses(contexts.ConnectionFlags(certs=certs), env)
 
 
-def test_a_limit_that_an_older_manager_ignores_fails_the_command(api, cli, tmp_path):
+def test_deploy_only_fails_the_command_if_an_older_manager_would_ignore_it(api, cli, tmp_path):
     api.on("POST /swarmlet/clients/create", (201, SIGNED))
     api.on("DELETE /swarmlet/clients/ci", (204, None))
     api.on("GET /swarmlet/clients", [SIGNED])
@@ -205,7 +205,9 @@ def test_whoami_shows_the_limit_the_expiry_and_the_last_use(api, cli):
 
 
 @pytest.mark.parametrize(("role", "is_kept"), [("deployer", False), ("admin", True)])
-def test_a_deployer_builds_with_its_own_engine_after_the_printed_line(monkeypatch, role, is_kept):
+def test_a_deployers_build_ignores_a_docker_host_that_points_at_the_manager(
+    monkeypatch, role, is_kept
+):
     address = contexts.parse_host("tcp://m1", Path())
     monkeypatch.setenv("DOCKER_HOST", str(address))
     client = SimpleNamespace(path=address, find=lambda _path: {"Role": role})

@@ -196,7 +196,7 @@ def report(api, route, *nodes):
     api.on("GET /swarmlet/routes", msgspec.to_builtins(RoutesReport((route,), nodes)))
 
 
-def test_list_counts_the_selected_nodes_and_notes_what_the_list_of_problems_lacks(api, cli):
+def test_list_counts_the_selected_nodes_and_notes_failed_certificates_and_proxies(api, cli):
     failed = CertificateReport("failed", "failed", message="the CA refused")
     route = msgspec.structs.replace(WORKING, certificate=failed)
     report(api, route, RUNNING, BROKEN, NodeProxyReport("w2", ProxyState.EXCLUDED))
@@ -245,7 +245,7 @@ def test_service_with_a_faulty_route_does_not_run_as_asked(api, cli, topic, is_h
         ({"serving_nodes": (), "problems": ("no node serves it",)}, "note"),
     ],
 )
-def test_doctor_judges_each_proxy_and_leaves_routes_to_the_list(api, cli, changes, result):
+def test_doctor_fails_a_broken_proxy_and_only_notes_a_faulty_route(api, cli, changes, result):
     report(api, msgspec.structs.replace(WORKING, **changes), RUNNING, BROKEN)
     findings = route_findings(cli.app(), ProblemReport(), cluster=True)
     assert [finding.result for finding in findings] == ["ok", "problem", result]

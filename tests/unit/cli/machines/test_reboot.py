@@ -1,4 +1,4 @@
-"""``node reboot`` with machines that are not real: no program is run, and there is no ssh."""
+"""``node reboot`` with fake machines: no program is run, and there is no ssh."""
 
 from unittest.mock import Mock
 
@@ -115,22 +115,22 @@ def test_nodes_take_turns_and_the_leader_hands_over_last(cli, make, log):
     assert [host.document["Spec"]["Labels"] for host in hosts] == [{}] * 3
 
 
-@pytest.mark.parametrize(("option", "status"), [("--dry-run", 0), ("--all", None)])
-def test_the_plan_comes_first_and_changes_nothing(cli, api, make, option, status):
+@pytest.mark.parametrize("options", [["--dry-run"], []], ids=["dry run", "unconfirmed"])
+def test_the_plan_comes_first_and_changes_nothing(cli, api, make, options):
     _, worker = make("mgr-1", "wrk-1")
     worker.outlook["Interrupted"] = ["db, until the node is back"]
-    result = cli("node", "reboot", "--all", option)
+    result = cli("node", "reboot", "--all", *options)
     assert result.out.splitlines() == [
         "wrk-1: interrupts db, until the node is back",
         "mgr-1: interrupts no service",
         "mgr-1: no quorum while it reboots: tasks run on, but nothing can change",
     ]
-    assert result.status == 0 if status == 0 else "add --yes" in result.err
+    assert (result.status == 0, "add --yes" in result.err) == (bool(options), not options)
     assert {request.method for request in api.requests} == {"GET"}
 
 
 @pytest.mark.parametrize("words", [[], ["--all", "wrk-1"], ["--all", "--timeout", "soon"]])
-def test_mistakes_are_refused_before_any_call(cli, api, make, words):
+def test_wrong_arguments_are_refused_before_any_request(cli, api, make, words):
     assert cli("node", "reboot", *words).status == 2
     assert api.requests == []
 
@@ -146,7 +146,7 @@ def test_mistakes_are_refused_before_any_call(cli, api, make, words):
         ("refuses", "inhibited", 2),
     ],
 )
-def test_it_stops_at_a_node_that_does_not_return_and_goes_on_later(
+def test_reboot_stops_at_a_node_that_does_not_return_and_resumes_there(
     cli, make, log, fate, message, times
 ):
     _, second, _ = hosts = make("wrk-1", "wrk-2", "wrk-3")
@@ -165,14 +165,14 @@ def test_it_stops_at_a_node_that_does_not_return_and_goes_on_later(
     assert [(host.availability, host.progress) for host in hosts] == [("active", None)] * 3
 
 
-def test_an_unfinished_turn_ends_before_another_begins(cli, make, log):
+def test_a_node_whose_reboot_was_interrupted_comes_first(cli, make, log):
     make("wrk-1", "wrk-2")
     assert cli("node", "reboot", "-y", "wrk-2", "--run", "false").status
     assert cli(*ALL).status == 0
     assert rebooted(log) == ["wrk-2", "wrk-1"]
 
 
-def test_a_node_of_a_run_long_ago_is_rebooted_again(cli, make, log):
+def test_a_node_that_was_rebooted_long_ago_is_rebooted_again(cli, make, log):
     (host,) = make("wrk-1")
     host.document["Spec"]["Labels"] = {PROGRESS.name: Reboot(done_at=1).encode()}
     assert cli(*ALL).status == 0
@@ -180,7 +180,9 @@ def test_a_node_of_a_run_long_ago_is_rebooted_again(cli, make, log):
 
 
 @pytest.mark.parametrize("availability", ["drain", "pause"])
-def test_what_a_person_has_set_stays_also_through_a_stop(cli, make, log, availability):
+def test_a_drained_or_paused_node_stays_so_after_an_interrupted_reboot(
+    cli, make, log, availability
+):
     (host,) = make("wrk-1")
     host.document["Spec"]["Availability"] = availability
     assert cli(*ALL, "--run", "false").status
@@ -201,7 +203,7 @@ def test_a_failed_command_is_repeated_although_the_machine_has_rebooted(cli, mak
     assert host.progress.held == {"db": [1]}
 
 
-def test_the_next_node_waits_until_all_serves_again(cli, make, log):
+def test_the_next_node_waits_until_all_services_have_recovered(cli, make, log):
     first, _ = make("wrk-1", "wrk-2")
     first.document["Spec"]["Availability"] = "pause"
     first.outlook["Lacking"] = ["db (2 of 3 serve)"]
@@ -213,7 +215,7 @@ def test_the_next_node_waits_until_all_serves_again(cli, make, log):
     assert rebooted(log) == ["wrk-1", "wrk-2"]
 
 
-def test_a_budget_holds_the_node_before_anything_is_stopped(cli, make, log):
+def test_a_node_is_not_drained_while_a_budget_forbids_it(cli, make, log):
     (host,) = make("wrk-1")
     host.outlook["Waiting"] = ["db.1 waits for db.2"]
     assert "error: db.1 waits for db.2" in cli(*ALL, "--timeout=1m").err
@@ -285,6 +287,7 @@ def test_a_locked_node_of_another_cluster_does_not_get_the_key(cli, make):
     (host,) = make("mgr-1")
     host.node_id, host.key, host.is_locked = "other", "SWMKEY-1-x", True
     assert "its state and ID are locked other" in cli(*ALL).err
+    assert host.is_locked
 
 
 def test_an_older_manager_is_refused(cli, api, make, log):

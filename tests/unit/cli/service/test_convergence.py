@@ -306,7 +306,7 @@ def test_ps_no_trunc_names_the_unmet_constraint(api, cli):
 
 
 @pytest.mark.parametrize(("state", "status"), [("starting", 9), ("updating", 0)])
-def test_a_task_that_never_listens_ends_the_wait_unless_an_update_judges_it(
+def test_waiting_for_a_task_that_never_listens_fails_except_during_an_update(
     api, cli, monkeypatch, state, status
 ):
     monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)

@@ -145,12 +145,14 @@ def test_doctor_notes_a_second_machine_with_a_nodes_identity(api, cli):
     assert "swarmlet leave --force" in done.out
 
 
-def test_doctor_does_not_take_a_state_that_differs_for_a_second_machine(api, cli):
+def test_doctor_does_not_report_a_diverged_manager_as_a_cloned_node(api, cli):
     worker = swarm.node("wrk-1")
     api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": STATE_DIFFERS}}])
     api.on(f"GET /swarmlet/nodes/{W}/swarmlet/host", shaped(HERE))
     api.on("GET /swarmlet/network/check", report())
-    assert "identity" not in cli("doctor", "--cluster").out
+    output = cli("doctor", "--cluster", "--format", "{{.Where}} {{.Check}}").out
+    assert "wrk-1 kernel" in output
+    assert "identity" not in output
 
 
 def test_doctor_warns_of_an_older_node_and_still_checks_its_networks(api, cli):

@@ -10,7 +10,7 @@ from swarmlet.model.objects import Author, ScalingStatus, Service, TaskState
 from swarmlet.model.specs import Role
 from swarmlet.model.stacks import decode_spec
 from swarmlet.model.volumes.requests import NodeVolume
-from swarmlet.state import commands, formats, fsm
+from swarmlet.state import commands, formats
 from swarmlet.state.access import grants_of
 
 from tests.fakes.deployers import (
@@ -42,12 +42,7 @@ def write(world, spec, author=DEPLOYER):
         author=author,
         grants_version=grants_of(store, "shop").version if is_deployer else None,
     )
-    apply(world, store.format, command)
-
-
-def apply(world, level, *listed):
-    batch = commands.Batch(at=world.now, commands=listed, format=level)
-    assert not any(fsm.apply(world.store, batch, world.store.index + 1))
+    world.ok_in_format(store.format, command)
 
 
 def on(*constraints):
@@ -121,7 +116,7 @@ def test_a_sleeping_service_may_wake_on_the_manager_that_has_its_data(world):
     assert not confinement.needs_workers(world.store, asleep)
 
 
-def test_a_deployer_cannot_wait_for_a_future_manager_but_an_admin_can_choose_one(world):
+def test_only_an_admin_can_pin_a_task_to_a_node_that_later_joins_as_a_manager(world):
     write(world, spec := shop_spec(template=on("node.id==m2")))
     promote(world, "m2")
     assert nodes(world) == []
@@ -138,7 +133,7 @@ def test_a_grant_opens_the_managers_without_a_deployment(world):
     assert nodes(world) == ["m1", "w1"]
 
 
-def test_the_loops_look_at_the_managers_again_when_a_worker_comes_or_goes(world):
+def test_the_managers_count_as_changed_when_the_only_worker_leaves_or_joins(world):
     write(world, shop_spec())
     world.store.take_change()
     world.ok(commands.DeleteNode(id="w1", expect=world.store.node("w1").version))
@@ -155,7 +150,7 @@ def test_the_loops_look_at_the_managers_again_when_a_worker_comes_or_goes(world)
     "fields",
     [{}, PORT, {"labels": {"swarmlet.http.hosts": "a.localhost", "swarmlet.http.port": "80"}}],
 )
-def test_a_service_without_a_network_meets_only_its_own_stack(world, grants, fields):
+def test_a_service_without_a_network_joins_the_implicit_network_of_its_stack(world, grants, fields):
     world.ok(grant(world.store, grants))
     write(world, shop_spec(**fields))
     assert networks(world) == ["shop_implicit"]
@@ -193,7 +188,7 @@ def test_a_removed_service_keeps_its_closed_host_until_its_tasks_have_ended(worl
         ("shop_prod", DEPLOYER, "--volume shop_prod_data", "w1"),
     ],
 )
-def test_a_deployer_gets_no_backup_of_a_volume_that_a_forgotten_stack_has_labelled(
+def test_a_deployer_cannot_adopt_a_volume_with_the_label_of_a_removed_stack(
     world, label, author, granted, node
 ):
     world.ok(grant(world.store, granted))
@@ -214,11 +209,11 @@ def constraints(spec):
     return spec.task_template.effective_placement.constraints
 
 
-def test_the_additions_of_an_older_release_leave_the_spec_and_its_history(older):
+def test_an_upgrade_removes_the_implicit_constraint_from_the_spec_and_its_history(older):
     write(older, first := shop_spec(template=on("node.id!=w9")))
     write(older, second := shop_spec(template=on("node.id!=w8")))
     assert constraints(older.found().spec) == ("node.id!=w8", "node.role==worker")
-    apply(older, formats.V0_4)
+    older.ok_in_format(formats.V0_4)
     assert older.found().spec == second
     assert decode_spec(older.store.history("web")[-1].before) == first
     assert decode_spec(older.store.deployments["shop"][-1].changes["shop_web"].before) == first
@@ -226,23 +221,25 @@ def test_the_additions_of_an_older_release_leave_the_spec_and_its_history(older)
     assert confinement.needs_workers(older.store, older.found())
 
 
-def test_a_service_that_an_older_release_removed_comes_back_without_the_additions(older):
+def test_an_upgrade_removes_the_implicit_constraint_from_removed_services_too(older):
     write(older, spec := shop_spec(template=on("node.id!=w9")))
-    apply(older, formats.V0_3, commands.DeleteService(id="web", author=DEPLOYER))
-    apply(older, formats.V0_4)
+    older.ok_in_format(formats.V0_3, commands.DeleteService(id="web", author=DEPLOYER))
+    older.ok_in_format(formats.V0_4)
     changes = [entry.changes["shop_web"] for entry in older.store.deployments["shop"]]
     stored = [decode_spec(data) for change in changes for data in (change.before, change.after)]
     assert list(filter(None, stored))[-1] == spec
 
 
-def test_tasks_of_an_older_release_outlive_the_upgrade_and_the_last_worker(older, monkeypatch):
+def test_tasks_of_an_older_release_survive_the_upgrade_and_a_promotion_of_their_node(
+    older, monkeypatch
+):
     write(older, shop_spec())
     monkeypatch.setattr(
-        older, "do", lambda *listed: [apply(older, formats.V0_3, *listed)] * len(listed)
+        older, "do", lambda *listed: [older.ok_in_format(formats.V0_3, *listed)] * len(listed)
     )
     before = running(older)
     monkeypatch.undo()
-    apply(older, formats.V0_4)
+    older.ok_in_format(formats.V0_4)
     promote(older, "w1")
     assert running(older) == before != {}
 
@@ -258,20 +255,20 @@ def test_tasks_of_an_older_release_outlive_the_upgrade_and_the_last_worker(older
 def test_a_constraint_that_a_user_wrote_stays(older, author, written):
     write(older, shop_spec(template=on(*written)), author)
     write(older, shop_spec(template=on(*written), Mode=replicas(2)))
-    apply(older, formats.V0_4)
+    older.ok_in_format(formats.V0_4)
     assert constraints(older.found().spec) == written
 
 
-def test_a_service_that_an_admin_had_taken_back_stays_on_the_managers(older):
+def test_a_service_that_an_admin_wrote_last_may_use_managers_after_the_upgrade(older):
     write(older, shop_spec())
     write(older, shop_spec(), ADMIN)
-    apply(older, formats.V0_4)
+    older.ok_in_format(formats.V0_4)
     assert not confinement.needs_workers(older.store, older.found())
 
 
 def test_an_older_service_leaves_the_ingress_network_when_its_tasks_are_replaced(older):
     write(older, shop_spec())
-    apply(older, formats.V0_4)
+    older.ok_in_format(formats.V0_4)
     write(older, replace(older.found().spec, mode=shop_spec(Mode=replicas(2)).mode))
     assert networks(older) == ["ingress"]
     assert "shares the network ingress" in list(confinement.notes(older.store, older.found()))[-1]

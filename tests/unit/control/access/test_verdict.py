@@ -485,7 +485,7 @@ def test_a_service_has_no_name_in_a_shared_network_that_other_stacks_may_look_up
 @pytest.mark.parametrize(
     "labels", [{}, {"swarmlet.policy.to": "outside", "swarmlet.policy.mode": "count"}]
 )
-def test_beside_an_older_manager_the_spec_closes_the_host(world, labels):
+def test_a_deployers_spec_gets_the_closed_host_label_while_a_manager_is_older(world, labels):
     spec, world.store.format = shop_spec(labels=labels), formats.V0_3
     assert verdict.confine(world.store, spec).labels["swarmlet.policy.host"] == "closed"
     assert not judge(world, spec)
@@ -502,7 +502,7 @@ def test_only_a_grant_opens_the_host_to_a_deployers_service(world, key, text):
     assert "swarmlet.policy.host" not in verdict.confine(world.store, shop_spec()).labels
 
 
-def test_an_alias_cannot_take_a_foreign_name_by_its_case(world):
+def test_an_alias_is_refused_if_it_differs_from_a_foreign_name_only_in_case(world):
     world.ok(grant(world.store, "--network proxy"))
     world.service(Service(id="tool", spec=shop_spec("shop_tool", labels=BLOG)))
     assert judge(world, shop_spec(**networks("id-proxy", Aliases=["shop_Tool"])))
@@ -561,7 +561,7 @@ def constraints(world, spec):
     return verdict.confine(world.store, spec).task_template.effective_placement.constraints
 
 
-def test_beside_an_older_manager_the_spec_keeps_tasks_off_the_managers(world):
+def test_a_deployers_spec_gets_a_worker_constraint_while_a_manager_is_older(world):
     assert verdict.confine(world.store, shop_spec()) == shop_spec()
     assert constraints(world, shop_spec()) == ("node.role==worker",)
     world.ok(grant(world.store, "--managers", stack="blog"))

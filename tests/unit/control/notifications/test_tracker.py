@@ -118,7 +118,7 @@ def test_an_outage_comes_before_the_lost_node_that_caused_it(world):
     assert node.effects == ()
 
 
-def test_a_silence_of_the_cause_covers_an_outage(world):
+def test_silencing_a_node_also_silences_the_outage_that_it_causes(world):
     proxy = node_problem(ProblemKind.PROXY_FAILED, world.store.node("a"), "")
     route = ClusterProblem.of(ProblemKind.ROUTE_UNSERVED, "web", "")
     world.measured = [proxy, replace(route, caused_by=(proxy.id,))]
@@ -145,7 +145,7 @@ def test_an_effect_that_outlasts_its_cause_is_reported_a_minute_later(world):
     assert world.watch(20) == [WEB]
 
 
-def test_a_problem_that_gets_worse_is_reported_again_but_once(world):
+def test_a_problem_that_becomes_an_outage_is_reported_once_more(world):
     world.service(a_service(replicas=3, placement=ONE_EACH))
     assert world.watch(100) == [WEB]
     messages = []
@@ -338,8 +338,8 @@ def test_heartbeats_stop_only_if_a_problem_could_reach_nobody(world):
 
 
 @pytest.mark.parametrize("form", [ReceiverForm.SLACK, ReceiverForm.HEARTBEAT])
-def test_the_others_learn_of_a_receiver_of_messages_that_keeps_failing(world, form):
-    """A heartbeat has its own monitor, and an open problem could stop it for good."""
+def test_a_failing_receiver_is_reported_to_the_others_unless_it_is_a_heartbeat(world, form):
+    """A heartbeat has its own monitor, and an open problem could stop the heartbeats for good."""
     world.add("chat", form)
     world.ok(RecordDelivery(name="chat", expect=world.store.receivers["chat"].version, error="no"))
     told = [[("problem", "receiver-failing/chat")]] * (form is ReceiverForm.SLACK)
@@ -347,7 +347,7 @@ def test_the_others_learn_of_a_receiver_of_messages_that_keeps_failing(world, fo
 
 
 @pytest.mark.parametrize(("gap", "messages"), [(30, [DOWN]), (40, [])])
-def test_a_gap_as_long_as_the_grace_of_a_correction_delays_no_message(world, gap, messages):
+def test_a_recovery_of_half_a_minute_does_not_delay_the_notification(world, gap, messages):
     world.node_state("a", NodeState.DOWN)
     world.watch(40)
     world.node_state("a", NodeState.READY)

@@ -25,7 +25,7 @@ DAY = 24 * 3600 * SECOND
         (0.5, 0.49, ""),
     ],
 )
-def test_a_certificate_is_a_problem_only_around_its_end(life, age, end):
+def test_a_client_certificate_is_a_problem_only_around_its_expiry(life, age, end):
     client = ApiClient(name="ci", serial="1", created_at=0, expires_at=int(life * DAY), roots=())
     view = SimpleNamespace(cluster=SimpleNamespace(api_clients=(client,)))
     titles = [problem.title for problem in client_problems(view, int(age * DAY))]

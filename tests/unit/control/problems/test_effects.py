@@ -1,8 +1,7 @@
-"""Ways in which applications fail, and ways of working that only look like them."""
+"""Which failures of applications are listed as problems, and which harmless states are not."""
 
 import pytest
 from swarmlet.control.problems import measured
-from swarmlet.control.problems.listing import find_problems
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
 from swarmlet.model.https.requests import RequestCounts, RouteLoad
 from swarmlet.model.listeners import HostListeners, Listener
@@ -13,7 +12,8 @@ from swarmlet.model.specs import Availability, Placement, PortConfig, RestartPol
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import PutImage, UpdateSchedule
 
-from tests.fakes.world import World, a_job, a_network, a_node, a_service, result_of
+from tests.fakes.world import World, a_job, a_network, a_node, a_service
+from tests.unit.control.problems.test_listing import problems
 
 PORTS = (PortConfig(target_port=80, published_port=8000, publish_mode="host"),)
 DOWN = "name-web is down: 0 of 1 tasks serve"
@@ -25,10 +25,6 @@ def world():
     world = World()
     world.nodes(a_node("a"), a_node("b"))
     return world
-
-
-def problems(world):
-    return result_of(find_problems(world.store, world.now))
 
 
 def titles(world):
@@ -71,7 +67,7 @@ def test_a_service_that_has_used_up_its_restarts_with_exit_code_0_is_down(world)
 
 
 @pytest.mark.parametrize(("ports", "listed"), [(PORTS, ["name-web.1 keeps crashing"]), ((), [])])
-def test_only_a_server_may_not_end_with_0_every_few_minutes(world, ports, listed):
+def test_repeated_exits_with_0_are_crashes_only_if_the_service_has_ports(world, ports, listed):
     start(world, ports=ports)
     for _ in range(3):
         world.pass_time(300)
@@ -205,7 +201,7 @@ SKIPPED, STOPPED, MISSED = RunState.SKIPPED, RunState.STOPPED, RunState.MISSED
     ],
 )
 @pytest.mark.parametrize("schedule", ["@daily UTC", ""], ids=["active", "suspended"])
-def test_scheduled_work_that_is_not_done_is_a_problem(world, runs, command, schedule):
+def test_a_scheduled_job_whose_runs_hang_or_are_missed_is_a_problem(world, runs, command, schedule):
     world.service(a_job(labels={"swarmlet.schedule": "@daily"}))
     world.pass_time(30 * HOUR)
     records = tuple(
@@ -259,7 +255,7 @@ def test_only_requests_that_succeed_end_the_problem_of_a_route():
 @pytest.mark.parametrize(
     ("size", "age", "is_listed"), [(40, 60, True), (20, 1, False), (900, 90 * 24 * HOUR, False)]
 )
-def test_a_log_without_a_limit_is_judged_by_its_pace(world, size, age, is_listed):
+def test_an_unlimited_log_is_listed_if_it_would_soon_fill_the_disk(world, size, age, is_listed):
     log = UnlimitedLog(
         task_id=start(world).id, size=size * MIB, age=age * SECOND, free=20_000 * MIB
     )
@@ -305,7 +301,9 @@ def test_a_volume_with_other_options_is_listed_while_its_task_runs(world):
     ("labels", "port", "is_listed"),
     [({}, 8000, True), ({}, 8001, False), ({"swarmlet.publish.override": "true"}, 8000, False)],
 )
-def test_a_port_of_a_hosts_program_is_listed_unless_that_is_meant(world, labels, port, is_listed):
+def test_a_published_port_that_a_host_program_uses_is_listed_unless_overridden(
+    world, labels, port, is_listed
+):
     world.networks(a_network("ingress"))
     start(world, ports=(PortConfig(target_port=80, published_port=8000),), labels=labels)
     host = HostListeners("a", "10.0.0.1", [Listener("tcp", port, "nginx")])
@@ -342,7 +340,7 @@ def test_each_fault_of_a_route_is_listed(world, ready, faults, title):
     assert (problem and problem.title) == title
 
 
-def test_a_proxy_that_runs_with_a_fault_is_listed_and_a_suspicion_is_not():
+def test_a_running_proxy_is_listed_for_a_problem_but_not_for_a_hint():
     closed = NodeProxyReport(
         "a", ProxyState.RUNNING, problem="443/tcp is refused", advice="open it"
     )
@@ -351,7 +349,7 @@ def test_a_proxy_that_runs_with_a_fault_is_listed_and_a_suspicion_is_not():
 
 
 @pytest.mark.parametrize(("before", "listed"), [("bad:1", [DOWN]), ("app:1", [])])
-def test_a_correction_that_does_not_start_leaves_no_gap_in_an_outage(world, before, listed):
+def test_an_outage_stays_listed_while_the_update_that_should_end_it_starts(world, before, listed):
     world.fates |= {"bad:1": TaskState.FAILED, "slow:1": TaskState.STARTING}
     start(world)
     for image in (before, "slow:1"):

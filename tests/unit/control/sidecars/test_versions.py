@@ -1,4 +1,4 @@
-"""A main service and its sidecars are updated, released and taken back as one version."""
+"""A main service and its sidecars are updated, released and rolled back as one version."""
 
 import pytest
 from msgspec.structs import replace
@@ -104,7 +104,7 @@ def test_stable_group_restarts_its_old_sidecar_during_a_release(world, canary):
 
 
 @pytest.mark.parametrize("how", ["shop_web", "shop_log", "stack", "crash"])
-def test_release_goes_back_with_all_members(world, canary, how):
+def test_a_rollback_of_a_release_restores_the_main_service_and_its_sidecar(world, canary, how):
     if how == "stack":
         world.start_rollback()
     elif how == "crash":
@@ -119,7 +119,7 @@ def test_release_goes_back_with_all_members(world, canary, how):
 
 @pytest.mark.parametrize("images", [("bad", "log:2"), ("web:2", "bad")])
 @pytest.mark.parametrize("actions", [("rollback", "pause"), ("rollback", "rollback")])
-def test_failure_of_either_member_takes_both_back(world, images, actions):
+def test_a_failure_of_the_main_service_or_its_sidecar_rolls_both_back(world, images, actions):
     world.deploy(log(action=actions[1]), web(action=actions[0]))
     world.deploy(log(images[1], actions[1]), web(images[0], actions[0]))
     world.tick(60)
@@ -138,7 +138,7 @@ def test_old_groups_keep_their_sidecar_while_the_main_service_is_paused(world):
 @pytest.mark.parametrize("labels", [{}, IN_STEPS])
 @pytest.mark.parametrize("image", ["bad", "stuck"])
 @pytest.mark.parametrize("is_added", [True, False])
-def test_broken_sidecar_takes_an_atomic_deployment_back(world, labels, image, is_added):
+def test_a_broken_sidecar_rolls_back_an_atomic_deployment(world, labels, image, is_added):
     world.deploy(*[log()] * (not is_added), web(labels=labels))
     before = groups(world), world.images()
     world.deploy(log(image), web("web:2", labels=labels), atomic=True, timeout=90)
@@ -172,6 +172,7 @@ def test_stack_rollback_removes_a_working_sidecar_last(world):
     world.deploy(web())
     world.deploy(log(), web("web:2"))
     world.start_rollback()
+    assert "web:2" in world.running_images("shop_web")
     while "web:2" in world.running_images("shop_web"):
         assert "shop_log" in world.images()
         world.tick()
@@ -190,7 +191,7 @@ def test_atomic_deployment_prunes_a_broken_sidecar_first(world):
     assert (groups(world), world.states()[-1]) == ([("web:1",)] * 2, "succeeded")
 
 
-def test_stack_without_replicas_goes_back_with_its_sidecar(world):
+def test_a_stack_rollback_restores_the_sidecar_of_a_service_with_0_replicas(world):
     world.deploy(log(), web(replicas=0))
     world.deploy(log("log:2"), web("web:2", replicas=0))
     world.roll_back_stack()
@@ -209,7 +210,7 @@ def test_update_of_a_companion_replaces_whole_groups(world, image, result):
     assert first.id not in {task.id for task in world.wanted("shop_web")}
 
 
-def test_updates_stay_apart_while_a_manager_is_older(world):
+def test_a_sidecar_is_updated_independently_while_a_manager_is_older(world):
     world.deploy(log(), web(labels=IN_STEPS))
     world.send(log("log:2"), web("web:2", labels=IN_STEPS))
     world.store.format = formats.V0_3
@@ -232,7 +233,7 @@ def test_update_of_a_sidecar_waits_for_the_budget_of_its_main_service(world):
 @pytest.mark.parametrize(
     ("labels", "warns"), [({}, True), ({"swarmlet.volumes.policy": "move"}, False)]
 )
-def test_volume_of_a_sidecar_is_as_safe_as_its_main_service_says(world, labels, warns):
+def test_the_volume_of_a_sidecar_has_the_volume_policy_of_its_main_service(world, labels, warns):
     world.nodes(current_node("n2"))
     world.write(web(labels=labels))
     assert bool(list(volume_warnings(world.store, with_volume(log()).spec))) is warns

@@ -43,7 +43,7 @@ def test_one_failed_service_rolls_back_an_atomic_deployment(world, action):
     assert world.running_images("web") == world.running_images("worker") == ["app:1"] * 2
 
 
-def test_a_deployment_fails_if_its_update_went_on_and_only_old_tasks_run(world):
+def test_a_deployment_fails_if_its_update_continued_and_only_old_tasks_run(world):
     update = UpdateConfig(parallelism=1, order="start-first", failure_action="continue")
     world.deploy(member("web", "bad", update=update), member("worker"), atomic=True)
     assert world.states() == ["succeeded", "failed", "succeeded"]

@@ -91,7 +91,7 @@ def test_the_limit_of_a_log_is_read_from_both_engines(config, limit):
     assert (rotation and rotation[1:]) == limit
 
 
-def test_an_engine_with_one_file_gets_the_whole_limit_for_it():
+def test_an_engine_that_keeps_one_log_file_gets_the_whole_limit_as_its_size():
     assert default_rotation({"tag": "x"}, 500, has_files=False) == {"tag": "x", "max-size": "500"}
 
 

@@ -347,7 +347,9 @@ def test_an_event_tells_two_images_of_one_name_apart(old, new, expected):
     assert list(api_board._changes({"image.old": old, "image.new": new})) == [expected]
 
 
-async def test_the_loss_of_a_node_is_no_event_of_its_tasks(backend, dashboard, autojump_clock):
+async def test_the_loss_of_a_node_causes_no_events_for_its_tasks(
+    backend, dashboard, autojump_clock
+):
     [task] = tasks(backend, service(backend))
     await dashboard.until(lambda line: line.rows.tasks)
     status = replace(backend.store.node(task.node_id).status, state=NodeState.DOWN)

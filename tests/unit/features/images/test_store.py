@@ -246,7 +246,7 @@ async def test_a_damaged_copy_is_dropped_and_repaired_from_another_node(rig):
     assert (rig.store("m1") / "blobs" / DIGEST).read_bytes() == LAYER
 
 
-async def test_an_only_layer_that_is_damaged_is_lost_until_the_next_push(rig):
+async def test_a_damaged_layer_without_a_copy_counts_as_lost_until_the_next_push(rig):
     rig.set(copies="1")
     await rig.push(LAYER)
     store, part = rig.nodes["m1"].store, mock.Mock(running=rig.nodes["m1"])

@@ -31,7 +31,7 @@ async def texts(api, query="", caller=LOCAL_ADMIN):
     )
 
 
-async def test_requests_of_all_nodes_are_merged_searched_and_kept_from_others(api, nodes):  # noqa: F811
+async def test_requests_of_all_nodes_are_merged_searched_and_hidden_from_other_stacks(api, nodes):  # noqa: F811
     shop, bank = await routed(api, "shop"), await routed(api, "bank")
     for number, node in enumerate((nodes.one, nodes.two, nodes.one, nodes.two)):
         add(node, shop, number)

@@ -419,7 +419,7 @@ async def test_a_search_finds_a_tab_as_the_spaces_that_it_looks_like(api, nodes)
 
 
 @pytest.mark.parametrize("buffer", [200, 1_000_000])
-async def test_a_tail_counts_whole_lines_and_marks_a_part(api, nodes, monkeypatch, buffer):
+async def test_a_tail_counts_whole_lines_and_marks_one_that_is_cut(api, nodes, monkeypatch, buffer):
     monkeypatch.setattr(task_log, "TAIL_BUFFER", buffer)
     task, piece = await nodes.one.start(), b"x" * 16_384
     for line in ((1, "first"), *[(2, piece)] * 9, (2, "end"), *[(3, piece)] * 3, (3, "end")):

@@ -26,5 +26,5 @@ async def test_each_problem_counts_once_and_other_series_are_zero():
 
 
 @pytest.mark.parametrize("lack", ["leads", "has_reported"])
-async def test_there_is_no_count_of_what_was_not_checked(lack):
+async def test_only_a_leader_that_has_surveyed_the_nodes_exports_counts(lack):
     assert await samples(**{lack: False}) == {}

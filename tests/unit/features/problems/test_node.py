@@ -33,7 +33,7 @@ async def test_a_log_is_measured_unless_its_limit_fits_its_disk(tmp_path, option
     assert [log.size for log in (await finder._findings(None, "m1")).logs] == sizes
 
 
-async def test_a_flood_after_months_is_measured_at_its_own_pace_until_it_is_over(tmp_path):
+async def test_an_old_log_that_suddenly_grows_is_measured_by_its_recent_growth(tmp_path):
     (path := tmp_path / "log").write_text("abc")
     times = (100 * 86_400 * SECOND + minute * 60 * SECOND for minute in (0, 1, 11, 22))
     finder = finder_of(path, {}, times.__next__)

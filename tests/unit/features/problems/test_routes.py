@@ -15,7 +15,7 @@ def finder(backend):
     return backend.parts[ProblemFinder]
 
 
-async def test_a_cause_follows_its_worse_effect(api, finder):
+async def test_an_outage_is_listed_first_and_its_cause_directly_after_it(api, finder):
     other, cause, effect = (ClusterProblem.of(ProblemKind.NODE_DOWN, name, "") for name in "abc")
     finder.problems = [
         replace(effect, severity=Severity.OUTAGE, caused_by=(cause.id,)),

@@ -14,27 +14,25 @@ from tests.unit.features.logs.test_routes import nodes
 __all__ = ["nodes"]
 
 
-async def test_a_line_loses_its_colours_and_other_controls(browser, nodes):
-    await nodes.one.run_and_remove("web", (1, "\x1b[31mred\x1b[0m\u202e", 2))
+async def first_lines(browser):
     await browser.log_in()
     async with browser.tab() as tab:
         await tab.send("/services/web/logs")
         with trio.fail_after(60):
             while not (lines := (await tab.receive()).get("lines")):
                 pass
-    line = PageLine(*lines[0])
+    return [PageLine(*line) for line in lines]
+
+
+async def test_a_line_loses_its_colours_and_other_controls(browser, nodes):
+    await nodes.one.run_and_remove("web", (1, "\x1b[31mred\x1b[0m\u202e", 2))
+    line, *_ = await first_lines(browser)
     assert (line.name, line.is_stderr, line.text) == ("web.1", True, "red ")
 
 
-async def test_equal_lines_of_one_time_differ_for_the_browser(browser, nodes):
+async def test_identical_lines_with_one_timestamp_are_numbered(browser, nodes):
     await nodes.one.run_and_remove("web", (1, "retry"), (1, "retry"), (2, "retry"))
-    await browser.log_in()
-    async with browser.tab() as tab:
-        await tab.send("/services/web/logs")
-        with trio.fail_after(60):
-            while not (lines := (await tab.receive()).get("lines")):
-                pass
-    assert [PageLine(*line).place for line in lines] == [0, 1, 0]
+    assert [line.place for line in await first_lines(browser)] == [0, 1, 0]
 
 
 @pytest.mark.parametrize("position", [0, 3990, 3999, 7000, 20_000])

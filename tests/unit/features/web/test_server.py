@@ -359,7 +359,7 @@ async def test_an_admin_drains_and_activates_a_node(browser, backend):
         assert backend.store.node(node).spec.availability == availability
 
 
-async def test_a_route_whose_requests_fail_by_design_is_not_green():
+async def test_a_route_is_not_green_if_all_its_requests_fail_even_without_a_problem():
     row = RouteRow(id="r", name="shop.test", service="s", port=80, certificate="", requests=4)
     for errors, is_green in ((1, True), (4, False)):
         cluster = ClusterModel(routes={"r": replace(row, errors=errors)})

@@ -26,6 +26,6 @@ def test_space_after_a_comma_does_not_make_one_header_of_two(text, headers):
 
 
 @pytest.mark.parametrize("text", ["off", "no", "0", "./page.html", ""])
-def test_word_that_was_meant_otherwise_does_not_become_a_maintenance_page(text):
+def test_a_word_like_off_or_a_file_name_is_refused_as_a_maintenance_page(text):
     with pytest.raises(ValueError, match="true, false, or a page"):
         MAINTENANCE.parse(text)

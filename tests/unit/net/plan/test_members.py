@@ -59,11 +59,11 @@ def test_the_name_leads_to_a_member_that_does_not_serve(reached, node):
     assert reached(member(OLD, node=node)) == {OLD}
 
 
-def test_a_task_that_serves_hides_its_successor(reached):
+def test_the_name_prefers_a_serving_task_to_its_starting_successor(reached):
     assert reached(member(OLD, serving=True), member(NEW)) == {OLD}
 
 
-def test_a_member_that_stops_hides_a_successor_that_waits_for_it(reached):
+def test_the_name_prefers_a_stopping_task_to_a_successor_without_a_process(reached):
     assert reached(member(OLD), member(NEW, no_process=True)) == {OLD}
 
 
@@ -94,7 +94,7 @@ def test_published_ports_and_the_proxy_do_not_reach_a_member_that_does_not_serve
     assert list(map(str, rules)) == ["fib saddr type local return", f"dnat to {OLD}"]
 
 
-def test_a_lone_task_in_a_shard_is_no_member():
+def test_an_unready_replica_gets_no_traffic_although_it_is_alone_in_its_shard():
     others = [member(f"10.0.1.2{slot}", slot, serving=True, node=1) for slot in (2, 3)]
     with mock.patch.object(shards, "SHARD_SIZE", 2):
         assert by_virtual_address(member(OLD), *others) == {"10.0.1.22", "10.0.1.23"}

@@ -264,8 +264,9 @@ def test_format_of_0_3_stores_a_route_without_its_options(allow):
 def stored_by_0_3(*services):
     world = routing_world()
     world.store.format = formats.V0_3
-    puts = tuple(PutService(service=service, expect=0) for service in services)
-    apply(world.store, decode(encode(puts, world.now, formats.V0_3)), world.store.index + 1)
+    world.ok_in_format(
+        formats.V0_3, *(PutService(service=service, expect=0) for service in services)
+    )
     return world
 
 
@@ -274,7 +275,7 @@ def open_routes(world):
     return [p.reason for p in found if p.headline == "a route of service name-web is open"]
 
 
-def test_guard_that_0_3_stored_is_called_open_and_holds_as_soon_as_format_8_begins():
+def test_a_guard_that_0_3_ignored_is_a_problem_until_the_upgrade_enforces_it():
     world = stored_by_0_3(routed("web", SHOP, allow="::1"), routed("plain", "b.test"))
     (reason,) = open_routes(world)
     assert "open without their guards: a manager runs an older release" in reason
@@ -286,14 +287,14 @@ def test_guard_that_0_3_stored_is_called_open_and_holds_as_soon_as_format_8_begi
 
 
 @pytest.mark.parametrize("labels", [{"allow": "nonsense"}, {"allow": "::1", "hsts": "nonsense"}])
-def test_route_with_a_malformed_option_that_0_3_stored_is_still_called_open(labels):
+def test_a_route_of_0_3_with_a_malformed_option_stays_listed_as_unguarded(labels):
     world = stored_by_0_3(routed("web", SHOP, **labels))
     world.do()
     (reason,) = open_routes(world)
     assert "nonsense" in reason
 
 
-def test_route_beside_a_guarded_one_that_is_not_served_is_not_called_open():
+def test_a_guarded_route_that_is_not_served_is_not_listed_as_unguarded():
     world = routing_world()
     world.service(a_service(labels=route_labels(SHOP, maintenance="false") | ADMIN))
     world.store.put_routes("web", world.store.routes.of("web")[:1])

@@ -158,14 +158,14 @@ def test_invalid_window_counts_as_no_reply_and_is_not_requested_again(server, re
     assert len(server.requests) == 2
 
 
-def test_renewal_names_its_predecessor_unless_the_ca_refuses_that(server):
+def test_a_renewal_names_the_replaced_certificate_unless_the_ca_refuses_that(server):
     server.session.read_directory()
     server.replies["newOrder"] = [(409, {}, error("alreadyReplaced", "it is")), PLACED]
     assert server.session.new_order("a.test", CHAIN) == "the order"
     assert [order.get("replaces") for order in signed(server, "payload")] == [CHAIN_ID, None]
 
 
-def test_ca_without_windows_is_told_of_no_predecessor(server):
+def test_a_ca_without_renewal_info_is_not_told_of_the_replaced_certificate(server):
     del server.replies["dir"][2]["renewalInfo"]
     server.session.read_directory()
     server.replies["newOrder"] = PLACED

@@ -43,7 +43,9 @@ async def dns(rig, monkeypatch):
     return rig
 
 
-async def test_names_of_the_domain_take_turns_with_lego_and_delay_no_other(dns, autojump_clock):
+async def test_dns_challenges_run_one_at_a_time_and_do_not_delay_http_challenges(
+    dns, autojump_clock
+):
     hosts = [WILDCARD, "example.com", *(f"{name}.example.com" for name in "abc")]
     await dns.route(",".join([*hosts, "zexample.com"]))
     await trio.sleep(30)
@@ -53,7 +55,7 @@ async def test_names_of_the_domain_take_turns_with_lego_and_delay_no_other(dns, 
     assert {dns.status(host).issuer for host in hosts} == {"Memory CA"}
 
 
-async def test_successor_repeats_the_run_of_a_lost_leader(dns, autojump_clock):
+async def test_a_new_leader_repeats_the_dns_challenge_of_a_lost_one(dns, autojump_clock):
     await dns.route(WILDCARD)
     await trio.sleep(30)
     dns.elect()
@@ -62,7 +64,9 @@ async def test_successor_repeats_the_run_of_a_lost_leader(dns, autojump_clock):
 
 
 @pytest.mark.parametrize("remedy", ["renew", "settings"])
-async def test_user_need_not_wait_for_a_run_that_hangs(dns, autojump_clock, remedy):
+async def test_a_renewal_or_a_new_setting_ends_a_run_of_lego_that_hangs(
+    dns, autojump_clock, remedy
+):
     dns.lego.seconds = DAYS
     await dns.route(WILDCARD)
     await trio.sleep(30)
@@ -166,7 +170,9 @@ async def test_credentials_are_only_in_the_environment_and_no_file_stays(
         ("https://ann:pw@dns.test", "pw"),
     ],
 )
-async def test_message_has_the_last_entry_of_the_log_without_credentials(install, value, printed):
+async def test_a_failure_shows_the_last_entry_of_legos_log_without_credentials(
+    install, value, printed
+):
     log = f"2030/01/01 00:00:00 [INFO] early\n2030/01/01 00:00:01 failed:\n\t?key={printed} 60"
     install(f"sys.exit({log!r})")
     problem = await failure(TOKEN=value, DESEC_TTL="60")

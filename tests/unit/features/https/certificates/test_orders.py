@@ -123,7 +123,7 @@ async def retry(rig):
     await trio.sleep(30)
 
 
-async def test_only_a_renewal_at_the_same_ca_names_its_predecessor(acme, autojump_clock):
+async def test_only_a_renewal_at_the_same_ca_names_the_replaced_certificate(acme, autojump_clock):
     await acme.route(HOST)
     await trio.sleep(61 * DAYS)
     await acme.configure(directory="https://other.invalid/directory")
@@ -139,7 +139,7 @@ async def test_short_certificate_is_renewed_after_half_of_its_life(acme, autojum
 
 
 @pytest.mark.parametrize("pointing", ["", "it points elsewhere"])
-async def test_abandoned_name_fails_once_a_day_in_the_long_run(
+async def test_a_name_whose_orders_keep_failing_is_ordered_once_a_day(
     acme, autojump_clock, misdirection, monkeypatch, pointing
 ):
     monkeypatch.setattr(orderer, "CHECK_PAUSES", (DAYS, DAYS))
@@ -152,7 +152,7 @@ async def test_abandoned_name_fails_once_a_day_in_the_long_run(
 
 
 @pytest.mark.parametrize("is_retried", [True, False])
-async def test_polling_hint_of_a_day_blocks_neither_the_user_nor_the_order(
+async def test_a_pending_order_is_polled_soon_although_the_ca_asks_to_wait_a_day(
     acme, autojump_clock, is_retried
 ):
     acme.ca.reply = RemoteOrder(retry_after=DAY, error="no route to host (connection)")
@@ -174,7 +174,7 @@ async def test_polling_hint_of_a_day_blocks_neither_the_user_nor_the_order(
         AcmeProblem("this account is paused; end that at our page", is_rate_limit=True),
     ],
 )
-async def test_wait_that_is_no_dated_limit_holds_the_leader_but_not_the_user(
+async def test_a_manual_retry_skips_the_cas_wait_unless_it_is_a_rate_limit_with_an_end(
     acme, autojump_clock, problem
 ):
     acme.ca.problems["new_order"] = problem
@@ -186,7 +186,9 @@ async def test_wait_that_is_no_dated_limit_holds_the_leader_but_not_the_user(
     assert acme.status(HOST).state == "ready"
 
 
-async def test_limit_of_duplicates_names_no_domain_and_holds_only_its_name(acme, autojump_clock):
+async def test_a_rate_limit_for_duplicate_certificates_blocks_only_that_host_name(
+    acme, autojump_clock
+):
     words = "too many certificates (5) already issued for this exact set of identifiers"
     acme.ca.problems["new_order"] = rate_limit(words, 34)
     await acme.route(HOST)
@@ -475,7 +477,7 @@ async def test_check_of_a_name_sends_nothing_to_a_link_local_address(addresses, 
     assert "no CA can reach" in await orderer.misdirection(HOST, "thumbprint")
 
 
-async def test_proxies_answer_a_name_s_challenges_only_during_its_orders(acme, autojump_clock):
+async def test_proxies_answer_the_challenges_of_a_name_only_during_its_orders(acme, autojump_clock):
     def is_answered(host):
         return all(host not in proxy.certificates.settled for proxy in acme.proxies.values())
 

@@ -175,7 +175,7 @@ async def test_a_public_wildcard_needs_acme_dns_whose_secret_cannot_be_removed(a
 @pytest.mark.parametrize(
     "labels", [{"swarmlet.acme.dns": "a.de=desec:dns"}, {"swarmlet.http.proxy-protocol": "::1"}]
 )
-def test_new_setting_waits_for_older_managers_but_one_that_they_stored_blocks_nothing(labels):
+def test_an_older_manager_prevents_adding_a_new_setting_but_not_keeping_it(labels):
     view, spec = SimpleNamespace(format=formats.V0_3), ClusterSpec(labels=labels)
     with pytest.raises(FailedPrecondition, match="older release"):
         require_usable_settings(view, ClusterSpec(), spec)

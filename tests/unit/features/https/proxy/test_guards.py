@@ -22,7 +22,7 @@ def basic(text):
     return [("authorization", b"Basic " + base64.b64encode(text.encode()))]
 
 
-async def test_only_allowed_addresses_enter_whatever_they_claim(rig):
+async def test_only_allowed_addresses_are_admitted_whatever_their_headers_claim(rig):
     rig.set_peer(trusted_proxies=("127.0.0.30/32",))
     await rig.add_service("web", rig.route("a.test", allow="127.0.0.8/30,2001:db8::/32"))
     await rig.settle()
@@ -34,7 +34,7 @@ async def test_only_allowed_addresses_enter_whatever_they_claim(rig):
         assert await rig.served_by("a.test", source="127.0.0.30", headers=headers) == result
 
 
-async def test_range_has_no_address_of_the_other_family(rig):
+async def test_an_allowed_range_matches_only_addresses_of_its_ip_version(rig):
     rig.set_peer(trusted_proxies=(INSIDE, "198.51.100.0/24"))
     await rig.add_service(
         "web", rig.route("four.test", allow="192.0.2.0/24"), rig.route("six.test", allow="::/0")
@@ -52,7 +52,7 @@ async def test_range_has_no_address_of_the_other_family(rig):
             assert reply.status == (200 if host == admitted else 403), (chain, host)
 
 
-async def test_range_of_a_network_policy_has_no_address_of_the_other_family(rig):
+async def test_a_range_of_a_network_policy_matches_only_addresses_of_its_ip_version(rig):
     rig.set_peer(trusted_proxies=(INSIDE,))
     for name, rule in (("four", "192.0.2.0/24"), ("all", "outside")):
         policy = NetworkPolicy(sources=FROM.parse(rule))
@@ -129,7 +129,7 @@ async def test_refused_request_reaches_no_canary_and_wakes_no_service(rig):
     assert rig.received == ["idle", "web.2"]
 
 
-async def test_guard_holds_on_a_connection_from_before_it(rig):
+async def test_a_new_guard_also_applies_to_an_open_connection(rig):
     await rig.add_service("web", rig.route("a.test"))
     await rig.settle()
     async with rig.connect() as client:
@@ -155,7 +155,7 @@ async def add_login(rig):
     await rig.settle()
 
 
-async def test_login_service_is_asked_about_the_true_request_and_names_the_user(rig):
+async def test_the_login_service_gets_no_forged_header_and_names_the_user(rig):
     await add_login(rig)
     forged = ("X-Forwarded-Uri", "X-Forwarded-Host", "X-Original-URL", "X-Original-Method")
     headers = [(name, "forged") for name in (*forged, "Remote_User", "Remote-Groups")]

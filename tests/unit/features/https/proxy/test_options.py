@@ -11,10 +11,10 @@ from tests.unit.features.https.proxy.test_requests import values
 
 pytestmark = NEEDS_HAPROXY
 
-INSIDE = "127.0.0.9"
+OTHER_CLIENT = "127.0.0.9"
 
 
-async def test_headers_are_set_and_removed_as_text_also_in_the_proxy_s_own_answers(rig):
+async def test_headers_are_set_literally_also_in_the_proxys_own_answers(rig):
     text = "a, b=\"c\" 'd' #e $HOME \\ %[src] 100% if { x }"
     route = rig.route(
         "a.test",
@@ -31,7 +31,7 @@ async def test_headers_are_set_and_removed_as_text_also_in_the_proxy_s_own_answe
     reply = await rig.get("a.test", tls=True, headers=headers)
     assert (values(reply, "x-in"), values(reply, "cookie")) == ([text], [])
     assert "server" not in reply.headers
-    for answer in (reply, await rig.get("a.test", tls=True, source=INSIDE)):
+    for answer in (reply, await rig.get("a.test", tls=True, source=OTHER_CLIENT)):
         assert answer.headers["x-out"] == text
         assert answer.headers["strict-transport-security"] == "max-age=31536000"
 
@@ -100,7 +100,11 @@ async def test_rate_is_limited_for_each_client_and_route(rig):
     await rig.settle()
     assert [await rig.served_by("a.test") for _ in range(4)] == ["web.1"] * 3 + [429]
     assert (await rig.get("a.test")).headers["retry-after"] == "3600"
-    assert await rig.served_by("a.test", source=INSIDE) == await rig.served_by("b.test") == "web.1"
+    assert (
+        await rig.served_by("a.test", source=OTHER_CLIENT)
+        == await rig.served_by("b.test")
+        == "web.1"
+    )
 
 
 async def test_maintenance_page_is_answered_as_written_without_any_task_and_is_no_error(rig):

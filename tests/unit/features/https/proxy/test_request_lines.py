@@ -16,7 +16,7 @@ async def texts(rig, count):
     return sorted(re.sub(r" \d+B \d+ms", "", text) for _, _, text in rig.lines)
 
 
-async def test_lines_say_why_the_proxy_answered_and_others_need_the_option(rig):
+async def test_the_proxys_own_errors_are_always_logged_and_other_requests_by_option(rig):
     await rig.add_service(
         "web",
         rig.route("a.test", log="true"),

@@ -258,7 +258,7 @@ async def test_only_named_balancers_speak_the_proxy_protocol_and_their_clients_f
     assert await rig.served_by("shop.test", source="127.0.0.20") == "web.1"
 
 
-async def test_request_that_ends_each_task_is_repeated_once(rig):
+async def test_a_request_that_crashes_its_task_is_retried_only_once(rig):
     rig.set_service("web", rig.route("shop.test"))
     for number in range(5):
         await rig.add_task(f"web.{number}")

@@ -56,7 +56,7 @@ def test_totals_continue_over_a_reload_even_if_the_new_counters_are_higher(proxy
     [({"hrsp_4xx": 3, "cli_abrt": 3}, 3), ({"hrsp_4xx": 3}, 0), ({"ok": 3, "cli_abrt": 3}, 0)],
     ids=["gave up waiting", "not found", "left a stream"],
 )
-def test_a_client_that_gave_up_waiting_has_got_no_answer(proxy, growth, unanswered):
+def test_a_request_whose_client_gave_up_waiting_counts_as_unanswered(proxy, growth, unanswered):
     proxy.read(stot=3, **growth)
     assert proxy.meter.totals[ROUTE].unanswered == unanswered
 
