@@ -18,6 +18,7 @@ class ProblemKind(enum.StrEnum):
     QUORUM_AT_RISK = "quorum-at-risk"
     DISK_FULL = "disk-full"
     RESTART_NEEDED = "restart-needed"
+    POLICY_UNENFORCED = "policy-unenforced"
     PROXY_FAILED = "proxy-failed"
     SERVICE_UNHEALTHY = "service-unhealthy"
     ROUTE_UNSERVED = "route-unserved"
@@ -85,6 +86,11 @@ _NEW_KINDS: Final = {
         _WARNING,
         "the daemon of node {} needs a restart",
         "on {}: sudo systemctl restart swarmletd",
+    ),
+    ProblemKind.POLICY_UNENFORCED: (
+        _WARNING,
+        "node {} does not enforce network policies in full",
+        "swarmlet network doctor",
     ),
     ProblemKind.ROUTE_FAILING: (_DEGRADED, "{} answers with errors", "swarmlet service logs {}"),
     ProblemKind.SERVICE_UNREACHABLE: (
@@ -229,6 +235,7 @@ class NodeFindings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     restart_reason: str = ""
+    policy_problem: str = ""
     logs: tuple[UnlimitedLog, ...] = ()
     lost_blobs: frozenset[str] = frozenset()
     memory_kills: dict[str, int] = {}

@@ -148,6 +148,13 @@ class Forwarder:
         return self.logger.failure
 
     @property
+    def policy_problem(self) -> str:
+        """Why this node may not enforce all network policies, or ""."""
+        if self.failure and any(service.policy for service in self._tables.services.values()):
+            return f"it cannot apply its rules: {self.failure}"
+        return self.seal_problem
+
+    @property
     def engine_has_rules(self) -> bool:
         return self._facts.accept_chain == ENGINE_CHAIN
 

@@ -217,6 +217,18 @@ def test_doctor_warns_while_the_tc_filter_of_a_policy_cannot_be_installed(lan):
     assert "bpf" in host.space.run("tc", "filter", "show", "dev", name, "egress")
 
 
+def test_ports_with_another_programs_qdisc_keep_their_traffic(lan):
+    lan.settle()
+    for host in lan.hosts.values():
+        links = json.loads(host.space.run("ip", "-j", "link", "show", "type", "veth"))
+        names = [link["ifname"] for link in links if "master" in link]
+        for name in names:
+            host.space.run("tc", "qdisc", "add", "dev", name, "ingress")
+        host.give(with_policy(lan.tables, "api"))
+        assert not any(host.space.run("tc", "filter", "show", "dev", n, "ingress") for n in names)
+    assert is_served(lan.containers["api2"].space, DB, 80)
+
+
 def test_link_local_addresses_are_no_way_around_a_policy(lan):
     lan.task("bad1", 1, Attachment("red", "10.10.9.15"))
     lan.give()

@@ -103,6 +103,7 @@ class ProblemFinder(NodePart):
     async def _findings(self, _request: None, _caller: str) -> NodeFindings:
         usage, now = self._context.agent.usage_collector, self._context.now()
         running, kills = list(usage.running()), dict(usage.memory_kills)
+        policy_problem = self._context.agent.networking.policy_problem()
 
         def unlimited_logs() -> Iterator[UnlimitedLog]:
             for task, container in (pair for pair in running if pair[1].log_path):
@@ -116,6 +117,7 @@ class ProblemFinder(NodePart):
             logs = list(unlimited_logs())
             return NodeFindings(
                 restart_reason=RestartNeeded.last_reason,
+                policy_problem=policy_problem,
                 logs=(*logs, *self._recent_growth(logs, now)),
                 lost_blobs=frozenset(self._context.part(NodeImages).lost_blobs()),
                 memory_kills={ident: abs(now - at) for ident, at in kills.items()},

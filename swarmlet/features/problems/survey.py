@@ -44,6 +44,7 @@ NODE_FINDINGS: Final = NodeMethod[None, NodeFindings]("node-findings", None, Nod
 
 _OF_FINDINGS: Final = (
     ProblemKind.RESTART_NEEDED,
+    ProblemKind.POLICY_UNENFORCED,
     ProblemKind.LOG_UNLIMITED,
     ProblemKind.IMAGE_LOST,
 )
@@ -109,6 +110,8 @@ class NodeSurvey:
         found += measured.image_problems(view, node, findings.lost_blobs)
         if findings.restart_reason:
             found.append(node_problem(ProblemKind.RESTART_NEEDED, node, findings.restart_reason))
+        if findings.policy_problem:
+            found.append(node_problem(ProblemKind.POLICY_UNENFORCED, node, findings.policy_problem))
         old = (
             i for i, p in self._found.items() if p.kind in _OF_FINDINGS and node.id in p.node_ids
         )

@@ -1,5 +1,6 @@
 """Makes network policies hold for idle connections and without our tables; reads refusals."""
 
+import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -75,6 +76,13 @@ _SEAL: Final = (
 _FILTER: Final = f"egress pref {VNI}"
 _TC: Final = ("tc", "-force", "-batch", "-")
 
+#: A port gets its filter only if it has got the qdisc. Another program's ``ingress`` qdisc would
+#: take the filter, and drop what the container sends.
+_SEAL_COMMANDS: Final = (
+    "qdisc replace dev {} clsact\n",
+    f'filter replace dev {{}} {_FILTER} handle 1 bpf direct-action bytecode "{_SEAL}"\n',
+)
+
 
 async def seal(commands: CommandRunner, old: ForwardingPlan | None, new: ForwardingPlan) -> str:
     """Give new bridge ports a filter that outlasts ``nft flush ruleset``, and then passes nothing.
@@ -82,27 +90,35 @@ async def seal(commands: CommandRunner, old: ForwardingPlan | None, new: Forward
     Returns what a failure means, or "". ``old`` is None after one, so that all ports are retried.
     """
     sealed = {port.number for port in old.host.ports.values()} if old and old.policies else set()
-    script = "".join(
-        f"qdisc replace dev {name} clsact\n"
-        f'filter replace dev {name} {_FILTER} handle 1 bpf direct-action bytecode "{_SEAL}"\n'
-        for name, port in new.host.ports.items()
-        if port.number not in sealed
-    )
-    try:
-        if script and new.policies:
-            await commands.check_output(*_TC, stdin=script)
-    except ForwardingFailed as exc:
-        if "Cannot find device" not in exc.message:  # a container has ended meanwhile
+    ports = [name for name, port in new.host.ports.items() if port.number not in sealed]
+    errors = dict[str, str]()
+    for command in _SEAL_COMMANDS if new.policies else ():
+        errors |= await _run_for_ports(commands, command, [p for p in ports if p not in errors])
+    for port, error in errors.items():
+        if "Cannot find device" not in error:  # a container has ended meanwhile
             if old:
-                log.warning("forwarding-not-sealed", reason=exc.message)
-            return f"a flush of the firewall would suspend network policies: {exc.message}"
+                log.warning("forwarding-not-sealed", reason=f"{port}: {error}")
+            return f"a flush of the firewall would suspend network policies: tc on {port}: {error}"
     return ""
 
 
+async def _run_for_ports(commands: CommandRunner, command: str, ports: list[str]) -> dict[str, str]:
+    """Run a command of tc for each port, and return the errors by port."""
+    if not ports:
+        return {}
+    try:
+        output = await commands.run(*_TC, stdin="".join(map(command.format, ports)))
+    except ForwardingFailed as exc:
+        return dict.fromkeys(ports, exc.message)
+    text = " ".join(output.stderr.decode(errors="replace").split())
+    errors = {
+        ports[int(n) - 1]: why for why, n in re.findall(r"(.*?) ?Command failed -:(\d+) ?", text)
+    }
+    return errors or dict.fromkeys(ports if output.status else (), text)
+
+
 async def unseal(commands: CommandRunner, ports: Iterable[str]) -> None:
-    if script := "".join(f"filter del dev {name} {_FILTER}\n" for name in ports):
-        with suppress(ForwardingFailed):  # without tc there are no seals
-            await commands.run(*_TC, stdin=script)
+    await _run_for_ports(commands, f"filter del dev {{}} {_FILTER}\n", list(ports))
 
 
 # --- refusals -------------------------------------------------------------------------------------

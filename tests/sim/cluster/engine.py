@@ -294,7 +294,7 @@ def _copy(document):
 class Kernel:
     """A fake forwarder and resolver that applies tables at once, and simulates no packets."""
 
-    failure = ""
+    failure = policy_problem = ""
     engine_has_rules, engine_rules_gone = True, False
     may_get_ports = True
 

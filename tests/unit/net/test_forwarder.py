@@ -11,6 +11,7 @@ from swarmlet.errors import ForwardingFailed, TunnelFailed
 from swarmlet.model.forwarding import (
     Attachment,
     ForwardingTables,
+    NetworkPolicy,
     PeerRecord,
     Reachability,
     ServiceRecord,
@@ -276,6 +277,21 @@ async def test_a_failed_kernel_change_is_retried_until_it_succeeds(
     await rig.forwarder.wait_applied()
     assert rig.forwarder.logger.failure == ""
     assert "10.1.0.9" in rig.kernel.links.routes
+
+
+@pytest.mark.parametrize("policy", [None, NetworkPolicy(sources=())])
+async def test_rules_that_cannot_be_applied_leave_policies_unenforced(
+    rig, nursery, autojump_clock, policy
+):
+    rig.nft.refuse, plain = lambda _: True, tables()
+    await nursery.start(rig.forwarder.run)
+    services = {"s": replace(plain.services["s"], policy=policy)}
+    rig.forwarder.set_tables(replace(plain, services=services))
+    await trio.sleep(LAST_RETRY)
+    assert ("it is broken" in rig.forwarder.policy_problem) == bool(policy)
+    rig.nft.refuse, rig.forwarder.seal_problem = lambda _: False, "no tc"
+    rig.forwarder.logger.failure = ""
+    assert rig.forwarder.policy_problem == "no tc"
 
 
 async def test_a_refused_incremental_change_falls_back_to_replacing_the_tables(rig, nursery):

@@ -19,6 +19,7 @@ def finder_of(path, options, now, lost=()):
     host = {"LogConfig": {"Type": "json-file", "Config": options}}
     container = parse_container({"Id": "c", "LogPath": str(path), "HostConfig": host})
     agent, images = mock.Mock(), mock.Mock(NodeImages, lost_blobs=lambda: lost)
+    agent.networking.policy_problem.return_value = "tc is missing"
     agent.usage_collector.memory_kills = {"t": 0}
     agent.usage_collector.running.return_value = [(mock.Mock(task_id="t"), container)]
     return ProblemFinder(feature_context(nodes=mock.Mock(), agent=agent, now=now, parts=[images]))
@@ -45,6 +46,11 @@ async def test_an_old_log_that_suddenly_grows_is_measured_by_its_recent_growth(t
 
 async def test_a_node_reports_the_ages_of_its_kills_for_memory(tmp_path):
     assert (await finder_of(tmp_path, {}, lambda: 7)._findings(None, "m1")).memory_kills == {"t": 7}
+
+
+async def test_a_node_reports_why_it_does_not_enforce_policies(tmp_path):
+    findings = await finder_of(tmp_path, {}, lambda: 1)._findings(None, "m1")
+    assert findings.policy_problem == "tc is missing"
 
 
 async def test_a_node_reports_the_blobs_that_its_store_has_lost(tmp_path):

@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.errors import Unavailable
@@ -82,11 +83,15 @@ async def test_a_route_without_a_proxy_follows_from_it_and_ends_only_when_served
     assert [len(await problems()) for _ in range(2)] == [2, 0]
 
 
-async def test_a_needed_restart_stays_listed_while_its_node_does_not_answer(autojump_clock):
+@pytest.mark.parametrize(
+    ("field", "kind"),
+    [("restart_reason", "restart-needed"), ("policy_problem", "policy-unenforced")],
+)
+async def test_a_finding_stays_listed_while_its_node_does_not_answer(autojump_clock, field, kind):
     world = World()
     world.nodes(a_node("a"))
     answers = [
-        NodeFindings(restart_reason="its files have changed"),
+        NodeFindings(**{field: "a reason"}),
         Unavailable("no"),
         NodeFindings(),
     ]
@@ -94,7 +99,7 @@ async def test_a_needed_restart_stays_listed_while_its_node_does_not_answer(auto
         world, mock.AsyncMock(return_value=disks(50)), findings=mock.Mock(side_effect=answers)
     )
     kinds = [[problem.kind for problem in await problems()] for _ in answers]
-    assert kinds == [["restart-needed"], ["restart-needed"], []]
+    assert kinds == [[kind], [kind], []]
 
 
 async def test_errors_from_the_time_without_a_task_are_no_problem_of_the_route(autojump_clock):
