@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, cast
+from weakref import WeakKeyDictionary
 
 import msgspec
 import trio
@@ -160,6 +161,8 @@ class Auditor:
         self._running: dict[Exchange, AuditedRequest] = {}
         #: The container and the stack of the latest execs, by their IDs.
         self._execs = RecentExecs[tuple[str, str]]()
+        #: For each connection, the name in its latest refused reads, and their actions.
+        self._refused_reads = WeakKeyDictionary[object, tuple[str, set[str]]]()
 
     def backend_for(self, exchange: Exchange) -> Backend:
         """The backend through which a request's handler must act."""
@@ -188,11 +191,21 @@ class Auditor:
         finally:
             self._running.pop(exchange, None)
             refused = self._refused_object(exchange, caller, error)
-            if refused or (request and is_begun):
+            if (request and is_begun) or (refused and not self._tries_next_kind(exchange)):
                 with trio.move_on_after(5, shield=True):  # also if the client has gone
                     entry = request.entry if request else await self._new_entry(exchange, caller)
                     self._end(entry, exchange, error, refused)
             error = None  # its traceback refers to this frame
+
+    def _tries_next_kind(self, exchange: Exchange) -> bool:
+        """Whether a refused read continues ``docker inspect``, which tries a name as each kind."""
+        action = self._action(exchange)
+        name, tried = self._refused_reads.get(exchange.connection, ("", set()))
+        is_read = action.name.endswith(".read") and bool(action.reference)
+        is_next = is_read and name == action.reference and action.name not in tried
+        tried = {*tried, action.name} if is_next else {action.name}
+        self._refused_reads[exchange.connection] = action.reference * is_read, tried
+        return is_next
 
     def _end(
         self,

@@ -9,8 +9,9 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, parse_option
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import Json, encode_filters, quote_segment
 from swarmlet.model.access.grants import KINDS
+from swarmlet.model.naming import STACK_LABEL
 
 _F = TypeVar("_F", bound=Callable[..., Any])
 
@@ -96,9 +97,10 @@ def ls(app: App, stack: str | None) -> None:
 
     With --quiet, each line has the arguments of grant add or grant rm for one grant.
     """
+    query = encode_filters(label=[f"{STACK_LABEL}={stack}"]) if stack else {}  # for the audit log
     rows = [
         row | {"ID": f"{row['Stack']} {_option(row['Kind'], row['Value'])}"}
-        for row in app.client.get("/swarmlet/grants")
+        for row in app.client.get("/swarmlet/grants", query)
         if stack in {None, row["Stack"]}
     ]
     print_table(app, COLUMNS, rows, key="ID")

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.common.message_codes import split_advice
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive
@@ -135,6 +136,9 @@ class ImageUpload:
                 for digest in queue:
                     self._upload(stream, archive, digest)
 
+        if is_limited(self._app):  # else each parallel upload would leave refusals in the audit log
+            with self._connect() as stream:
+                self._request(stream, "GET", f"blobs/uploads/{min(archive.blobs)}")
         self._stopped.clear()
         with ThreadPoolExecutor(PARALLEL_UPLOADS) as pool:
             try:

@@ -4,6 +4,7 @@ So the page passes the same permissions, filters, policy and audit log as every 
 """
 
 from collections.abc import Awaitable, Callable, Iterable
+from types import SimpleNamespace
 from typing import Any, Final, cast
 from urllib.parse import quote, urlencode
 
@@ -46,7 +47,7 @@ class _LocalExchange(Exchange):
     def __init__(self, method: str, target: str, body: bytes, receive: ChunkReceiver) -> None:
         headers = [("Host", "web"), ("User-Agent", "swarmlet-web")]
         super().__init__(
-            cast("Any", None),
+            cast("Any", SimpleNamespace(stream=self)),  # the auditor tells connections apart
             HttpRequest(h11.Request(method=method, target=target, headers=headers)),
             send_seconds=TIMEOUT,
             silence_seconds=TIMEOUT,

@@ -4,11 +4,14 @@ import gzip
 import io
 import json
 import tempfile
+from unittest import mock
 
 import pytest
 from swarmlet.cli.errors import BadValue, CliError, InvalidSpec
 from swarmlet.cli.images.archive import ImageArchive
-from swarmlet.cli.images.upload import archive_file, saved_image
+from swarmlet.cli.images.upload import ImageUpload, archive_file, saved_image
+from swarmlet.client.api import RemoteError
+from swarmlet.client.dial import TlsAddress
 from swarmlet.model.images.manifests import OCI_LAYER, OCI_MANIFEST, digest_of, parse_manifest
 
 from tests.fakes.images import attested, descriptor, image_blobs, index_of, oci_archive, tar_of
@@ -101,3 +104,13 @@ def test_a_compressed_archive_that_breaks_off_is_refused(tmp_path):
     (tmp_path / "x").write_bytes(gzip.compress(oci_archive(*image_blobs(b"layer")))[:-20])
     with pytest.raises(BadValue, match="cannot read the file"), archive_file(f"{tmp_path}/x"):
         pass
+
+
+def test_a_refused_push_of_a_remote_client_sends_one_request(monkeypatch):
+    app = mock.MagicMock()
+    app.client.path = mock.Mock(TlsAddress)
+    request = mock.Mock(side_effect=RemoteError(403, "refused", code="", advice=""))
+    monkeypatch.setattr(ImageUpload, "_request", request)
+    with pytest.raises(RemoteError):
+        ImageUpload(app, mock.Mock()).run(mock.Mock(blobs={"a": range(1), "b": range(2)}))
+    assert request.call_count == 1

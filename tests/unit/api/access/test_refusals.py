@@ -301,3 +301,24 @@ def test_a_web_session_of_a_deploy_only_client_is_deploy_only():
     assert (
         WebSession(name="ci", role=DEPLOY_ONLY.role, client=client, **times).caller("").deploy_only
     )
+
+
+async def test_an_inspection_that_tries_each_kind_of_object_is_one_refusal(api, ended):
+    kinds = ("/containers/{}/json", "/images/{}/json", "/volumes/{}", "/services/{}", "/tasks/{}")
+    targets = [kind.format(name) for name in ("bank_web", "bank_web", "bank_x") for kind in kinds]
+    async with connected(HttpServer(lambda exchange: api.handle(exchange, DEPLOYER))) as client:
+        for target in (*targets, "/services/bank_x/logs?stdout=1", "/secrets/bank_x"):
+            assert (await client.ask("GET", target)).status == 404
+    await ask_as(api, DEPLOYER, "GET", "/configs/bank_x")  # another command
+    assert [(entry.action, entry.object, entry.stack) for entry in ended] == [
+        *[("container.read", "bank_web", "bank")] * 2,
+        ("container.read", "bank_x", "bank"),
+        *((action, "bank_x", "bank") for action in ("service.logs", "secret.read", "config.read")),
+    ]
+
+
+async def test_a_list_of_another_stacks_grants_is_a_refusal(api, ended):
+    for stack, expected in (("shop", set()), ("bank", {"refused"})):
+        target = filtered("/swarmlet/grants", "label", f"{STACK_LABEL}={stack}")
+        await ask_as(api, DEPLOYER, "GET", target)
+        assert results(ended) == expected

@@ -40,3 +40,4 @@ def test_grant_ls_shows_one_stack_with_the_use_of_its_quota(api, cli):
     api.on("GET /swarmlet/grants", rows)
     assert cli("grant", "ls", "-q").out == "a --cpus 4\nb --cpus 4\n"
     assert cli("grant", "ls", "b").out.split()[4:] == ["b", "cpus", "4", "1.5"]
+    assert "namespace=b" in str(api.sent("GET /swarmlet/grants")[-1].query)  # for the audit log
