@@ -43,6 +43,7 @@ from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text, is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
 from swarmlet.state import formats
+from swarmlet.state.access import enforced_attachments
 from swarmlet.state.store import StoreView
 
 #: The topics that all nodes subscribe to. Every other topic is the identifier of a network.
@@ -162,7 +163,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         slot=task.slot,
         node=host.number,
         hostname=_hostname(view, task, host) or _default_hostname(task),
-        attachments=task.attachments,
+        attachments=enforced_attachments(view, task),
         serving=task.serves,
         weight=0 if is_canary else _weight(task),
         canary_weight=_weight(task) if is_canary else 0,
@@ -266,6 +267,8 @@ def _routes_for_nodes(view: StoreView, service_id: str) -> Iterator[RouteRecord]
 def _service_with_policy(view: StoreView, ident: str) -> ServiceRecord | None:
     service, guarded = view.service(ident), policy_record(view, ident)
     record = service_record(service, tuple(_routes_for_nodes(view, ident))) if service else None
+    if record and service:
+        record = replace(record, attachments=enforced_attachments(view, service))
     if record and guarded:
         return replace(record, policy=guarded.policy, host_ports=guarded.host_ports)
     return record or guarded

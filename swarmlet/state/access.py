@@ -1,18 +1,24 @@
 """Stores the grants of stacks, and marks the services that they confine."""
 
+from functools import partial
+
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.access.grants import CPUS, MEMORY, NO_GRANTS, OPEN_HOST, StackGrants
+from swarmlet.model.access.grants import ALIAS, CPUS, MEMORY, NO_GRANTS, OPEN_HOST, StackGrants
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.constraints import node_matches
+from swarmlet.model.forwarding import Attachment
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.network_policies.labels import with_closed_host
-from swarmlet.model.objects import THE_CLUSTER, Service
+from swarmlet.model.objects import THE_CLUSTER, Service, Task
+from swarmlet.model.placement import AFFINITY_LABELS
 from swarmlet.model.specs import Role, ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import claims, formats
 from swarmlet.state.commands import STALE, Outcome, PutGrants, PutService, Refusal
+from swarmlet.state.lookup import network_by_name
 from swarmlet.state.store import Store, StoreView, applies
 
 
@@ -34,6 +40,39 @@ def enforced_spec(view: StoreView, service: Service) -> ServiceSpec:
     grants = grants_of(view, stack_of(service.spec))
     is_closed = service.id in view.confined and not grants.of(OPEN_HOST)
     return with_closed_host(service.spec) if is_closed else service.spec
+
+
+def short_names(spec: ServiceSpec) -> set[str]:
+    """The names that lack the stack's prefix: the service's own, and those in its affinities."""
+    prefix = f"{stack_of(spec)}_"
+    partners = (name for label in AFFINITY_LABELS for name in label.get(spec.labels, ()))
+    return {n for n in (spec.name.removeprefix(prefix), *partners) if not n.startswith(prefix)}
+
+
+def drops_alias(view: StoreView, stack: str, network: str, alias: str) -> bool:
+    """Whether a deployer's short name is left out of a network, given by its ID or name."""
+    stored = network_by_name(view, network)
+    is_shared = stored is not None and stored.spec.labels.get(STACK_LABEL) != stack
+    return is_shared and not grants_of(view, stack).allows(ALIAS, alias)
+
+
+def enforced_attachments(view: StoreView, owner: Service | Task) -> tuple[Attachment, ...]:
+    """The networks of a service or a task, with the aliases that resolve there."""
+    service = view.service(owner.service_id) if isinstance(owner, Task) else owner
+    if service is None:
+        return tuple(replace(a, aliases=()) for a in owner.attachments)
+    if not (names := view.confined.get(service.id)):
+        return owner.attachments
+    is_dropped = partial(drops_alias, view, stack_of(service.spec))
+    return tuple(
+        replace(
+            a,
+            aliases=tuple(
+                n for n in a.aliases if n not in names or not is_dropped(a.network_id, n)
+            ),
+        )
+        for a in owner.attachments
+    )
 
 
 @applies
@@ -89,7 +128,10 @@ def record_write(
     """Mark a service that a deployer wrote. Under a quota, outdate the verdicts that lack it."""
     spec = command.service.spec
     if is_confined:
-        store.put(store.confined, command.service.id, value=True)
+        names = set(store.confined.get(command.service.id, ()))
+        if command.grants_version is not None:  # a rollback may bring the old spec back
+            names = {*short_names(spec), *(short_names(old.spec) if old else ())}
+        store.put(store.confined, command.service.id, tuple(sorted(names)))
     else:
         store.delete(store.confined, command.service.id)
     by_admin = command.grants_version is None and command.author not in (None, THE_CLUSTER)

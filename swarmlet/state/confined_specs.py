@@ -30,7 +30,7 @@ def mend(store: Store) -> None:
         is_by_deployer = spec.name in grants.confined
         is_closed = closes_host(spec.labels) and access.has_deployer(store, stack_of(spec))
         if is_closed or (is_by_deployer and (closes_host(spec.labels) or grants.of(OPEN_HOST))):
-            store.put(store.confined, service.id, value=True)
+            store.put(store.confined, service.id, ())
         if is_by_deployer:
             _mend_confined(store, service, grants)
     for stack, grants in sorted(store.grants.items()):  # a rollback brings removed services back

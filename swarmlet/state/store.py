@@ -166,7 +166,8 @@ class StoreView:
         #: The stacks that have used each name, by its kind (:mod:`.claims`).
         self.claims = KeyedTable(dict[str, tuple[str, ...]], since=formats.V0_4, watched=False)
         #: The services whose tasks a deployer controls, so that their networks are confined.
-        self.confined = KeyedTable(bool, since=formats.V0_4, watched=False)
+        #: Each has the short names that deployers wrote, which hold only inside its stack.
+        self.confined = KeyedTable(tuple[str, ...], since=formats.V0_4, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

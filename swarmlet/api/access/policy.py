@@ -77,14 +77,15 @@ async def admit(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Servic
 
 
 def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[str]:
-    """What a deployer's spec loses. A deployment has been told the limits of new services."""
-    if call.caller.is_admin:
-        return
+    """What a deployer's spec loses. A deployment has been told most of it by its check."""
     view = call.unfiltered.view()
-    yield from verdict.alias_warnings(view, spec)
-    if old is None and not call.query.get("deployment"):
-        yield from filter(None, [confinement.limits(view, stack_of(spec))])
-    elif old and not is_by_deployer(view, old.spec):
+    if call.caller.is_admin:
+        yield from verdict.alias_warnings(view, spec) if old and view.confined.get(old.id) else ()
+        return
+    if not call.query.get("deployment"):
+        yield from verdict.alias_warnings(view, spec)
+        yield from filter(None, [old is None and confinement.limits(view, stack_of(spec))])
+    if old and not is_by_deployer(view, old.spec):
         yield from confinement.takeover_warnings(view, spec, old)
 
 

@@ -78,20 +78,16 @@ def _priority(scope: StackScope, path: str, text: str) -> Denials:
         yield from scope.require(kinds.PRIORITY, text, path, reason)
 
 
-def foreign_partners(scope: StackScope, names: tuple[str, ...]) -> list[str]:
-    """The names in an affinity label that mean a service of another stack, or may come to."""
-
-    def is_own(name: str) -> bool:
-        own = f"{scope.stack}_{name}"
-        present = next(filter(scope.view.service_by_name, (own, name)), None)
-        return scope.owns(SERVICE, present or (name if name.startswith(f"{scope.stack}_") else own))
-
-    return [name for name in names if not is_own(name)]
-
-
 def _affinity(scope: StackScope, path: str, text: str) -> Denials:
-    for name in foreign_partners(scope, tuple(part.strip() for part in text.split(","))):
-        yield Denial(path, f"service {shorten(name)} does not belong to stack {scope.stack}")
+    """A name must not mean another stack's service. One that a deployer has written never will."""
+    stored, prefix = scope.view.service_by_name(scope.spec.name), f"{scope.stack}_"
+    confined = scope.view.confined.get(stored.id, ()) if stored else ()
+    for name in map(str.strip, text.split(",")):
+        meanings = (prefix + name,) if name in confined else (prefix + name, name)
+        absent = name if name.startswith(prefix) else prefix + name
+        yield from _own_service(
+            scope, path, next(filter(scope.view.service_by_name, meanings), absent)
+        )
 
 
 def _main_service(scope: StackScope, path: str, text: str) -> Denials:

@@ -67,24 +67,18 @@ def volume_groups(scope: StackScope) -> list[VolumeGroup]:
 # --- networks -----------------------------------------------------------------------------------
 
 
-def is_own_network(scope: StackScope, target: str) -> bool:
-    network = network_by_name(scope.view, target)
-    name = network.spec.name if network else target
-    return scope.owns(grants.NETWORK, name) and not (network and network.spec.ingress)
-
-
 def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment) -> Denials:
     """A network must be the stack's own, or granted. In a granted one, names need a grant too."""
-    target = attachment.target
-    if target == "none" or is_own_network(scope, target):
-        return
-    network = network_by_name(scope.view, target)
-    name = network.spec.name if network else target
+    network = network_by_name(scope.view, attachment.target)
+    name = network.spec.name if network else attachment.target
     if network and network.spec.ingress:
         yield Denial(f"{path}.Target", f"network {name} has the published tasks of all stacks")
         return
+    if name == "none" or scope.owns(grants.NETWORK, name):
+        return
     yield from _outside(scope, grants.NETWORK, name, f"{path}.Target")
-    names = {f"{path}.Aliases[{i}]": alias for i, alias in enumerate(attachment.aliases)}
+    short_name = scope.spec.name.removeprefix(f"{scope.stack}_")  # it does not resolve there
+    names = {f"{path}.Aliases[{i}]": a for i, a in enumerate(attachment.aliases) if a != short_name}
     if hostname := scope.spec.task_template.container.hostname:
         names["TaskTemplate.ContainerSpec.Hostname"] = hostname
     for field, alias in names.items():

@@ -9,10 +9,11 @@ from swarmlet.control.access import quota, references
 from swarmlet.control.access.confinement import avoids_managers, is_manager, latest_nodes
 from swarmlet.control.access.denials import Denial, Denials, StackScope, grant_remedy
 from swarmlet.control.access.fields import spec_denials
-from swarmlet.control.access.labels import foreign_partners
+from swarmlet.control.access.labels import label_denials
 from swarmlet.model import placement, sidecars
 from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST, WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, parse_constraint
+from swarmlet.model.labels import Place
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
@@ -20,7 +21,13 @@ from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.state import formats
-from swarmlet.state.access import is_bound_to_managers
+from swarmlet.state.access import (
+    drops_alias,
+    enforced_attachments,
+    grants_of,
+    is_bound_to_managers,
+    short_names,
+)
 from swarmlet.state.lookup import network_by_name
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
@@ -38,69 +45,68 @@ def _scope(view: StoreView, spec: ServiceSpec) -> StackScope:
 
 
 def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
-    """A deployer's spec without the names that reach beyond its stack.
+    """A deployer's spec as it is stored: unchanged, unless a manager has an older release.
 
-    Its affinities get the stack's prefix, and it loses the short name that ``stack deploy`` adds as
-    an alias in foreign networks.
+    Such a manager reads all limits from the spec (:mod:`swarmlet.state.confined_specs`).
     """
-    scope, template = _scope(view, spec), spec.task_template
+    if view.format >= formats.V0_4:
+        return spec
+    stack, template, names = stack_of(spec), spec.task_template, short_names(spec)
+
+    def without_short_name(attachment: NetworkAttachment) -> NetworkAttachment:
+        lost = _lost_alias(view, spec, attachment)
+        return replace(attachment, aliases=tuple(a for a in attachment.aliases if a != lost))
+
+    affinities = {
+        label.name: ",".join(f"{stack}_" * (name in names) + name for name in partners)
+        for label in placement.AFFINITY_LABELS
+        if (partners := label.read(spec.labels))
+        and not any(
+            label_denials(Place.SERVICE, _scope(view, spec), "", {label.name: ",".join(partners)})
+        )
+    }
+    rules = template.effective_placement
+    if avoids_managers(view, stack) and not _excludes_managers(rules.constraints):
+        rules = replace(rules, constraints=(*rules.constraints, WORKERS_ONLY))
+        template = replace(template, placement=rules)
     spec = replace(
         spec,
-        labels=spec.labels | _full_affinities(scope),
-        networks=_without_short_name(scope, spec.networks),
-        task_template=replace(template, networks=_without_short_name(scope, template.networks)),
+        labels=spec.labels | affinities,
+        networks=tuple(map(without_short_name, spec.networks)),
+        task_template=replace(template, networks=tuple(map(without_short_name, template.networks))),
     )
-    return spec if view.format >= formats.V0_4 else _for_older_managers(scope, spec)
+    return spec if grants_of(view, stack).of(OPEN_HOST) else network_policy.with_closed_host(spec)
 
 
-def _for_older_managers(scope: StackScope, spec: ServiceSpec) -> ServiceSpec:
-    """An older manager reads all limits from the spec (:mod:`swarmlet.state.confined_specs`)."""
-    rules = spec.task_template.effective_placement
-    if avoids_managers(scope.view, scope.stack) and not _excludes_managers(rules.constraints):
-        rules = replace(rules, constraints=(*rules.constraints, WORKERS_ONLY))
-        spec = replace(spec, task_template=replace(spec.task_template, placement=rules))
-    return spec if scope.grants.of(OPEN_HOST) else network_policy.with_closed_host(spec)
+def _lost_alias(view: StoreView, spec: ServiceSpec, attachment: NetworkAttachment) -> str:
+    """The short name that ``stack deploy`` adds as an alias, if a deployer's service loses it."""
+    name = spec.name.removeprefix(f"{stack_of(spec)}_")
+    is_lost = name in attachment.aliases and drops_alias(
+        view, stack_of(spec), attachment.target, name
+    )
+    return name if is_lost else ""
 
 
 def alias_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """The networks in which a deployer's service loses its short name."""
-    scope, short_name = _scope(view, spec), spec.name.removeprefix(f"{stack_of(spec)}_")
     for attachment in spec.effective_networks:
-        if _without_short_name(scope, (attachment,)) != (attachment,):
-            network = network_by_name(view, attachment.target)
+        network = network_by_name(view, attachment.target)
+        if network and (name := _lost_alias(view, spec, attachment)):
             yield (
-                f"in the shared network {network.spec.name if network else attachment.target}, "
-                f"{spec.name} loses its short name {short_name}; use the full name or a network of "
-                f"the stack, or {grant_remedy(scope.stack, ALIAS, short_name)}"
+                f"in the shared network {network.spec.name}, {spec.name} loses its short name "
+                f"{name}; use the full name or a network of the stack, or "
+                f"{grant_remedy(stack_of(spec), ALIAS, name)}"
             )
+
+
+def alias_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The lines of ``service why`` about a short name that does not resolve."""
+    if enforced_attachments(view, service) != service.attachments:
+        yield from alias_warnings(view, service.spec)
 
 
 def _excludes_managers(constraints: Iterable[str]) -> bool:
     return any(parse_constraint(text) in _NO_MANAGERS for text in constraints)
-
-
-def _full_affinities(scope: StackScope) -> dict[str, str]:
-    """A short name would mean a service outside the stack whenever the stack's own is missing."""
-    prefix, labels = f"{scope.stack}_", dict[str, str]()
-    for label in placement.AFFINITY_LABELS:
-        if (names := label.read(scope.spec.labels)) and not foreign_partners(scope, names):
-            full = (name if name.startswith(prefix) else prefix + name for name in names)
-            labels[label.name] = ",".join(full)
-    return labels
-
-
-def _without_short_name(
-    scope: StackScope, attachments: tuple[NetworkAttachment, ...]
-) -> tuple[NetworkAttachment, ...]:
-    short_name = scope.spec.name.removeprefix(f"{scope.stack}_")
-    if scope.grants.allows(ALIAS, short_name):
-        return attachments
-    return tuple(
-        attachment
-        if references.is_own_network(scope, attachment.target)
-        else replace(attachment, aliases=tuple(a for a in attachment.aliases if a != short_name))
-        for attachment in attachments
-    )
 
 
 # --- verdicts -----------------------------------------------------------------------------------

@@ -132,6 +132,9 @@ class PolicyIndex:
 
 
 def find_partner(view: StoreView, service: Service, name: str) -> Service | None:
-    partners = map(view.service_by_name, placement.full_names(service.spec, name))
-    partner = next(filter(None, partners), None)
+    names = placement.full_names(service.spec, name)
+    is_confined = name in view.confined.get(service.id, ())  # it means the stack's own, or none
+    partner = next(
+        filter(None, map(view.service_by_name, names[:1] if is_confined else names)), None
+    )
     return partner and (main_of(view, partner) or partner)  # a group counts as its main task

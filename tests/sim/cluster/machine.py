@@ -4,11 +4,13 @@ import contextvars
 import random
 import traceback
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
 import trio
+from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.server import Api
 from swarmlet.config import DaemonConfig
 from swarmlet.daemon import STOP_TIMEOUT, start_delay
@@ -251,8 +253,8 @@ class Machine:
     async def wait_ended(self) -> None:
         await self._ended.wait()
 
-    async def call(self, method: str, path: str, body: object = None) -> Answer:
-        """Send a request to this machine's API."""
+    async def call(self, method: str, path: str, body: object = None, caller=None) -> Answer:
+        """Send a request to this machine's API: as an admin, or with the rights of ``caller``."""
         process = self.process
 
         async def connect() -> trio.abc.HalfCloseableStream:
@@ -260,7 +262,9 @@ class Machine:
             if not (self.is_up and self.process is process):
                 raise EngineUnavailable("no daemon")
             client_end, server_end = memory_stream_pair()
-            process.start_soon(process.api.http.serve_stream, server_end)
+            api = process.api
+            server = HttpServer(partial(api.handle, caller=caller)) if caller else api.http
+            process.start_soon(server.serve_stream, server_end)
             return client_end
 
         data = b"" if body is None else msgspec.json.encode(body)

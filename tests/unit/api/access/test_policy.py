@@ -538,7 +538,7 @@ async def test_a_deployment_warns_that_its_alias_in_a_shared_network_is_dropped(
     spec = shop_json(template={"Networks": [{"Target": "proxy", "Aliases": ["web"]}]})
     checked = await shop.ok("POST", "/swarmlet/stacks/shop/check", {"Services": [spec]})
     assert "--open-host" in checked["Limits"]
-    for reply in (checked, await shop.write(spec)):
+    for reply in (checked, await shop.write(spec), await shop.write(spec, as_admin=True)):
         assert "shop_web loses its short name web" in reply["Warnings"][0]
 
 

@@ -2,8 +2,11 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control import forwarding
 from swarmlet.control.access import confinement, verdict
 from swarmlet.control.network_policies.records import policy_record
+from swarmlet.control.placement.preferences import find_partner
+from swarmlet.control.service_notes import service_notes
 from swarmlet.control.volumes import grouping
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, ScalingStatus, Service, TaskState
@@ -21,6 +24,7 @@ from tests.fakes.deployers import (
     shop_spec,
     shop_world,
     volume,
+    withdraw_all,
 )
 
 DEPLOYER, ADMIN = Author(client="ci"), Author(user="root")
@@ -274,3 +278,68 @@ def test_an_older_service_leaves_the_ingress_network_when_its_tasks_are_replaced
     assert "shares the network ingress" in list(confinement.notes(older.store, older.found()))[-1]
     write(older, shop_spec(template={"ForceUpdate": 1}))
     assert networks(older) == ["shop_implicit"]
+
+
+# --- short names ----------------------------------------------------------------------------------
+
+SHARED = {"Networks": [{"Target": name, "Aliases": ["web"]} for name in ("proxy", "shop_net")]}
+ANTI_AFFINITY = "swarmlet.placement.anti-affinity"
+
+
+def aliases(world):
+    """The aliases in each network, on which the records of the service and its task agree."""
+    records = (forwarding.find_record(world.store, ident) for ident in ("web", *running(world)))
+    service, task = ([a.aliases for a in record.attachments] for record in records)
+    assert service == task
+    return service
+
+
+def test_a_short_name_in_a_shared_network_follows_its_grant_and_stays_in_the_spec(world):
+    world.ok(grant(world.store, "--network proxy"))
+    write(world, spec := shop_spec(template=SHARED))
+    tasks = running(world)
+    assert (world.store.service("web").spec, aliases(world)) == (spec, [(), ("web",)])
+    assert "--alias web" in dict(service_notes(world.store, world.store.service("web")))["alias"]
+    world.ok(grant(world.store, "--alias web"))
+    assert (running(world), aliases(world)) == (tasks, [("web",), ("web",)])
+    assert "alias" not in dict(service_notes(world.store, world.store.service("web")))
+    world.ok(withdraw_all(world.store))
+    assert (running(world), aliases(world)) == (tasks, [(), ("web",)])
+
+
+def test_a_short_name_is_an_admins_until_a_deployer_writes_the_service(world):
+    write(world, spec := shop_spec(template=SHARED), ADMIN)
+    assert aliases(world) == [("web",), ("web",)]
+    for author in (DEPLOYER, ADMIN):
+        write(world, spec, author)
+        assert aliases(world) == [(), ("web",)]
+
+
+def test_the_tasks_of_a_removed_service_get_no_short_name_while_they_stop(world):
+    write(world, shop_spec(template=SHARED))
+    (task,) = running(world)
+    world.ok(commands.DeleteService(id="web"))
+    assert not any(a.aliases for a in forwarding.find_record(world.store, task).attachments)
+
+
+def test_a_deployers_affinity_cannot_come_to_mean_a_service_outside_the_stack(world):
+    write(world, spec := shop_spec(labels={ANTI_AFFINITY: "db"}))
+    for name in ("db", "monitor"):
+        world.service(Service(id=name, spec=replace(shop_spec(name), labels={})))
+    web = world.store.service("web")
+    assert (web.spec, find_partner(world.store, web, "db")) == (spec, None)
+    assert not verdict.judge_stored(world.store, web)
+    write(world, shop_spec(labels={ANTI_AFFINITY: "db,monitor"}), ADMIN)
+    web = world.store.service("web")
+    assert find_partner(world.store, web, "db") is None
+    assert find_partner(world.store, web, "monitor").id == "monitor"
+    assert len(verdict.judge_stored(world.store, web)) == 1
+    world.service(Service(id="own", spec=shop_spec("shop_db")))
+    assert find_partner(world.store, web, "db").id == "own"
+
+
+def test_an_affinity_that_a_rollback_can_bring_back_stays_inside_the_stack(world):
+    for labels in ({ANTI_AFFINITY: "db"}, {}):
+        write(world, shop_spec(labels=labels))
+    world.service(Service(id="db", spec=replace(shop_spec("db"), labels={})))
+    assert find_partner(world.store, world.store.service("web"), "db") is None

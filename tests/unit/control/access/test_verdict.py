@@ -468,6 +468,9 @@ def test_a_wildcard_does_not_grant_a_name_that_another_stack_has(world):
 def test_a_service_has_no_name_in_a_shared_network_that_other_stacks_may_look_up(world):
     world.ok(grant(world.store, "--network proxy"))
     spec = shop_spec(**networks("proxy", "shop_net", Aliases=["web", "shop_www"]))
+    assert verdict.confine(world.store, spec) == spec
+    assert not judge(world, spec)
+    world.store.format = formats.V0_3  # an older manager reads the names from the spec
     attachments = verdict.confine(world.store, spec).task_template.networks
     assert [a.aliases for a in attachments] == [("shop_www",), ("web", "shop_www")]
     assert not judge(world, spec)
@@ -596,7 +599,8 @@ def test_a_new_service_is_refused_if_its_managed_volume_is_on_a_manager(world):
     assert judge(world, shop_spec(container=volume("shop_data")))[0].remedy.endswith("--managers")
 
 
-def test_an_affinity_cannot_come_to_mean_a_service_outside_the_stack(world):
+def test_an_older_manager_gets_the_full_names_of_an_affinity(world):
+    world.store.format = formats.V0_3
     spec = shop_spec(**label("swarmlet.placement.anti-affinity", "db, shop_cache"))
     confined = verdict.confine(world.store, spec)
     assert confined.labels["swarmlet.placement.anti-affinity"] == "shop_db,shop_cache"
