@@ -12,6 +12,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from swarmlet.api.access.ownership import noun_of, written_object
 from swarmlet.api.access.view import ScopedView
 from swarmlet.api.backend import Backend
 from swarmlet.api.core import audit_actions, bodies, filters, shapes
@@ -44,16 +45,14 @@ from swarmlet.model.specs import NodeSpec
 from swarmlet.obs.audit_entry import MAX_FIELDS, AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
 from swarmlet.runtime.clock import format_time
-from swarmlet.state import commands as state_commands
 from swarmlet.state import lookup
-from swarmlet.state.commands import AnyCommand
+from swarmlet.state.commands import AnyCommand, PutCluster
 from swarmlet.state.store import StoreView
 
 RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
 
 # The largest body that is parsed a second time, for the name and the details of its entry.
 _BODY_BYTES: Final = 64 * 1024
-
 
 _FIELD_NAME: Final = re.compile(r"[A-Za-z]{1,40}")
 
@@ -74,12 +73,9 @@ _NAME_FILTERS: Final = ("name", "names", "id", "service")
 _SHORTEST_ID: Final = 4
 
 
-class _NamedBody(msgspec.Struct, rename=docker_name):
+class _Body(msgspec.Struct, rename=docker_name):
     name: str = ""
     labels: dict[str, str] = {}
-
-
-class _DryRunBody(msgspec.Struct, rename=docker_name):
     dry_run: bool = False
 
 
@@ -128,23 +124,16 @@ class AuditedRequest:
 
     def _note_command(self, command: AnyCommand) -> None:
         view = self._backend.view()
-        match self.entry.action.partition(".")[0], command:
-            case "secret", state_commands.PutSecret(secret=secret):
-                self._note_object(view.secrets.get(secret.id), secret.spec)
-            case "service", state_commands.PutService(service=service):
-                self._note_object(view.service(service.id), service.spec)
-            case "config", state_commands.PutConfig(config=config):
-                self._note_object(view.configs.get(config.id), config.spec)
-            case "network", state_commands.PutNetwork(network=network):
-                self._note_object(view.network(network.id), network.spec)
-            case "swarm", state_commands.PutCluster(cluster=cluster) if view.cluster:
-                self._note_fields(dict.fromkeys(_cluster_fields(view.cluster, cluster)))
-            case "client", state_commands.PutCluster(cluster=cluster) if view.cluster:
-                self.entry.details = _limited(_client_details(view.cluster, cluster))
-
-    def _note_object(self, old: Any, spec: Any) -> None:  # noqa: ANN401 - any stored object
-        self.entry.object, self.entry.stack = _identity(spec)
-        self._note_fields(dict(changed_fields(old.spec, spec)) if old else {})
+        kind, written = self.entry.action.partition(".")[0], written_object(view, command)
+        if written and kind == noun_of(written[1]):
+            old, new = written
+            self.entry.object, self.entry.stack = _identity(new.spec)
+            self._note_fields(dict(changed_fields(old.spec, new.spec)) if old else {})
+        elif isinstance(command, PutCluster) and view.cluster:
+            if kind == "swarm":
+                self._note_fields(dict.fromkeys(_cluster_fields(view.cluster, command.cluster)))
+            elif kind == "client":
+                self.entry.details = _limited(_client_details(view.cluster, command.cluster))
 
     def _note_fields(self, changes: Mapping[str, object]) -> None:
         self.entry.fields = _limited(changes)
@@ -183,7 +172,10 @@ class Auditor:
         error: BaseException | None = None
         try:
             if request and is_begun and not self._log.begin(request.entry) and not caller.is_admin:
-                raise self._failure_error()  # noqa: TRY301 - recorded like any other refusal
+                raise _LogNotWritable(  # noqa: TRY301 - recorded like any other refusal
+                    f"this node cannot write its audit log: {self._log.failure}",
+                    advice="use another manager, or have an admin repair the disk of this one",
+                )
             await handle(exchange, caller)
         except BaseException as exc:
             error = exc
@@ -259,12 +251,6 @@ class Auditor:
                 return next((f for f in found if f and not caller.sees_stack(f[1])), hidden)
         return hidden
 
-    def _failure_error(self) -> Unavailable:
-        return _LogNotWritable(
-            f"this node cannot write its audit log: {self._log.failure}",
-            advice="use another manager, or have an admin repair the disk of this one",
-        )
-
     def record_stranger(
         self, exchange: Exchange, client: str, address: str, error: SwarmletError
     ) -> None:
@@ -306,19 +292,16 @@ class Auditor:
         return entry
 
     def _describe(self, action: RequestAction) -> AuditEntry:
-        name, stack = self._find(action) or (clip(action.reference), "")
+        """An entry with the name and the stack of an action's object, if the state has it."""
+        kind, found = action.name.partition(".")[0], None
+        if kind == "exec":
+            found = self._execs.get(action.reference)
+        elif action.reference:
+            with suppress(SwarmletError):  # also on a worker
+                found = _find_object(self._backend.view(), kind, action.reference)
+        name, stack = found or (clip(action.reference), "")
         time = to_datetime(self._backend.now())
         return AuditEntry(time=time, action=action.name, object=name, stack=stack)
-
-    def _find(self, action: RequestAction) -> tuple[str, str] | None:
-        """The name and the stack of an action's object; None if the state has no such object."""
-        if action.name.startswith("exec."):
-            return self._execs.get(action.reference)
-        if action.reference:
-            with suppress(SwarmletError):  # also on a worker
-                kind = action.name.partition(".")[0]
-                return _find_object(self._backend.view(), kind, action.reference)
-        return None
 
 
 class _LogNotWritable(Unavailable):
@@ -424,7 +407,7 @@ def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
         if not isinstance(document := bodies.parse(body), dict):
             return
         if not entry.object and entry.action.endswith(".create"):
-            entry.object, entry.stack = _identity(bodies.convert(document, _NamedBody))
+            entry.object, entry.stack = _identity(bodies.convert(document, _Body))
         values = dict(changed_fields(None, document))
         if entry.action.endswith((".update", ".grants")):
             if entry.action.startswith(_COMPARED_KINDS):
@@ -432,7 +415,7 @@ def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
             names = (name for name, value in document.items() if value)
             entry.fields = _limited(filter(_FIELD_NAME.fullmatch, names))
         entry.details = entry.details or _limited(audit_actions.details(entry.action, values))
-        if entry.action == "stack.rollback" and bodies.convert(document, _DryRunBody).dry_run:
+        if entry.action == "stack.rollback" and bodies.convert(document, _Body).dry_run:
             entry.action += ".dry-run"
 
 

@@ -266,9 +266,8 @@ def _routes_for_nodes(view: StoreView, service_id: str) -> Iterator[RouteRecord]
 
 def _service_with_policy(view: StoreView, ident: str) -> ServiceRecord | None:
     service, guarded = view.service(ident), policy_record(view, ident)
+    service = service and replace(service, attachments=enforced_attachments(view, service))
     record = service_record(service, tuple(_routes_for_nodes(view, ident))) if service else None
-    if record and service:
-        record = replace(record, attachments=enforced_attachments(view, service))
     if record and guarded:
         return replace(record, policy=guarded.policy, host_ports=guarded.host_ports)
     return record or guarded

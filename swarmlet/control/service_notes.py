@@ -11,7 +11,7 @@ from swarmlet.control import (
     planned_work,
     serving,
 )
-from swarmlet.control.access import confinement, verdict
+from swarmlet.control.access import confinement
 from swarmlet.control.autoscaling.autoscaler import scaling_notes
 from swarmlet.control.https import certificate_status, route_notes
 from swarmlet.control.images import store as images
@@ -53,7 +53,6 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "release": release.notes,
     "sidecar": sidecar_status.notes,
     "confined": confinement.notes,
-    "alias": verdict.alias_notes,
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,
     "stopping": external_proxies.notes,

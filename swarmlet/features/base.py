@@ -19,6 +19,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import Unavailable
 from swarmlet.model.objects import Service
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.rpc.core.messages import Peer
@@ -55,6 +56,7 @@ class NodePart:
 class AgentParts(Protocol):
     session: AgentSession
     networking: NetworkManager
+    forwarder: Forwarder
     usage_collector: UsageCollector
     payloads: PayloadStore
     puller: ImagePuller

@@ -1,6 +1,7 @@
 """The history of a stack: each deployment's changes, author and outcome."""
 
 import enum
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
@@ -53,6 +54,10 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     registry_auth: str = ""
     was_updating: bool = False
     networks: dict[str, str] = {}
+
+
+def edit_encoded(edit: Callable[[ServiceSpec], ServiceSpec], encoded: bytes) -> bytes:
+    return msgspec.msgpack.encode(edit(spec)) if (spec := decode_spec(encoded)) else encoded
 
 
 def decode_spec(encoded: bytes) -> ServiceSpec | None:

@@ -1,6 +1,6 @@
 """Stores the grants of stacks, and marks the services that they confine."""
 
-from functools import partial
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
@@ -49,30 +49,23 @@ def short_names(spec: ServiceSpec) -> set[str]:
     return {n for n in (spec.name.removeprefix(prefix), *partners) if not n.startswith(prefix)}
 
 
-def drops_alias(view: StoreView, stack: str, network: str, alias: str) -> bool:
-    """Whether a deployer's short name is left out of a network, given by its ID or name."""
-    stored = network_by_name(view, network)
-    is_shared = stored is not None and stored.spec.labels.get(STACK_LABEL) != stack
-    return is_shared and not grants_of(view, stack).allows(ALIAS, alias)
+def lost_aliases(view: StoreView, spec: ServiceSpec, target: str, names: Iterable[str]) -> set[str]:
+    """Those of a deployer's short names that do not resolve in a network, given by ID or name."""
+    stack, network = stack_of(spec), network_by_name(view, target)
+    is_shared = network is not None and network.spec.labels.get(STACK_LABEL) != stack
+    return {name for name in names if is_shared and not grants_of(view, stack).allows(ALIAS, name)}
 
 
 def enforced_attachments(view: StoreView, owner: Service | Task) -> tuple[Attachment, ...]:
     """The networks of a service or a task, with the aliases that resolve there."""
     service = view.service(owner.service_id) if isinstance(owner, Task) else owner
-    if service is None:
-        return tuple(replace(a, aliases=()) for a in owner.attachments)
-    if not (names := view.confined.get(service.id)):
-        return owner.attachments
-    is_dropped = partial(drops_alias, view, stack_of(service.spec))
-    return tuple(
-        replace(
-            a,
-            aliases=tuple(
-                n for n in a.aliases if n not in names or not is_dropped(a.network_id, n)
-            ),
-        )
-        for a in owner.attachments
-    )
+    names = view.confined.get(service.id, ()) if service else ()
+
+    def enforced(each: Attachment) -> Attachment:
+        lost = lost_aliases(view, service.spec, each.network_id, names) if service else each.aliases
+        return replace(each, aliases=tuple(alias for alias in each.aliases if alias not in lost))
+
+    return tuple(map(enforced, owner.attachments)) if names or not service else owner.attachments
 
 
 @applies

@@ -8,7 +8,6 @@ from collections.abc import Callable
 from functools import partial
 from itertools import filterfalse, takewhile
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.access.grants import MANAGERS, OPEN_HOST, WORKERS_ONLY, StackGrants
@@ -16,7 +15,7 @@ from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.network_policies.labels import HOST, closes_host, with_closed_host
 from swarmlet.model.objects import THE_CLUSTER, Revision, Service
 from swarmlet.model.specs import ServiceSpec, TaskSpec
-from swarmlet.model.stacks import decode_spec, stack_of
+from swarmlet.model.stacks import decode_spec, edit_encoded, stack_of
 from swarmlet.state import access
 from swarmlet.state.store import Store
 
@@ -77,10 +76,6 @@ def _mended(spec: ServiceSpec, *, role: bool, host: bool) -> ServiceSpec:
     return plain if host and with_closed_host(plain) == spec else spec
 
 
-def _encoded(mended: _Mend, spec: bytes) -> bytes:
-    return msgspec.msgpack.encode(mended(old)) if (old := decode_spec(spec)) else spec
-
-
 def _mend_service(store: Store, service: Service, mended: _Mend) -> None:
     status, previous = service.update_status, service.previous_spec
     if status and status.fallback:
@@ -94,7 +89,9 @@ def _mend_service(store: Store, service: Service, mended: _Mend) -> None:
             replace(task, spec=mended(ServiceSpec(task_template=task.spec)).task_template)
         )
     if history := store.history(service.id):
-        revisions = (replace(r, before=r.before and _encoded(mended, r.before)) for r in history)
+        revisions = (
+            replace(r, before=r.before and edit_encoded(mended, r.before)) for r in history
+        )
         store.put(store.histories, service.id, tuple(revisions))
     _mend_deployments(store, stack_of(service.spec), service.spec.name, mended)
 
@@ -103,7 +100,7 @@ def _mend_deployments(store: Store, stack: str, name: str, mended: _Mend) -> Non
     deployments = list(store.deployments.get(stack, ()))
     for index, deployment in enumerate(deployments):
         if change := deployment.changes.get(name):
-            before, after = _encoded(mended, change.before), _encoded(mended, change.after)
+            before, after = edit_encoded(mended, change.before), edit_encoded(mended, change.after)
             change = replace(change, before=before, after=after)
             deployments[index] = replace(deployment, changes=deployment.changes | {name: change})
             store.put(store.deployments, stack, tuple(deployments))

@@ -322,9 +322,6 @@ class NetworkManager:
             counts[task_by_address[address]] += connections.open
         return dict(counts)
 
-    def policy_problem(self) -> str:
-        return self._forwarder.policy_problem
-
     async def refusals(self, service_id: str) -> list[RefusalCount]:
         """What the kernel has refused by a service's policy. Raises ForwardingFailed."""
         return await self._forwarder.refusals(service_id)

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import wraps
 from typing import Final
 
 import msgspec
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.core import shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.api.routing import RouteHandler
 from swarmlet.control.access import client_rights
 from swarmlet.control.problems.clients import notice_period
 from swarmlet.errors import (
@@ -83,6 +85,11 @@ class UpdateClientBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_
     revoke_earlier: bool = False
 
 
+def _retried(handler: RouteHandler) -> RouteHandler:
+    """Run a handler again if another change of the cluster's object came first."""
+    return wraps(handler)(lambda call: retry_on_conflict(lambda: handler(call)))
+
+
 async def identify_client(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/whoami``: the caller's name, rights and certificate, on every node."""
     caller = call.caller
@@ -135,6 +142,7 @@ async def list_clients(call: ApiCall) -> ApiResponse:
     return ApiResponse([_to_json(client, cluster, now, uses) for client in clients])
 
 
+@_retried
 async def create_client(call: ApiCall) -> ApiResponse:
     """Sign and store a client's certificate, replacing an invalid one of the same name."""
     call.backend.view()  # fail first if this node is no manager
@@ -144,10 +152,6 @@ async def create_client(call: ApiCall) -> ApiResponse:
             f'invalid client name "{body.name[:80]}": use at most 63 letters, digits and the '
             "characters _ . @ -"
         )
-    return await retry_on_conflict(lambda: _create(call, body))
-
-
-async def _create(call: ApiCall, body: CreateClientBody) -> ApiResponse:
     role, stacks = client_rights.parse_rights(body.role, body.stacks)
     view = await fresh_view(call)
     cluster, now = require_cluster(call.backend), call.backend.now()
@@ -197,12 +201,9 @@ def _valid_certificates(client: ApiClient, cluster: Cluster, now: Instant) -> li
     return [c for c in client.certificates if api_certificates.is_authorized(c, cluster, now)]
 
 
+@_retried
 async def renew_client(call: ApiCall) -> ApiResponse:
     """Give a client another certificate. Those that it has stay valid until they expire."""
-    return await retry_on_conflict(lambda: _renew(call))
-
-
-async def _renew(call: ApiCall) -> ApiResponse:
     body, view = await call.body(CertificateBody), await fresh_view(call)
     cluster, now = require_cluster(call.backend), call.backend.now()
     old = _find(cluster, call.params["id"])
@@ -225,14 +226,11 @@ async def _renew(call: ApiCall) -> ApiResponse:
     )
 
 
+@_retried
 async def update_client(call: ApiCall) -> ApiResponse:
     """Change a client's role or stacks. Its certificate stays valid."""
     call.backend.view()  # fail first if this node is no manager
     body = await call.body(UpdateClientBody)
-    return await retry_on_conflict(lambda: _update(call, body))
-
-
-async def _update(call: ApiCall, body: UpdateClientBody) -> ApiResponse:
     view, cluster = await fresh_view(call), require_cluster(call.backend)
     old = _find(cluster, call.params["id"])
     role, stacks = client_rights.parse_rights(body.role or old.role, _updated_stacks(old, body))
@@ -271,12 +269,9 @@ def _find(cluster: Cluster, name: str) -> ApiClient:
     raise NotFound(f"client {name} not found")
 
 
+@_retried
 async def remove_client(call: ApiCall) -> ApiResponse:
     """Revoke a client's certificate."""
-    return await retry_on_conflict(lambda: _remove(call))
-
-
-async def _remove(call: ApiCall) -> ApiResponse:
     await fresh_view(call)
     cluster = require_cluster(call.backend)
     name = _find(cluster, call.params["id"]).name

@@ -3,7 +3,7 @@
 Every write of a deployer passes this check. A type of command that is not listed is refused.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE
 from swarmlet.control.access.ownership import SERVICE, Owners, StackObject
@@ -28,7 +28,7 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
     match command:
         case commands.BeginDeployment():
             require_own_stack(caller, command.stack)
-            _require_own_names(view, caller, _deployed_names(view, command))
+            _require_own_names(view, caller, command)
         case commands.SetDeploymentState() | commands.DeleteDeployments():
             require_own_stack(caller, command.stack)
         case commands.ReplaceVolumeGroups():
@@ -37,7 +37,7 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
                 require_own_volume(view, caller, name)
         case commands.DeleteNetwork() | commands.DeleteSecret() | commands.DeleteConfig():
             require_removable(view, caller, command.id)
-        case _ if written := _written_object(view, command):
+        case _ if written := written_object(view, command):
             _require_own_write(caller, *written)
         case _:
             for stored in _changed_objects(view, caller, command):
@@ -50,7 +50,7 @@ def require_removable(view: StoreView, caller: Caller, ident: str) -> None:
         _require_own_object(caller, stored)
         if caller.deploy_only and isinstance(stored, Secret) and _opens_backups(view, stored):
             raise NotAllowed(f"backups need {_title(stored)}, and {caller.name} may only deploy")
-        require_unshared(view, caller, KINDS[_noun(stored)], stored.spec.name)
+        require_unshared(view, caller, KINDS[noun_of(stored)], stored.spec.name)
 
 
 def _opens_backups(view: StoreView, secret: Secret) -> bool:
@@ -63,7 +63,7 @@ def _opens_backups(view: StoreView, secret: Secret) -> bool:
     return bool(secret_removal_warning(view, secret)) or (was_named and has_left)
 
 
-def _written_object(
+def written_object(
     view: StoreView, command: commands.AnyCommand
 ) -> tuple[StackObject | None, StackObject] | None:
     """The object that a command creates or replaces, before and after; None for other commands."""
@@ -96,12 +96,12 @@ def _changed_objects(
             raise NotAllowed(f"client {caller.name} may not make this change: it needs an admin")
 
 
-def _noun(stored: StackObject) -> str:
+def noun_of(stored: StackObject) -> str:
     return type(stored).__name__.lower()
 
 
 def _title(stored: StackObject) -> str:
-    return f"{_noun(stored)} {stored.spec.name}"
+    return f"{noun_of(stored)} {stored.spec.name}"
 
 
 def _outside(caller: Caller, subject: str) -> NotAllowed:
@@ -137,17 +137,13 @@ def require_own_stack(caller: Caller, stack: str) -> None:
         raise _outside(caller, f"this request is for stack {stack[:80]}")
 
 
-def _deployed_names(view: StoreView, command: commands.BeginDeployment) -> Iterator[str]:
-    """The names of the services that the leader watches, removes or restores for a deployment."""
-    deployment = command.deployment
-    yield from (*deployment.services, *deployment.obsolete)
+def _require_own_names(view: StoreView, caller: Caller, command: commands.BeginDeployment) -> None:
+    """Judge the services that the leader watches, removes or restores for a deployment."""
+    deployment, owners = command.deployment, Owners(view)
+    names = [*deployment.services, *deployment.obsolete]
     if deployment.returns_to is not None:
         for later in view.deployments.get(command.stack, ()):
-            yield from later.changes if later.number > deployment.returns_to else ()
-
-
-def _require_own_names(view: StoreView, caller: Caller, names: Iterable[str]) -> None:
-    owners = Owners(view)
+            names += later.changes if later.number > deployment.returns_to else ()
     for name in names:
         if not caller.sees_stack(owners.owner(SERVICE, name)):
             raise _outside(caller, f"service {name[:80]} belongs to none of your stacks")

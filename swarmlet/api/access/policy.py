@@ -72,7 +72,7 @@ async def admit(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Servic
         id=old.id if old else "", spec=admission.confine(view, spec, old, by_deployer=True)
     )
     if denials := verdict.judge_write(view, service):  # else the final verdict counts the quota
-        refuse(call, action, [*denials, *quota.quota_denials(_scope(call, spec), [service])])
+        refuse(call, action, [*denials, *quota.quota_denials(StackScope.of(view, spec), [service])])
     return service.spec
 
 
@@ -80,17 +80,15 @@ def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[
     """What a deployer's spec loses. A deployment has been told most of it by its check."""
     view = call.unfiltered.view()
     if call.caller.is_admin:
-        yield from verdict.alias_warnings(view, spec) if old and view.confined.get(old.id) else ()
+        yield from (
+            confinement.alias_warnings(view, spec) if old and view.confined.get(old.id) else ()
+        )
         return
     if not call.query.get("deployment"):
-        yield from verdict.alias_warnings(view, spec)
+        yield from confinement.alias_warnings(view, spec)
         yield from filter(None, [old is None and confinement.limits(view, stack_of(spec))])
     if old and not is_by_deployer(view, old.spec):
         yield from confinement.takeover_warnings(view, spec, old)
-
-
-def _scope(call: ApiCall, spec: ServiceSpec) -> StackScope:
-    return StackScope(call.unfiltered.view(), stack_of(spec), spec)
 
 
 async def put_service(call: ApiCall, command: PutService) -> None:
@@ -100,7 +98,8 @@ async def put_service(call: ApiCall, command: PutService) -> None:
     FailedPrecondition for an admin's new stack whose name overlaps a deployer's stack.
     """
     if not call.caller.is_admin:
-        service, scope = command.service, _scope(call, command.service.spec)
+        service = command.service
+        scope = StackScope.of(call.unfiltered.view(), service.spec)
         if old := scope.view.service(service.id):
             require_changeable(call, old)
         denials = [
@@ -120,7 +119,7 @@ async def put_service(call: ApiCall, command: PutService) -> None:
 def retention_denials(call: ApiCall, spec: ServiceSpec) -> Iterator[Denial]:
     """A client that may only deploy cannot have the backups of a volume pruned by another rule."""
     if call.caller.deploy_only and (keep := KEEP.read(spec.labels)):
-        groups = references.volume_groups(scope := _scope(call, spec))
+        groups = references.volume_groups(scope := StackScope.of(call.unfiltered.view(), spec))
         if any(g.backed_up_at and KEEP.read(group_labels(scope.view, g)) != keep for g in groups):
             yield Denial(f"Labels.{KEEP.name}", "another value may delete backups", "ask an admin")
 

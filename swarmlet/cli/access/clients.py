@@ -233,18 +233,10 @@ def _print_credential(
     )
 
 
-def _stacks(client: Json) -> str:
-    return ",".join(client.get("Stacks") or ()) or "all"
-
-
-def _role(client: Json) -> str:
-    role = str(client.get("Role", "admin"))
-    return f"{role} (deploy only)" if role == "deployer" and client.get("DeployOnly") else role
-
-
 def _rights(client: Json) -> str:
     """A client's rights as text, such as ``deployer of shop``."""
-    role = _role(client)
+    role = str(client.get("Role", "admin"))
+    role += " (deploy only)" if role == "deployer" and client.get("DeployOnly") else ""
     return role if role == "admin" else f"{role} of {', '.join(client['Stacks']) or 'all stacks'}"
 
 
@@ -305,7 +297,7 @@ def ls(app: App) -> None:
             "LastUsedAt": _last_use(client),
             "State": "expired" if client["Expired"] else "void" if client["Void"] else "valid",
             "Role": client.get("Role", "admin"),
-            "Stacks": _stacks(client),
+            "Stacks": ",".join(client.get("Stacks") or ()) or "all",
             "Limit": "deploy-only" if client.get("DeployOnly") else "-",
         }
         for client in clients

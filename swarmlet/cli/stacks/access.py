@@ -62,7 +62,7 @@ def _raise_denials(stack: str, denials: Sequence[Json], count: int) -> None:
 
 
 def with_confined_fields(specs: Sequence[Json], stored: Mapping[str, Json]) -> list[Json]:
-    """Return the specs as the cluster would store them, so that an unchanged service shows so."""
+    """Return the specs as an older manager would store them, so that an unchanged one shows so."""
     confined = copy.deepcopy(list(specs)) if stored else list(specs)
     for spec in confined if stored else ():
         spec["Labels"] |= stored[spec["Name"]]["Labels"]

@@ -5,14 +5,16 @@ The scheduler asks at each placement, so nothing of it is in a spec (docs/access
 
 from collections.abc import Iterable, Iterator
 
-from swarmlet.model.access.grants import MANAGERS, OPEN_HOST
+from swarmlet.control.access.denials import grant_remedy
+from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.specs import Role, ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.state import formats, ingress, volumes
-from swarmlet.state.access import grants_of, is_by_deployer
+from swarmlet.state.access import enforced_attachments, grants_of, is_by_deployer, lost_aliases
+from swarmlet.state.lookup import network_by_name
 from swarmlet.state.sidecars import group_spec, sidecars_of
 from swarmlet.state.store import StoreView
 
@@ -79,6 +81,19 @@ def limits(view: StoreView, stack: str) -> str:
     return f"without a grant, a deployer's tasks {', and '.join(lacking)}" if lacking else ""
 
 
+def alias_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """The networks in which a deployer's service loses its short name."""
+    for attachment in spec.effective_networks:
+        names = {spec.name.removeprefix(f"{stack_of(spec)}_")}.intersection(attachment.aliases)
+        network = network_by_name(view, attachment.target)
+        for name in lost_aliases(view, spec, attachment.target, names):
+            yield (
+                f"in the shared network {network and network.spec.name}, {spec.name} loses its "
+                f"short name {name}; use the full name or a network of the stack, or "
+                f"{grant_remedy(stack_of(spec), ALIAS, name)}"
+            )
+
+
 def takeover_warnings(view: StoreView, spec: ServiceSpec, old: Service) -> Iterator[str]:
     """What a deployer's first change does to a service that an admin has deployed."""
     stack, tasks = stack_of(spec), view.active_tasks(old.id)
@@ -98,6 +113,8 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
             yield f"a deployer's tasks run on workers, but these may be on a manager: {reason}"
         else:
             yield "new tasks go to workers only, because a deployer has written this service"
+    if enforced_attachments(view, service) != service.attachments:
+        yield from alias_warnings(view, service.spec)
     if service.id in view.confined and ingress.is_attached(view, service):
         yield (
             f"{name} shares the network ingress with other stacks until its tasks are replaced "

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from swarmlet.control.access.ownership import Owners
 from swarmlet.model.access.grants import GrantKind
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stacks import stack_of
 from swarmlet.state.access import grants_of
 from swarmlet.state.store import StoreView
 
@@ -66,6 +67,10 @@ class StackScope:
         self.spec = spec or ServiceSpec()
         self.grants = grants_of(view, stack)
         self.owners = Owners(view, stack)
+
+    @classmethod
+    def of(cls, view: StoreView, spec: ServiceSpec) -> "StackScope":
+        return cls(view, stack_of(spec), spec)
 
     def owns(self, kind: GrantKind, name: str) -> bool:
         return self.owners.owner(kind, name) == self.stack

@@ -78,7 +78,7 @@ def warnings(view: StoreView, stack: str) -> Iterator[str]:
                 "quota; deployers can only make changes that need no more"
             )
     if unlimited := sorted(
-        s.spec.name for s in services if any(quota.limit_denials(StackScope(view, stack, s.spec)))
+        s.spec.name for s in services if any(quota.limit_denials(StackScope.of(view, s.spec)))
     ):
         yield (
             "these services lack a limit, so the quota does not bound them until their next "

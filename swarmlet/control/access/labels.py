@@ -85,9 +85,8 @@ def _affinity(scope: StackScope, path: str, text: str) -> Denials:
     for name in map(str.strip, text.split(",")):
         meanings = (prefix + name,) if name in confined else (prefix + name, name)
         absent = name if name.startswith(prefix) else prefix + name
-        yield from _own_service(
-            scope, path, next(filter(scope.view.service_by_name, meanings), absent)
-        )
+        meant = next(filter(scope.view.service_by_name, meanings), absent)
+        yield from _own_service(scope, path, meant)
 
 
 def _main_service(scope: StackScope, path: str, text: str) -> Denials:

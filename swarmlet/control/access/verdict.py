@@ -1,19 +1,18 @@
 """Judges a deployer's service: the spec that it writes, and the one that it changes or enters."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.control.access import quota, references
 from swarmlet.control.access.confinement import avoids_managers, is_manager, latest_nodes
-from swarmlet.control.access.denials import Denial, Denials, StackScope, grant_remedy
+from swarmlet.control.access.denials import Denial, Denials, StackScope
 from swarmlet.control.access.fields import spec_denials
-from swarmlet.control.access.labels import label_denials
+from swarmlet.control.access.labels import RULES
 from swarmlet.model import placement, sidecars
-from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST, WORKERS_ONLY
+from swarmlet.model.access.grants import MANAGERS, OPEN_HOST, WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, parse_constraint
-from swarmlet.model.labels import Place
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
@@ -21,27 +20,13 @@ from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.state import formats
-from swarmlet.state.access import (
-    drops_alias,
-    enforced_attachments,
-    grants_of,
-    is_bound_to_managers,
-    short_names,
-)
-from swarmlet.state.lookup import network_by_name
+from swarmlet.state.access import grants_of, is_bound_to_managers, lost_aliases, short_names
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 
 _NO_MANAGERS: Final = tuple(map(parse_constraint, (WORKERS_ONLY, "node.role!=manager")))
 
 _CONSTRAINTS: Final = "TaskTemplate.Placement.Constraints"
-
-
-def _scope(view: StoreView, spec: ServiceSpec) -> StackScope:
-    return StackScope(view, stack_of(spec), spec)
-
-
-# --- what is changed in a deployer's spec -------------------------------------------------------
 
 
 def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
@@ -54,16 +39,14 @@ def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     stack, template, names = stack_of(spec), spec.task_template, short_names(spec)
 
     def without_short_name(attachment: NetworkAttachment) -> NetworkAttachment:
-        lost = _lost_alias(view, spec, attachment)
-        return replace(attachment, aliases=tuple(a for a in attachment.aliases if a != lost))
+        lost = lost_aliases(view, spec, attachment.target, [spec.name.removeprefix(f"{stack}_")])
+        return replace(attachment, aliases=tuple(a for a in attachment.aliases if a not in lost))
 
     affinities = {
         label.name: ",".join(f"{stack}_" * (name in names) + name for name in partners)
         for label in placement.AFFINITY_LABELS
         if (partners := label.read(spec.labels))
-        and not any(
-            label_denials(Place.SERVICE, _scope(view, spec), "", {label.name: ",".join(partners)})
-        )
+        and not any(RULES[label.name](StackScope.of(view, spec), "", ",".join(partners)))
     }
     rules = template.effective_placement
     if avoids_managers(view, stack) and not _excludes_managers(rules.constraints):
@@ -78,33 +61,6 @@ def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     return spec if grants_of(view, stack).of(OPEN_HOST) else network_policy.with_closed_host(spec)
 
 
-def _lost_alias(view: StoreView, spec: ServiceSpec, attachment: NetworkAttachment) -> str:
-    """The short name that ``stack deploy`` adds as an alias, if a deployer's service loses it."""
-    name = spec.name.removeprefix(f"{stack_of(spec)}_")
-    is_lost = name in attachment.aliases and drops_alias(
-        view, stack_of(spec), attachment.target, name
-    )
-    return name if is_lost else ""
-
-
-def alias_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    """The networks in which a deployer's service loses its short name."""
-    for attachment in spec.effective_networks:
-        network = network_by_name(view, attachment.target)
-        if network and (name := _lost_alias(view, spec, attachment)):
-            yield (
-                f"in the shared network {network.spec.name}, {spec.name} loses its short name "
-                f"{name}; use the full name or a network of the stack, or "
-                f"{grant_remedy(stack_of(spec), ALIAS, name)}"
-            )
-
-
-def alias_notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The lines of ``service why`` about a short name that does not resolve."""
-    if enforced_attachments(view, service) != service.attachments:
-        yield from alias_warnings(view, service.spec)
-
-
 def _excludes_managers(constraints: Iterable[str]) -> bool:
     return any(parse_constraint(text) in _NO_MANAGERS for text in constraints)
 
@@ -117,7 +73,7 @@ def judge_spec(view: StoreView, spec: ServiceSpec) -> list[Denial]:
 
     The labels of the service and of its containers are judged apart, so their merge needs no rule.
     """
-    scope = _scope(view, spec)
+    scope = StackScope.of(view, spec)
     denials = (*spec_denials(scope, "", spec), *_manager_denials(scope), *_main_denials(scope))
     return list(dict.fromkeys(denials))
 
@@ -132,11 +88,9 @@ def _main_denials(scope: StackScope) -> Denials:
 
 def judge_write(view: StoreView, service: Service) -> list[Denial]:
     """Why a deployer may not store a service, apart from the totals of the stack's quota."""
-    scope = _scope(view, service.spec)
-    _, *earlier = quota.specs_in_use(service)
+    scope = StackScope.of(view, service.spec)
     denials = (
-        *judge_spec(view, service.spec),
-        *(denial for spec in earlier for denial in judge_spec(view, confine(view, spec))),
+        *(denial for spec in quota.specs_in_use(service) for denial in judge_spec(view, spec)),
         *_data_on_manager_denials(scope, view.service(service.id)),
         *_older_node_denials(scope),
         *quota.limit_denials(scope),
@@ -180,7 +134,7 @@ def judge_stored(view: StoreView, service: Service, task: Task | None = None) ->
         if template not in templates:
             templates.append(template)
             specs.append(replace(service.spec, task_template=template, networks=()))
-    return list(dict.fromkeys(d for spec in specs for d in judge_spec(view, confine(view, spec))))
+    return list(dict.fromkeys(d for spec in specs for d in judge_spec(view, spec)))
 
 
 def _manager_denials(scope: StackScope) -> Denials:

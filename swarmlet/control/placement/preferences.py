@@ -133,8 +133,7 @@ class PolicyIndex:
 
 def find_partner(view: StoreView, service: Service, name: str) -> Service | None:
     names = placement.full_names(service.spec, name)
-    is_confined = name in view.confined.get(service.id, ())  # it means the stack's own, or none
-    partner = next(
-        filter(None, map(view.service_by_name, names[:1] if is_confined else names)), None
-    )
+    if name in view.confined.get(service.id, ()):  # it means the stack's own, or none
+        names = names[:1]
+    partner = next(filter(None, map(view.service_by_name, names)), None)
     return partner and (main_of(view, partner) or partner)  # a group counts as its main task

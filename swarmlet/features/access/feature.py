@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import ownership, policy
 from swarmlet.api.access.permissions import require_permission
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, routes
 from swarmlet.control.access import confinement, grant_changes, quota, verdict
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE
@@ -142,10 +142,13 @@ async def check_stack(call: ApiCall) -> ApiResponse:
         call.record_step("stack.deploy", stack, refused=True, details=(d.path for d in denials))
     return ApiResponse(
         {
-            "Denials": list(map(_denial_to_json, denials[:MAX_LISTED])),
+            "Denials": [
+                {"Path": d.path, "Reason": d.reason, "Remedy": d.remedy}
+                for d in denials[:MAX_LISTED]
+            ],
             "DenialCount": len(denials),
             "Services": [service.spec for service in planned],
-            "Warnings": [text for s in body.services for text in verdict.alias_warnings(view, s)],
+            "Warnings": [w for s in body.services for w in confinement.alias_warnings(view, s)],
             "Limits": "" if all(s.id for s in planned) else confinement.limits(view, stack),
         }
     )
@@ -227,10 +230,6 @@ def _find_network(view: StoreView, name: str) -> Network:
     if network := find_network(view, name):
         return network
     raise NotFound(f"network {name} not found")
-
-
-def _denial_to_json(denial: Denial) -> Json:
-    return {"Path": denial.path, "Reason": denial.reason, "Remedy": denial.remedy}
 
 
 ROUTES: Final = routes(

@@ -3,10 +3,9 @@
 The last line is ``{"Missing": […]}``, the nodes whose entries are not complete.
 """
 
-import datetime as dt
 import heapq
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import Final
 
@@ -47,7 +46,7 @@ class _NodeEntries:
         self.node = node
         self.error = ""
         self._channel: Channel[AuditPage] | None = None
-        self._page = deque[AuditEntry]()
+        self.page = deque[AuditEntry]()
 
     async def open(self, nodes: NodeCalls, query: AuditQuery, streams: AsyncExitStack) -> None:
         try:
@@ -58,24 +57,17 @@ class _NodeEntries:
             return
         streams.push_async_callback(trio.aclose_forcefully, stream)
         self._channel = Channel(stream, AuditPage, peer=self.node.hostname)
-        await self._receive_page()
+        await self.receive_page()
 
-    async def next(self) -> AuditEntry | None:
-        if not self._page:
-            await self._receive_page()
-        return self._page.popleft() if self._page else None
-
-    async def _receive_page(self) -> None:
-        if self._channel is None:
-            return
+    async def receive_page(self) -> None:
+        assert self._channel is not None
         try:
             with trio.fail_after(_PAGE_TIMEOUT):
                 page = await self._channel.receive()
         except (SwarmletError, trio.TooSlowError) as exc:
             page = AuditPage(error=failure_reason(exc))
-        self._page.extend(page.entries)
-        if not page.entries:
-            self._channel, self.error = None, page.error
+        self.page.extend(page.entries)
+        self.error = page.error
 
 
 async def read_audit_log(call: ApiCall) -> ApiResponse:
@@ -116,41 +108,26 @@ def _parse_query(call: ApiCall, criteria: filters.Filters) -> AuditQuery:
 
 async def _send(call: ApiCall, query: AuditQuery, sources: Sequence[_NodeEntries]) -> None:
     lines = deque[bytes](maxlen=query.last or None)
-
-    async def add(entry: AuditEntry, node: Node) -> None:
-        lines.append(_to_line(entry, node))
-        if not query.last and len(lines) >= _LINES_PER_CHUNK:
-            await call.exchange.send(b"".join(lines))
-            lines.clear()
-
     async with AsyncExitStack() as streams:
         nodes = call.backend.nodes()
         await for_each_node(sources, lambda source: source.open(nodes, query, streams))
-        await _merge(sources, add)
+        heads = sorted((s.page[0].time, n) for n, s in enumerate(sources) if s.page)  # a heap
+        while heads:
+            source = sources[number := heapq.heappop(heads)[1]]
+            lines.append(_to_line(source.page.popleft(), source.node))
+            if not query.last and len(lines) >= _LINES_PER_CHUNK:
+                await call.exchange.send(b"".join(lines))
+                lines.clear()
+            if not source.page:
+                await source.receive_page()
+            if source.page:
+                heapq.heappush(heads, (source.page[0].time, number))
     missing = [
         {"Node": source.node.hostname, "NodeID": source.node.id, "Reason": source.error}
         for source in sources
         if source.error
     ]
     await call.exchange.send(b"".join([*lines, msgspec.json.encode({"Missing": missing}), b"\n"]))
-
-
-async def _merge(
-    sources: Sequence[_NodeEntries], add: Callable[[AuditEntry, Node], Awaitable[None]]
-) -> None:
-    """Pass the entries of all nodes to ``add``, the oldest first."""
-    heads: list[tuple[dt.datetime, int, AuditEntry]] = []
-
-    async def advance(index: int) -> None:
-        if entry := await sources[index].next():
-            heapq.heappush(heads, (entry.time, index, entry))
-
-    for index in range(len(sources)):
-        await advance(index)
-    while heads:
-        _, index, entry = heapq.heappop(heads)
-        await add(entry, sources[index].node)
-        await advance(index)
 
 
 def _to_line(entry: AuditEntry, node: Node) -> bytes:

@@ -10,7 +10,6 @@ import trio
 from swarmlet.api.access.clients import LAST_USES
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.obs.audit_entry import AuditEntry, AuditQuery
-from swarmlet.obs.audit_log import AuditSnapshot
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.frames import encode_frame
@@ -62,13 +61,9 @@ class AuditReader(NodePart):
                 async with self._search_lock:
                     positions = await compute(partial(snapshot.find, query), is_long=True)
                 for start in range(0, len(positions), PAGE_ENTRIES):
-                    page = positions[start : start + PAGE_ENTRIES]
-                    await send(await trio.to_thread.run_sync(_read_page, snapshot, page))
+                    page = map(snapshot.read, positions[start : start + PAGE_ENTRIES])
+                    await send(AuditPage(entries=await trio.to_thread.run_sync(list, page)))
             error = self._log.failure and f"cannot write its log: {self._log.failure}"
         except OSError as exc:
             error = f"cannot read its log: {exc.strerror}"
         await send(AuditPage(error=error))
-
-
-def _read_page(snapshot: AuditSnapshot, positions: Iterable[int]) -> AuditPage:
-    return AuditPage(entries=list(map(snapshot.read, positions)))

@@ -103,7 +103,7 @@ class ProblemFinder(NodePart):
     async def _findings(self, _request: None, _caller: str) -> NodeFindings:
         usage, now = self._context.agent.usage_collector, self._context.now()
         running, kills = list(usage.running()), dict(usage.memory_kills)
-        policy_problem = self._context.agent.networking.policy_problem()
+        policy_problem = self._context.agent.forwarder.policy_problem
 
         def unlimited_logs() -> Iterator[UnlimitedLog]:
             for task, container in (pair for pair in running if pair[1].log_path):

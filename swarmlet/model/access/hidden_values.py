@@ -3,12 +3,11 @@
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 
-import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Revision, Service
 from swarmlet.model.specs import Driver, Mount, ServiceSpec, TaskSpec
-from swarmlet.model.stacks import Deployment, decode_spec
+from swarmlet.model.stacks import Deployment, edit_encoded
 
 
 class ValueHider:
@@ -74,20 +73,17 @@ class ValueHider:
             previous_registry_auth="",
         )
 
-    def _encoded_spec(self, encoded: bytes) -> bytes:
-        spec = decode_spec(encoded)
-        return msgspec.msgpack.encode(self.service_spec(spec)) if spec else encoded
-
     def revision(self, revision: Revision) -> Revision:
-        return replace(revision, before=revision.before and self._encoded_spec(revision.before))
+        before = revision.before and edit_encoded(self.service_spec, revision.before)
+        return replace(revision, before=before)
 
     def deployment(self, deployment: Deployment) -> Deployment:
         """An entry of a stack's history without values and registry logins."""
         changes = {
             name: replace(
                 change,
-                before=self._encoded_spec(change.before),
-                after=self._encoded_spec(change.after),
+                before=edit_encoded(self.service_spec, change.before),
+                after=edit_encoded(self.service_spec, change.after),
                 registry_auth="",
             )
             for name, change in deployment.changes.items()

@@ -111,9 +111,8 @@ async def _run_for_ports(commands: CommandRunner, command: str, ports: list[str]
     except ForwardingFailed as exc:
         return dict.fromkeys(ports, exc.message)
     text = " ".join(output.stderr.decode(errors="replace").split())
-    errors = {
-        ports[int(n) - 1]: why for why, n in re.findall(r"(.*?) ?Command failed -:(\d+) ?", text)
-    }
+    failed = re.findall(r"(.*?) ?Command failed -:(\d+) ?", text)
+    errors = {ports[int(line) - 1]: reason for reason, line in failed}
     return errors or dict.fromkeys(ports if output.status else (), text)
 
 

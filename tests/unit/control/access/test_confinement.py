@@ -299,10 +299,10 @@ def test_a_short_name_in_a_shared_network_follows_its_grant_and_stays_in_the_spe
     write(world, spec := shop_spec(template=SHARED))
     tasks = running(world)
     assert (world.store.service("web").spec, aliases(world)) == (spec, [(), ("web",)])
-    assert "--alias web" in dict(service_notes(world.store, world.store.service("web")))["alias"]
+    assert "--alias web" in str(service_notes(world.store, world.store.service("web")))
     world.ok(grant(world.store, "--alias web"))
     assert (running(world), aliases(world)) == (tasks, [("web",), ("web",)])
-    assert "alias" not in dict(service_notes(world.store, world.store.service("web")))
+    assert "--alias" not in str(service_notes(world.store, world.store.service("web")))
     world.ok(withdraw_all(world.store))
     assert (running(world), aliases(world)) == (tasks, [(), ("web",)])
 

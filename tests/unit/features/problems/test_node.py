@@ -19,7 +19,7 @@ def finder_of(path, options, now, lost=()):
     host = {"LogConfig": {"Type": "json-file", "Config": options}}
     container = parse_container({"Id": "c", "LogPath": str(path), "HostConfig": host})
     agent, images = mock.Mock(), mock.Mock(NodeImages, lost_blobs=lambda: lost)
-    agent.networking.policy_problem.return_value = "tc is missing"
+    agent.forwarder.policy_problem = "tc is missing"
     agent.usage_collector.memory_kills = {"t": 0}
     agent.usage_collector.running.return_value = [(mock.Mock(task_id="t"), container)]
     return ProblemFinder(feature_context(nodes=mock.Mock(), agent=agent, now=now, parts=[images]))
