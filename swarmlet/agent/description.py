@@ -15,7 +15,7 @@ from swarmlet.model.specs import GenericResource, Platform, Resources
 _ARCHITECTURES: Final = {"amd64": "x86_64", "arm64": "aarch64", "386": "i686"}
 
 #: Kinds of plugins in ``/info``, in the order in which nodes show them.
-_PLUGIN_KINDS: Final = ("Authorization", "Log", "Network", "Volume")
+_PLUGIN_KINDS: Final = ("Authorization", "Log", "Network", "Runtime", "Volume")
 
 
 async def describe_node(engine: Engine) -> NodeDescription:
@@ -29,6 +29,7 @@ def parse_node_description(
     info: dict[str, Any], hostname: str, subnets: tuple[str, ...] = ()
 ) -> NodeDescription:
     architecture = str(info.get("Architecture", ""))
+    plugins = (info.get("Plugins") or {}) | {"Runtime": info.get("Runtimes")}
     return NodeDescription(
         hostname=hostname,
         platform=Platform(
@@ -46,7 +47,7 @@ def parse_node_description(
         plugins=tuple(
             Plugin(type=kind, name=name)
             for kind in _PLUGIN_KINDS
-            for name in sorted((info.get("Plugins") or {}).get(kind) or [])
+            for name in sorted(plugins.get(kind) or [])
         ),
     )
 

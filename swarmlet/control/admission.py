@@ -3,7 +3,7 @@
 The leader takes this step, too, before it rolls back a stack: no request is at hand there.
 """
 
-from swarmlet.control import platforms
+from swarmlet.control import platforms, runtimes
 from swarmlet.control.access import verdict
 from swarmlet.control.images import store as images
 from swarmlet.control.network_policies import records as network_policies
@@ -34,6 +34,7 @@ def check(
     return [
         *images.check_copies(view, spec, old),
         *platforms.check_platform(view, spec, old, required=needs_node),
+        *runtimes.check(view, spec, old, required=needs_node),
     ]
 
 

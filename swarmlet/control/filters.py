@@ -40,6 +40,7 @@ class FilterReason(enum.IntEnum):
     VIEWER_SOCKET = 10
     NETWORK_POLICY = 20
     SIDECARS = 11
+    RUNTIME = 12
 
 
 _NO_NODE: Final = "no suitable node"
@@ -59,6 +60,7 @@ _WORDS: Final = {
     FilterReason.VIEWER_SOCKET: "swarmlet is too old for a viewer socket{on}",
     FilterReason.NETWORK_POLICY: "swarmlet is too old for a network policy{on}",
     FilterReason.SIDECARS: "swarmlet is too old for sidecars{on}",
+    FilterReason.RUNTIME: "missing runtime{on}",
 }
 
 
@@ -74,6 +76,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     affinities: Affinities = NO_AFFINITIES
     has_viewer_socket: bool = False
     has_network_policy: bool = False
+    runtime: str = ""
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -94,6 +97,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             encrypted=encrypted,
             affinities=affinities,
             has_viewer_socket=viewer_socket.is_requested(task.spec.container.labels),
+            runtime=task.spec.container.runtime,
         )
 
     def with_sidecars(self, view: StoreView, task: Task) -> "TaskRequirements":
@@ -135,12 +139,13 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.CONSTRAINT
         if self.platforms and not matches_platform(self.platforms, node):
             return FilterReason.PLATFORM
+        if not has_runtime(self.runtime, node):
+            return FilterReason.RUNTIME
         if self.encrypted and not _can_encrypt(node):
             return FilterReason.ENCRYPTION
         is_current = node.description and node.description.network_version
-        if not is_current and (reason := self._failed_by_older_node()):
-            return reason
-        return next(filter(None, (member.mismatch(node) for member in self.sidecars)), None)
+        reason = None if is_current else self._failed_by_older_node()
+        return reason or next(filter(None, (m.mismatch(node) for m in self.sidecars)), None)
 
     def _failed_by_older_node(self) -> FilterReason | None:
         if self.has_viewer_socket:
@@ -226,10 +231,17 @@ def matches_platform(platforms: tuple[Platform, ...], node: Node) -> bool:
     )
 
 
+def has_runtime(name: str, node: Node) -> bool:
+    """Whether a node offers a runtime; "" is its default. One of an older release offers none."""
+    return not name or (node.description is not None and name in node.description.runtimes)
+
+
 def is_eligible(spec: TaskSpec, node: Node) -> bool:
-    """Whether a node meets a task's constraints and platforms, regardless of its load."""
-    return node_matches(spec.effective_placement.constraints, node) and matches_platform(
-        spec.effective_placement.platforms, node
+    """Whether a node meets a task's constraints, platforms and runtime, regardless of its load."""
+    return (
+        node_matches(spec.effective_placement.constraints, node)
+        and matches_platform(spec.effective_placement.platforms, node)
+        and has_runtime(spec.container.runtime, node)
     )
 
 

@@ -22,7 +22,7 @@ def check_platform(
     image, stated = spec.template.container.image, spec.template.effective_placement.platforms
     stored = view.images.resolve(image) if view.images and not stated else None
     platforms = stored.platforms if stored and not stored.cached else stated
-    nodes = _candidates(view, spec) if platforms else []
+    nodes = candidate_nodes(view, spec) if platforms else []
     if not nodes or any(matches_platform(platforms, node) for node in nodes):
         return []
     node_platforms = _names(node.description.platform for node in nodes if node.description)
@@ -46,8 +46,8 @@ def check_platform(
     return [message]
 
 
-def _candidates(view: StoreView, spec: ServiceSpec) -> list[Node]:
-    """The nodes that would get a spec's tasks if the image's platform did not matter."""
+def candidate_nodes(view: StoreView, spec: ServiceSpec) -> list[Node]:
+    """The nodes that would get a spec's tasks if its platform and runtime did not matter."""
     constraints, down = spec.template.effective_placement.constraints, view.down_nodes()
     return [
         node
@@ -61,7 +61,7 @@ def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:
     """Whether the service works now, so that an update to an unrunnable image would break it."""
     old = service.spec.template
     platforms = old.effective_placement.platforms
-    if any(matches_platform(platforms, node) for node in _candidates(view, service.spec)):
+    if any(matches_platform(platforms, node) for node in candidate_nodes(view, service.spec)):
         return True
     is_other = old.container.image != new.template.container.image
     return is_other and any(task.running_at for task in view.active_tasks(service.id))

@@ -9,6 +9,7 @@ from swarmlet.control import (
     external_proxies,
     fallback,
     planned_work,
+    runtimes,
     serving,
 )
 from swarmlet.control.access import confinement
@@ -40,6 +41,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 #: By topic, a word of at most 8 letters. A source has no lines for a service without its feature.
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "image": images.service_notes,
+    "runtime": runtimes.notes,
     "label": _invalid_labels,
     "ready": lambda view, service: serving.warnings(view, service.spec),
     "network": connectivity.service_notes,

@@ -21,7 +21,7 @@ from swarmlet.engine.core.networks import NETWORK_LABEL, network_body
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.own_events import OwnEventFilter
-from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.errors import EngineError, EngineUnavailable, NotFound, PreparationFailed
 from swarmlet.model.forwarding import NetworkRecord
 from swarmlet.runtime.clock import Seconds
 
@@ -150,7 +150,10 @@ class Engine:
         return await self.http.call(EngineRequest("GET", "/containers/json", query=query))
 
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
-        """Create a container; returns its identifier."""
+        """Create a container; returns its identifier. Raises PreparationFailed."""
+        runtime = body.get("HostConfig", {}).get("Runtime")
+        if runtime and runtime not in ((await self.info()).get("Runtimes") or ()):
+            raise PreparationFailed(f"the node's engine does not offer the runtime {runtime}")
         response = await self.http.call(
             _change("POST", "/containers/create", query={"name": name}, body=body)
         )

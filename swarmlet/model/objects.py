@@ -543,6 +543,11 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     engine_labels: Labels = msgspec.field(default_factory=dict[str, str])
     plugins: tuple[Plugin, ...] = ()
 
+    @property
+    def runtimes(self) -> list[str]:
+        """They are among the plugins: a 16th field would change the bytes of frozen formats."""
+        return [plugin.name for plugin in self.plugins if plugin.type == "Runtime"]
+
 
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A node's liveness as the leader determines it. ``addr`` is an IP address without a port."""

@@ -20,6 +20,7 @@ from swarmlet.model import (
     prometheus,
     publish_addresses,
     releases,
+    runtimes,
     serving,
     sidecars,
 )
@@ -44,6 +45,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     http_settings.GROUP,
     acme_settings.GROUP,
     host_access.GROUP,
+    runtimes.GROUP,
     viewer_socket.GROUP,
     encryption.GROUP,
     daemon_ports.GROUP,

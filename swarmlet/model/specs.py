@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model import host_access
+from swarmlet.model import host_access, runtimes
 from swarmlet.model.naming import docker_name
 
 
@@ -203,6 +203,10 @@ class ContainerSpec(Spec, frozen=True):
     capability_drop: tuple[str, ...] = ()
     ulimits: tuple[Ulimit, ...] = ()
     oom_score_adj: int = 0
+
+    @property
+    def runtime(self) -> str:
+        return runtimes.runtime_of(self.labels)
 
 
 # --- task template ------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Final
 
-from swarmlet.model import host_access, quantities
+from swarmlet.model import host_access, quantities, runtimes
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack import values
 from swarmlet.stack.labels import read_labels
@@ -28,6 +28,7 @@ from swarmlet.stack.spec_parts import split_command
 _LABELLED: Final = (
     ("security_opt", host_access.SECURITY),
     ("shm_size", host_access.SHM_SIZE),
+    ("runtime", runtimes.RUNTIME),
 )
 
 _FIRST_WORDS: Final = ("NONE", "CMD", "CMD-SHELL")

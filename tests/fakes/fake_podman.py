@@ -22,7 +22,8 @@ class FakePodman(FakeEngine):
 
     def _handle(self, method: str, path: str, query: Json, body: Json) -> Any:
         if path == "/info":
-            return {"Plugins": {"Log": ["k8s-file", "none", "passthrough"]}}
+            drivers = ["k8s-file", "none", "passthrough"]
+            return {"Plugins": {"Log": drivers}, "Runtimes": {"runsc": {"path": "/bin/runsc"}}}
         if path.startswith(_OWN):
             return self._own(method, path.removeprefix(_OWN), query, body)
         if path.endswith("/stats"):

@@ -31,6 +31,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
@@ -174,6 +175,8 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
         names.append(f"an IPv6 address in {ADDRESS.name}")
     if view.format < formats.V0_3 and viewer_socket.is_requested(spec.template.container.labels):
         names.append(viewer_socket.LABEL.name)
+    if view.format < formats.V0_4 and spec.task_template.container.runtime:
+        names.append(RUNTIME.name)
     if names:
         raise formats.older_manager("cannot store this", subject=", ".join(names))
 

@@ -8,7 +8,7 @@ from typing import Any, Final
 from swarmlet.control.access import references
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.access.ownership import SERVICE
-from swarmlet.model import host_access, placement, sidecars
+from swarmlet.model import host_access, placement, runtimes, sidecars
 from swarmlet.model.access import grants as kinds
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.https import options as http_options
@@ -70,6 +70,11 @@ def _destinations(scope: StackScope, path: str, text: str) -> Denials:
 def _prometheus(scope: StackScope, path: str, text: str) -> Denials:
     reason = "the leader would query this server from its host"
     return scope.require(kinds.PROMETHEUS, text, path, reason)
+
+
+def _runtime(scope: StackScope, path: str, text: str) -> Denials:
+    reason = "a runtime may isolate less than the node's default, or give access to devices"
+    return scope.require(kinds.RUNTIME, text, path, reason)
 
 
 def _priority(scope: StackScope, path: str, text: str) -> Denials:
@@ -181,6 +186,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     **_each(_own_volumes, "swarmlet.backup.", "schedule command pause keep verify verify-command"),
     volume_labels.REPOSITORY.name: _backup_place,
     volume_labels.SECRET.name: _backup_secret,
+    runtimes.RUNTIME.name: _runtime,
     viewer_socket.LABEL.name: _viewer_socket,
     host_access.PRIVILEGED.name: partial(_host_access, host_access.PRIVILEGED),
     host_access.DEVICES.name: partial(_host_access, host_access.DEVICES),

@@ -311,7 +311,8 @@ def _no_node(view: StoreView, service: Service, health: ServiceHealth) -> Cluste
     if health.ended or len(absent) < len(nodes) or not (absent or _has_clients(view, service)):
         return None
     names = name_some([node.display_name for node in nodes.values()])
-    reason = f"its nodes are down or drained: {names}" if names else "no node meets its constraints"
+    needs = "constraints and runtime" if service.spec.template.container.runtime else "constraints"
+    reason = f"its nodes are down or drained: {names}" if names else f"no node meets its {needs}"
     return replace(
         service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason),
         headline=f"{service.spec.name} is down: it runs on no node",

@@ -178,6 +178,7 @@ def _host_config(
         else [],
         "ShmSize": access.shm_size,
         "Isolation": spec.isolation,
+        "Runtime": spec.runtime,
     }
     if (mode := _network_mode(task.spec)) is not None:
         config["NetworkMode"] = mode

@@ -167,10 +167,13 @@ class PodmanDialect(EngineDialect):
         return str((info.get("host") or {}).get("logDriver", ""))
 
     def normalize_info(self, info: Json) -> Json:
-        """Add the log driver json-file, which Podman accepts for k8s-file but does not list."""
+        """Add the log driver json-file, which Podman accepts for k8s-file but does not list.
+
+        Leave out its runtimes: it ignores the one that a request for a container names.
+        """
         plugins = info.get("Plugins") or {}
         drivers = sorted({"json-file", *(plugins.get("Log") or ())})
-        return info | {"Plugins": plugins | {"Log": drivers}}
+        return info | {"Plugins": plugins | {"Log": drivers}, "Runtimes": {}}
 
     def normalize_container(self, details: Json) -> Json:
         """Give a container that went down with its host the exit code 255, as Docker does.

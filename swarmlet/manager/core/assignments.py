@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.control.filters import has_runtime
 from swarmlet.control.images.store import image_source
 from swarmlet.manager.core.peers import manager_peers
 from swarmlet.model import daemon_ports, defaults
@@ -82,7 +83,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         node_id=task.node_id,
         spec=_with_defaults(view, replace(spec, networks=_NO_NETWORK) if task.main_task else spec),
         main_task=task.main_task,
-        desired=task.desired,
+        desired=_desired(view, task),
         state=task.status.state,
         ports=task.ports,
         attachments=task.attachments,
@@ -98,6 +99,13 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         granted_volumes=grants.of(VOLUME) if is_confined else (),
         serving=_serving_rule(view, service, task) if service else None,
     )
+
+
+def _desired(view: StoreView, task: Task) -> TaskState:
+    """A node that went back to an older release would start a task without its runtime."""
+    node = view.node(task.node_id)
+    is_unfit = node is not None and not has_runtime(task.spec.container.runtime, node)
+    return max(task.desired, TaskState.SHUTDOWN) if is_unfit else task.desired
 
 
 def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule | None:

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmlet.model import placement, prometheus
+from swarmlet.model import placement, prometheus, runtimes
 from swarmlet.model.https.names import parse_host
 from swarmlet.model.images.store import ImageReference, is_repository
 from swarmlet.model.labels import one_of
@@ -226,6 +226,7 @@ ULIMIT: Final = GrantKind(
     "ulimit", "NAME", f"One of {', '.join(GRANTABLE_ULIMITS)}.", one_of(*GRANTABLE_ULIMITS)
 )
 LOG_DRIVER: Final = GrantKind("log-driver", "NAME", "Log driver, with any options.", _parse_name)
+RUNTIME: Final = GrantKind("runtime", "NAME", "Runtime of containers.", runtimes.parse_name)
 DNS: Final = GrantKind("dns", "ADDRESS", "Name server.", _parse_address)
 PROMETHEUS: Final = GrantKind("prometheus", "URL", "Prometheus server for queries.", _parse_server)
 PRIORITY: Final = GrantKind(
@@ -253,7 +254,8 @@ KINDS: Final = {
     kind.name: kind
     for kind in (
         *(PORT, HOST, NETWORK, ALIAS, VOLUME, SECRET, CONFIG, BACKUP, IMAGE, LABEL, CAPABILITY),
-        *(SYSCTL, ULIMIT, LOG_DRIVER, DNS, PROMETHEUS, PRIORITY, MANAGERS, OPEN_HOST, CPUS, MEMORY),
+        *(SYSCTL, ULIMIT, LOG_DRIVER, RUNTIME, DNS, PROMETHEUS, PRIORITY, MANAGERS, OPEN_HOST),
+        *(CPUS, MEMORY),
     )
 }
 

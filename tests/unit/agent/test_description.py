@@ -52,3 +52,8 @@ def test_generic_resources_are_sorted_and_deduplicated():
 def test_go_architecture_names_are_mapped_to_the_kernels():
     node = parse_node_description({"Architecture": "amd64", "Labels": None, "Plugins": None}, "box")
     assert node.platform.architecture == "x86_64"
+
+
+def test_runtimes_are_reported_by_name():
+    info = INFO | {"Runtimes": {"runsc": {"path": "/bin/runsc"}, "crun": {}}}
+    assert parse_node_description(info, "box").runtimes == ["crun", "runsc"]

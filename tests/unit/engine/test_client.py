@@ -10,7 +10,7 @@ import trio
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import GATEWAY_MODE
 from swarmlet.engine.core.versions import parse_version
-from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.errors import EngineError, EngineUnavailable, NotFound, PreparationFailed
 from swarmlet.model.forwarding import NetworkRecord
 
 from tests.fakes.fake_engine import Dropped, FakeEngine, Refusal
@@ -180,6 +180,14 @@ async def test_podman_offers_the_default_log_driver_of_docker(socket_path):
     """The scheduler checks for this driver when a service names it."""
     async with FakePodman(socket_path).serve():
         assert "json-file" in (await Engine(socket_path).info())["Plugins"]["Log"]
+
+
+async def test_podman_gets_no_container_whose_runtime_it_would_ignore(socket_path):
+    async with FakePodman(socket_path).serve():
+        engine = Engine(socket_path)
+        with pytest.raises(PreparationFailed, match="does not offer the runtime runsc"):
+            await engine.create("a", {"Image": "busybox:lab", "HostConfig": {"Runtime": "runsc"}})
+        assert not await engine.containers()
 
 
 async def test_network_and_container_calls_work_on_podman_as_on_docker(socket_path):

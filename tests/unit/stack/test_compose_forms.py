@@ -375,6 +375,10 @@ def test_a_pids_limit_of_minus_one_means_no_limit(keys):
     assert "Resources" not in service(keys)["TaskTemplate"]
 
 
+def test_a_runtime_becomes_a_label_of_the_containers():
+    assert container("runtime: runsc")["Labels"]["swarmlet.runtime"] == "runsc"
+
+
 def test_only_gpus_can_be_reserved():
     with pytest.raises(StackError) as caught:
         service(RESERVED % "capabilities: [tpu]")

@@ -13,6 +13,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
+from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
 from swarmlet.model.volumes.requests import VERIFY_LABEL
@@ -27,7 +28,7 @@ COMMAND_TIMEOUT: Final = 3600.0
 def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
     """A container spec that mounts ``volumes`` instead of its own, and can change nothing else.
 
-    It loses its labels, and with them its devices and privileges. Other volumes are empty, and only
+    It keeps its runtime, but loses its devices and privileges. Other volumes are empty, and only
     read-only bind mounts are kept.
     """
     mounts: list[Mount] = []
@@ -41,7 +42,8 @@ def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
             )
         elif mount.type == "tmpfs" or (mount.read_only and not mount.source.endswith(".sock")):
             mounts.append(mount)
-    return replace(spec, mounts=tuple(mounts), labels={})
+    labels = {RUNTIME.name: spec.runtime} if spec.runtime else {}
+    return replace(spec, mounts=tuple(mounts), labels=labels)
 
 
 class VerificationRunner:

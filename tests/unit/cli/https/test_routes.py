@@ -269,6 +269,17 @@ def test_guard_is_not_sent_to_a_manager_that_would_ignore_it(api, cli, version, 
     assert written or "would ignore swarmlet.http.allow" in result.err
 
 
+@pytest.mark.parametrize(("version", "written"), [("0.3.0", []), ("0.4.0", ["shop_web"])])
+def test_runtime_is_not_sent_to_a_manager_that_would_ignore_it(api, cli, version, written):
+    deployed(api)
+    api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": version}]})
+    result = cli(
+        "service", "create", "-d", "--no-resolve-image", "--name=shop_web", "--runtime=runsc", "x"
+    )
+    assert writes(api) == written
+    assert written or "would ignore swarmlet.runtime" in result.err
+
+
 def test_unusable_passwords_are_refused_before_anything_is_deployed(api, cli):
     Cluster(api)
     stack = json.loads(stack_file(web="a.test")) | {"secrets": {"users": {"content": "sesame"}}}

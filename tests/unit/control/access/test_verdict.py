@@ -264,6 +264,8 @@ REFUSED_LABELS = [
     ("swarmlet.privileged", "malformed", ""),
     ("swarmlet.devices", "/dev/sda", ""),
     ("swarmlet.gpus", "all", ""),
+    ("swarmlet.runtime", "runc", "--runtime runc"),
+    ("swarmlet.runtime", "", ""),
     ("swarmlet.security-opt", "no-new-privileges,seccomp=unconfined", ""),
     ("swarmlet.publish.override", "true", "--label swarmlet.publish.override"),
     ("swarmlet.publish.address", "127.0.0.1", "--label swarmlet.publish.address"),

@@ -274,6 +274,11 @@ def test_a_recursively_read_only_bind_needs_engine_25():
     assert "Docker Engine 25.0" in convert.too_new(task, (1, 43))
 
 
+def test_a_runtime_reaches_the_engine_also_for_a_sidecar():
+    body = create_body(assignment(labels={"swarmlet.runtime": "runsc"}))
+    assert convert.in_namespace_of(body, "main")["HostConfig"]["Runtime"] == "runsc"
+
+
 def test_host_access_labels_set_privileges_devices_and_gpus():
     labels = {
         "swarmlet.privileged": "true",

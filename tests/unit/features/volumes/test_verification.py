@@ -14,10 +14,9 @@ def test_a_verification_container_writes_only_to_restored_and_empty_volumes():
         Mount(type="bind", source="/etc/app", target="/d", read_only=True),
         Mount(type="bind", source="/var/run/docker.sock", target="/e", read_only=True),
     )
-    spec = isolated(
-        ContainerSpec(mounts=mounts, labels={PRIVILEGED.name: "true"}), {"data": "restored"}
-    )
-    assert spec.labels == {}
+    labels = {PRIVILEGED.name: "true", "swarmlet.runtime": "runsc"}
+    spec = isolated(ContainerSpec(mounts=mounts, labels=labels), {"data": "restored"})
+    assert spec.labels == {"swarmlet.runtime": "runsc"}
     assert [(m.source, m.target, m.volume_options) for m in spec.mounts] == [
         ("restored", "/a", VolumeOptions(subpath="x")),
         ("", "/b", None),
