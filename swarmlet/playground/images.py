@@ -45,11 +45,14 @@ def build_busybox(target: Path) -> bool:
 
 
 def build_archive(
-    layer: bytes, tags: Iterable[str], settings: Mapping[str, object] = _SHELL_SETTINGS
+    layer: bytes,
+    tags: Iterable[str],
+    settings: Mapping[str, object] = _SHELL_SETTINGS,
+    architecture: str = "",
 ) -> bytes:
     """Return a ``docker save`` archive with one layer. Equal input gives equal bytes."""
     config = {
-        "architecture": normalize_architecture(platform.machine()),
+        "architecture": architecture or normalize_architecture(platform.machine()),
         "os": "linux",
         "created": "2024-01-01T00:00:00Z",
         "config": settings,

@@ -3,8 +3,8 @@
 import os
 import shlex
 import signal
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Generator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -15,15 +15,19 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError, UsageError
-from swarmlet.cli.swarm_import import ending
+from swarmlet.cli.machines import ssh
+from swarmlet.cli.machines.machine import Machine, closing_all, connect_all
+from swarmlet.cli.swarm_import import ending, helpers
 from swarmlet.cli.swarm_import.core.facts import ImportChoices
 from swarmlet.cli.swarm_import.restart import resume_nodes
 from swarmlet.cli.swarm_import.survey import ImportSides, read_swarm
 from swarmlet.cli.swarm_import.takeover import Takeover
 from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
+from swarmlet.errors import SwarmletError
 
 _DOCKER_SOCKET: Final = "unix:///var/run/docker.sock"
+_NAME_A_MANAGER: Final = "name a manager of the Docker Swarm, such as root@manager"
 
 
 class _DockerOverSsh(SshAddress):
@@ -32,27 +36,38 @@ class _DockerOverSsh(SshAddress):
     __slots__ = ()
 
     def command(self, options: Sequence[str] = ()) -> list[str]:
-        host = "" if self.path == DEFAULT_SOCKET else f"-H {shlex.quote(f'unix://{self.path}')} "
-        return [*super().command(options)[:-1], f"docker {host}system dial-stdio"]
+        host = [] if self.path == DEFAULT_SOCKET else ["-H", f"unix://{self.path}"]
+        sudo = ["sudo", "-n"] if self.sudo else []
+        words = [*sudo, "docker", *host, "system", "dial-stdio"]
+        return self.ssh_command(shlex.join(words), options)
 
 
-def _connect(host: str) -> Client:
-    """Connect to a manager of a Docker Swarm. Raises CliError for anything else."""
-    certs = Path(os.environ.get("DOCKER_CERT_PATH") or "~/.docker").expanduser()
-    address = contexts.parse_host(host, certs)
-    client = Client(_DockerOverSsh(*address) if isinstance(address, SshAddress) else address)
-    advice = "name a manager of the Docker Swarm, such as ssh://root@manager"
+def _connect(app: App, host: str) -> tuple[Client, Json]:
+    """Connect to a Docker Engine; returns its ``/info`` too. Raises CliError."""
+    if host.startswith("/") or ("://" in host and not host.startswith("ssh://")):
+        certs = Path(os.environ.get("DOCKER_CERT_PATH") or "~/.docker").expanduser()
+        client = Client(contexts.parse_host(host, certs))
+    else:
+        address = _DockerOverSsh(*ssh.parse_destination(host))
+        with suppress(DaemonUnreachable):  # the group docker needs no sudo
+            return (client := Client(address)), client.get("/info")
+        with closing_all([machine := Machine(app, address)]):
+            connect_all(app, [machine])
+            client = Client(address._replace(sudo=machine.session.uses_sudo))
     try:
-        info = client.get("/info").get("Swarm") or {}
+        return client, client.get("/info")
     except DaemonUnreachable as error:
-        raise CliError(f"cannot reach Docker on {host}", why=error.why, advice=advice) from error
-    if info.get("LocalNodeState") == "locked":
+        message = f"cannot reach Docker on {host}"
+        raise CliError(message, why=error.why, advice=_NAME_A_MANAGER) from error
+
+
+def _require_manager(client: Client, host: str, state: Json) -> None:
+    if state.get("LocalNodeState") == "locked":
         raise CliError(f"the manager on {host} is locked", advice="run docker swarm unlock there")
-    if not info.get("ControlAvailable"):
-        raise CliError(f"{host} is no manager of a Docker Swarm", advice=advice)
+    if not state.get("ControlAvailable"):
+        raise CliError(f"{host} is no manager of a Docker Swarm", advice=_NAME_A_MANAGER)
     if client.node_id():
-        raise CliError(f"{host} is swarmlet, not Docker", advice=advice)
-    return client
+        raise CliError(f"{host} is swarmlet, not Docker", advice=_NAME_A_MANAGER)
 
 
 def _pairs(flag: str, texts: tuple[str, ...]) -> dict[str, str]:
@@ -75,9 +90,9 @@ def _require_support(app: App) -> None:
 
 @click.command(
     epilog=example(
-        "swarmlet import ssh://root@old-manager --dry-run",
-        "swarmlet import ssh://root@old-manager --node old-db=db1",
-        "swarmlet import ssh://root@old-manager --undo",
+        "swarmlet import root@old-manager --dry-run",
+        "swarmlet import root@old-manager --node old-db=db1",
+        "swarmlet import root@old-manager --undo",
     )
 )
 @click.option("--dry-run", is_flag=True, help="Only report what would differ or be refused.")
@@ -97,8 +112,8 @@ def _require_support(app: App) -> None:
     "--with-registry-auth", "auth", is_flag=True, help="Send your registry logins to the nodes."
 )
 @click.option(
-    "--timeout", default="10m", show_default=True, metavar="TIME",
-    help="Stop waiting for tasks after this time.",
+    "--timeout", default="", metavar="TIME",
+    help="Wait this long for tasks (default: while they make progress).",
 )  # fmt: skip
 @YES
 @click.argument("host", default="")
@@ -106,41 +121,93 @@ def _require_support(app: App) -> None:
 def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
     """Take over a Docker Swarm, with its services, secrets and data.
 
-    HOST is a manager of the Swarm, as in DOCKER_HOST, which is the default. The command reports
-    what would differ, and asks before it changes anything. Run again, it goes on where it stopped.
+    HOST is a manager of the Swarm: a login as for setup, or an address as in DOCKER_HOST, which is
+    the default. The command reports what would differ, and asks before it changes anything. If a
+    service does not start in the cluster, all go back. Run again, it goes on where it stopped.
     """
     if how["dry_run"] + how["undo"] + how["finish"] > 1 or how["old_data"] > how["undo"]:
         raise UsageError("give one of --dry-run, --undo and --finish; --old-data needs --undo")
     how |= {"nodes": _pairs("--node", how["nodes"]), "volumes": _pairs("--volume", how["volumes"])}
     limit = parse_timeout(timeout)
+    host = host or os.environ.get("DOCKER_HOST") or _DOCKER_SOCKET
     with ExitStack() as stack:
-        swarm = _connect(host or os.environ.get("DOCKER_HOST") or _DOCKER_SOCKET)
+        swarm, info = _connect(app, host)
         stack.callback(swarm.close)
+        state = info.get("Swarm") or {}
+        has_left = state.get("LocalNodeState") == "inactive"
+        if how["finish"] and has_left and ending.complete_finish(app, info["ID"]):
+            return
+        _require_manager(swarm, host, state)
         _require_support(app)
         for number in (signal.SIGTERM, signal.SIGHUP):  # the temporary tasks are still removed
             stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
-        sides = ImportSides(app, swarm, with_auth=how["auth"])
+        sides = ImportSides(app, swarm, limit, with_auth=how["auth"])
+        stack.callback(sides.disconnect)
+        for client in (app.client, swarm):
+            helpers.clean_up(app, client)
         if (how["undo"] or how["finish"]) and not sides.store.exists:
             raise CliError("this cluster has no unfinished import of that Swarm")
-        if sides.store.record.is_undoing and not how["undo"]:
-            raise CliError("the way back was interrupted", advice="run the command with --undo")
-        action = _undo if how["undo"] else _finish if how["finish"] else _import
-        action(stack, sides, limit, how)
+        record = sides.store.record
+        if (record.is_undoing and not how["undo"]) or (record.copies_back and how["old_data"]):
+            raise CliError("the way back was interrupted", advice="run it with only --undo")
+        resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
+        try:
+            (_undo if how["undo"] else _finish if how["finish"] else _import)(sides, how)
+        except SwarmletError as error:
+            error.outcome = _state(sides)
+            raise
+        except KeyboardInterrupt:
+            app.warn(f"interrupted; {_state(sides)}")
+            raise
 
 
-def _import(stack: ExitStack, sides: ImportSides, limit: float | None, how: Json) -> None:
+def _state(sides: ImportSides) -> str:
+    """Whether services are stopped after an error or ^C, and what leads on."""
+    ways = "import leads to the cluster, and import --undo to the Swarm"
+    try:
+        stopped = {s.name for s in read_swarm(sides.swarm).services if s.is_stopped}
+    except SwarmletError:
+        return f"services may be stopped; {ways}"
+    if names := ", ".join(sorted(stopped - sides.store.record.done)):
+        return f"between the two sides: {names}; {ways}"
+    return "no service is left stopped"
+
+
+@contextmanager
+def _or_back(sides: ImportSides, side: str, restore: Callable[[], None]) -> Generator[None]:
+    """If the block fails after it has stopped services, let them run where they came from."""
+    try:
+        yield
+    except SwarmletError as error:
+        sides.app.warn(f"the services go back to {side}: {error.message}")
+        try:
+            sides.disconnect()  # a session may be in the middle of an answer
+            restore()
+        except SwarmletError as other:
+            sides.app.warn(f"they cannot go back: {other.message}; {other.advice}")
+        raise
+
+
+def _import(sides: ImportSides, how: Json) -> None:
+    def go_back() -> None:
+        way = ending.WayBack(sides, staying=set(sides.store.record.done))
+        for step in (way.report, way.copy, way.switch, way.start):
+            step()
+
     app = sides.app
-    sides.connect_swarm(stack)
-    sides.connect_cluster(stack)
-    choices = ImportChoices(how["nodes"], how["volumes"], frozenset(how["skip"]))
-    takeover = Takeover(sides, choices, limit)
+    sides.connect_swarm()
+    sides.connect_cluster()
+    takeover = Takeover(sides, ImportChoices(how["nodes"], how["volumes"], frozenset(how["skip"])))
     takeover.report()
     if how["dry_run"]:
         return
     if takeover.plan.services:
         question = "The services stop in the Swarm, and start in the cluster."
         app.confirm(question, assume_yes=how["yes"])
-    takeover.run()
+    takeover.copy()
+    with _or_back(sides, "the Swarm", go_back):
+        takeover.switch()
+        takeover.start()
     app.note(f"services that the cluster has taken over: {len(sides.store.record.done)}")
     if any(not transfer.copies for transfer in sides.store.record.transfers):
         app.warn(
@@ -150,20 +217,26 @@ def _import(stack: ExitStack, sides: ImportSides, limit: float | None, how: Json
     app.note("the same command with --undo goes back; with --finish, it ends the import for good")
 
 
-def _undo(stack: ExitStack, sides: ImportSides, limit: float | None, how: Json) -> None:
+def _undo(sides: ImportSides, how: Json) -> None:
+    def go_back() -> None:
+        sides.connect_cluster()
+        Takeover(sides, ImportChoices()).start()
+
+    way = ending.WayBack(sides, old_data=how["old_data"])
+    way.report()
     data = "without what they wrote in the cluster" if how["old_data"] else "with their new data"
     question = f"The imported services are removed, and start in the Swarm {data}."
     sides.app.confirm(question, assume_yes=how["yes"])
-    resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
-    sides.connect_swarm(stack, writes=True)
-    sides.connect_cluster(stack)
-    ending.undo(sides, limit, old_data=how["old_data"])
+    way.copy()
+    with _or_back(sides, "the cluster", go_back):
+        way.switch()
+    way.start()
 
 
-def _finish(stack: ExitStack, sides: ImportSides, _limit: float | None, how: Json) -> None:
+def _finish(sides: ImportSides, how: Json) -> None:
     swarm = read_swarm(sides.swarm)
     ending.require_complete(sides, swarm)
     question = "The cluster's machines leave the Swarm. After that, there is no way back."
     sides.app.confirm(question, assume_yes=how["yes"])
-    sides.connect_cluster(stack)
+    sides.connect_cluster()
     ending.finish(sides, swarm)

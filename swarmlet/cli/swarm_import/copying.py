@@ -1,17 +1,20 @@
-"""Copies a volume or a path from one machine to another, through the client."""
+"""Copies volumes and paths between machines, through the client, in either direction."""
 
 import datetime as dt
 import json
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.swarm_import.core.data import container_name, is_plain, writers
+from swarmlet.cli.swarm_import.core.data import container_name, is_plain, is_within, writers
 from swarmlet.cli.swarm_import.core.facts import DataPlace
 from swarmlet.cli.swarm_import.helpers import MachineSession
+from swarmlet.cli.swarm_import.survey import ImportSides
 from swarmlet.client.api import Json, quote_segment
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 
 #: Whether each pass of a final copy compares contents. One of those must find no difference.
@@ -38,27 +41,90 @@ class MachineFolder(NamedTuple):
             raise CliError(f"{self.title} is missing, or is no folder of the engine")
         return str(volume["Mountpoint"])
 
-    def require_unwritten(self) -> None:
+    def measure(self, labels: Mapping[str, str] | None = None, *, size: bool = False) -> Json:
+        return self.machine.call("measure", path=self.path(labels), size=size)
+
+    def has_data(self) -> bool:
+        with suppress(CliError):  # a volume that is missing, or has a driver or options
+            return bool(self.measure()["kind"] == "data")
+        return False
+
+    def require_unwritten(self, will_stop: Callable[[Json], bool] = lambda _: False) -> None:
         """Raise CliError if a running container can write to the folder."""
         for container in writers(self.machine.engine("/containers/json"), self.place):
+            if not will_stop(container):
+                raise CliError(
+                    f"the container {container_name(container)} still writes to {self.title}",
+                    advice="stop it, and run the command again",
+                )
+
+    def require_room(self, size: int, labels: Mapping[str, str]) -> None:
+        """Raise CliError unless ``size`` bytes fit in place of the folder's content."""
+        facts = self.measure(labels, size=True)
+        if size > (room := facts["free"] + facts["size"]):
             raise CliError(
-                f"the container {container_name(container)} still writes to {self.title}",
-                advice="stop it, and run the command again",
+                f"{self.title} needs {format_bytes(size)}, and has room for {format_bytes(room)}",
+                advice="make room there, or move away the former data, of which a copy is kept",
             )
 
-    def set_aside(self) -> str:
-        """Move the data to a new volume or path, and return its name; "" if there is no data."""
-        self.require_unwritten()
-        path = self.path({})
-        facts = self.machine.call("measure", path=path, size=False)
-        if facts["kind"] != "data":
-            return ""
+    def beside(self, name: str) -> "MachineFolder":
+        return MachineFolder(self.machine, DataPlace(self.place.node_id, name))
+
+
+class FolderCopy(NamedTuple):
+    source: MachineFolder
+    target: MachineFolder
+    #: The labels of a target that is a missing volume.
+    labels: Mapping[str, str]
+
+
+def _set_aside(sides: ImportSides, folder: MachineFolder, labels: Mapping[str, str]) -> None:
+    """Keep a copy of a folder's data beside it. A mount point could not be renamed."""
+    record, place, name = sides.store.record, folder.place, ""
+    folder.require_unwritten()
+    facts = folder.measure(labels, size=True)
+    if facts["kind"] == "data":
         suffix = f"-aside-{dt.datetime.now(dt.UTC):%Y%m%d-%H%M%S}"
-        name = (facts["path"] if self.place.is_path else self.place.name) + suffix
-        aside = MachineFolder(self.machine, DataPlace(self.place.node_id, name))
-        to = aside.path({ASIDE_LABEL: self.place.name})
-        self.machine.call("rename", path=path, to=to, keep_folder=not self.place.is_path)
-        return name
+        new_name = (facts["path"] if place.is_path else place.name) + suffix
+        name = record.asides[place.key] = record.asides.get(place.key) or new_name
+        sides.store.save()  # after an interruption, the same copy is made again
+        folder.beside(name).require_room(facts["size"], {ASIDE_LABEL: place.name})
+        folder.machine.call("mirror", path=facts["path"], to=folder.beside(name).path())
+    record.asides[place.key] = name
+    record.written.remove(place)
+    sides.store.save()
+
+
+def _outermost(copies: Sequence[FolderCopy]) -> list[FolderCopy]:
+    """The copies without those that are part of another, such as /srv/db beside /srv."""
+    paths = [(c.source.measure()["path"], c.target.measure(c.labels)["path"]) for c in copies]
+    kept: dict[tuple[str, ...], FolderCopy] = {}
+    for (source, target), copy in sorted(zip(paths, copies, strict=True), key=lambda pair: pair[0]):
+        nodes = copy.source.place.node_id, copy.target.place.node_id
+        if not any(
+            nodes == key[2:] and is_within(source, key[0]) and is_within(target, key[1])
+            for key in kept
+        ):
+            kept[source, target, *nodes] = copy
+    return list(kept.values())
+
+
+def copy_all(sides: ImportSides, copies: Sequence[FolderCopy], *, final: bool) -> None:
+    """Copy while the services run, or finally after their stop. Former data is set aside."""
+    if not copies:
+        return
+    app, record, count = sides.app, sides.store.record, 0
+    app.note("copying the last changes" if final else "copying the data while the services run")
+    for source, target, labels in _outermost(copies):
+        if not final:
+            target.require_room(source.measure(size=True)["size"], labels)
+        if target.place in record.written:
+            _set_aside(sides, target, labels)
+        count += copy_folder(source, target, labels, final=final)
+    if final:
+        app.note(f"files and folders that were compared byte by byte: {count}")
+    elif kept := list(filter(None, (record.asides.get(c.target.place.key) for c in copies))):
+        app.note(f"the former data is kept as {', '.join(kept)}")
 
 
 def _listing(machine: MachineSession, path: str, *, digests: bool) -> dict[str, Json]:
@@ -93,12 +159,9 @@ def copy_folder(
     target.require_unwritten()
     if final:
         source.require_unwritten()
-    source_path, target_path = source.path(), target.path(labels)
-    first, second = (
-        machine.call("measure", path=path, size=False).get("identity")
-        for machine, path in ((source.machine, source_path), (target.machine, target_path))
-    )
-    if first and first == second:
+    first, second = source.measure(), target.measure(labels)
+    source_path, target_path = first["path"], second["path"]
+    if "identity" in first and first["identity"] == second.get("identity"):
         raise CliError(f"{source.title} and {target.title} are the same folder")
     for digests in _FINAL_PASSES if final else (False,):
         with ThreadPoolExecutor(1) as pool:
@@ -107,8 +170,9 @@ def copy_folder(
             write, remove = _changes(listing, pending.result())
         if not listing:
             raise CliError(f"{source.title} is gone")
-        if write or remove:
-            frames = source.machine.frames("read", path=source_path, entries=write)
+        if write or remove or not final:  # the first copy also finds a read-only disk
+            entries = write or {"": listing[""]}
+            frames = source.machine.frames("read", path=source_path, entries=entries)
             target.machine.call("write", frames, path=target_path, remove=remove)
         if not final:
             return len(listing)

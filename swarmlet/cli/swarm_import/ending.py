@@ -1,198 +1,234 @@
 """The two ends of an import: the way back to the Swarm, and leaving the Swarm for good."""
 
-from collections import defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 
-from swarmlet.cli.common.polling import POLL
+from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import POLL, poll
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.stacks.idempotent import remove_if_present
-from swarmlet.cli.swarm_import import restart, services
-from swarmlet.cli.swarm_import.copying import MachineFolder, copy_folder
-from swarmlet.cli.swarm_import.core.data import is_service_path
+from swarmlet.cli.swarm_import import helpers, restart, services
+from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_all
+from swarmlet.cli.swarm_import.core.data import is_system_path
 from swarmlet.cli.swarm_import.core.facts import DataPlace, DataTransfer, ImportRecord
-from swarmlet.cli.swarm_import.core.swarm import SwarmState
-from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster, read_swarm
+from swarmlet.cli.swarm_import.core.nodes import meets
+from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, constraints_of
+from swarmlet.cli.swarm_import.survey import ImportSides, all_records, read_cluster, read_swarm
 from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.model.naming import STACK_LABEL
 
 # --- the way back ---------------------------------------------------------------------------------
 
 
-def _present_place(sides: ImportSides, transfer: DataTransfer) -> DataPlace:
-    """Where the cluster has the data now: a pinned volume may have been moved."""
-    name = transfer.target.name
-    path = f"/swarmlet/volumes/{quote_segment(name)}"
-    volume = sides.app.client.find(path) if transfer.pins else None
-    nodes = [e["NodeID"] for e in (volume or {}).get("Locations", ()) if e["Role"] == "primary"]
-    return DataPlace(nodes[0], name) if nodes else transfer.target
+class WayBack:
+    """The import's steps in the other direction, for all services but ``staying``.
 
+    Between the steps, the record is that of an interrupted import. So either command goes on.
+    """
 
-def _ways_back(sides: ImportSides) -> list[tuple[DataTransfer, MachineFolder, MachineFolder]]:
-    """The data that the Swarm lacks, each with its source and target. Raises CliError."""
-    ways = []
-    for transfer in sides.store.record.transfers:
-        place = _present_place(sides, transfer)
-        if not transfer.copies and place == transfer.target:
-            continue
-        if place.node_id not in sides.new or transfer.source.node_id not in sides.old:
-            raise CliError(
-                f"{place.title} cannot be copied back: a node of it is not ready and active",
-                advice="bring the node back, or add --old-data to go without the new writes",
-            )
-        source = MachineFolder(sides.new[place.node_id], place)
-        target = MachineFolder(sides.old[transfer.source.node_id], transfer.source)
-        source.path()
-        target.require_unwritten()  # a deployment may have restarted the service in the Swarm
-        ways.append((transfer, source, target))
-    return ways
+    def __init__(
+        self, sides: ImportSides, staying: Collection[str] = (), *, old_data: bool = False
+    ) -> None:
+        self._sides, self._old_data = sides, old_data
+        self._app, self._record = sides.app, sides.store.record
+        #: The services that have their data in the cluster, that data, and the copies of it.
+        self._names = self._record.started.keys() - set(staying)
+        self._transfers: list[DataTransfer] = []
+        self._copies: list[FolderCopy] = []
 
-
-def _return_nodes(transfers: Iterable[DataTransfer]) -> dict[str, str]:
-    """The Swarm's node for each service whose pinned volumes all came from one node."""
-    nodes = defaultdict[str, set[str]](set)
-    for transfer in filter(lambda t: t.pins, transfers):
-        for name in transfer.services:
-            nodes[name].add(transfer.source.node_id)
-    return {name: min(idents) for name, idents in nodes.items() if len(idents) == 1}
-
-
-def _left_behind(sides: ImportSides) -> list[str]:
-    """The data that imported services write to, and that has no place in the Swarm."""
-    record, titles = sides.store.record, set()
-    known = {_present_place(sides, transfer) for transfer in record.transfers}
-    for node_id, machine in sides.new.items():
-        for container in machine.engine("/containers/json"):
-            if not _is_imported(container, record.started):
-                continue
-            for mount in filter(lambda m: m.get("RW"), container.get("Mounts") or ()):
-                folder = MachineFolder(
-                    machine, DataPlace(node_id, mount.get("Name") or mount.get("Source", ""))
+    def report(self) -> None:
+        """Print what becomes of the data. Raises CliError if a service could not go back."""
+        if not self._names:
+            return
+        sides, record = self._sides, self._record
+        sides.connect_swarm(writes=True)
+        sides.connect_cluster()
+        swarm, present = read_swarm(sides.swarm), read_cluster(self._app.client).services.keys()
+        for name in sorted((self._names & present) - {service.name for service in swarm.services}):
+            self._app.warn(f"service {name} stays in the cluster: the Swarm no longer has it")
+            self._names.remove(name)
+        for service in (service for service in swarm.services if service.name in self._names):
+            slots = restart.slot_nodes(swarm, service, record.transfers, old_data=self._old_data)
+            record.slot_nodes[service.name], nodes = slots, set(slots) - {""}
+            if service.name in present and (reason := self._obstacle(swarm, service, nodes)):
+                raise CliError(
+                    f"service {service.name} could not start in the Swarm",
+                    why=reason,
+                    advice=f"correct that, or give it up with swarmlet service rm {service.name}",
                 )
-                if folder.place not in known and _has_own_data(folder):
-                    titles.add(folder.title)
-    return sorted(titles)
+        self._transfers = [t for t in record.transfers if self._names.intersection(t.services)]
+        if not self._old_data:
+            places = {self._plan_copy(transfer) for transfer in self._transfers}
+            for title in sorted(set(self._other_data(places))):
+                self._app.warn(f"{title} is not copied back: the import did not fill it")
 
+    def _obstacle(self, swarm: SwarmState, service: SwarmService, nodes: set[str]) -> str:
+        machines, constraints = self._sides.old, constraints_of(service.spec)
+        if not service.places:
+            return ""
+        if absent := sorted(map(swarm.name_of, nodes - machines.keys())):
+            return f"its data belongs on {', '.join(absent)}, which is not ready and active"
+        if not any(meets(swarm.nodes[node], constraints) for node in nodes or machines):
+            return f"no active node for it meets {', '.join(constraints)}"
+        if service.image in self._record.images and not any(
+            machines[node].image(service.image) for node in nodes or machines
+        ):
+            return f"its nodes no longer have the image {service.image}"
+        return ""
 
-def _has_own_data(folder: MachineFolder) -> bool:
-    """Whether a folder has files, and is neither anonymous, shared, nor a path of the system."""
-    name = folder.place.name
-    if not name or (not is_service_path(name) if folder.place.is_path else len(name) == 64):
-        return False
-    with suppress(CliError):  # a volume with a driver or options
-        return bool(
-            folder.machine.call("measure", path=folder.path(), size=False)["kind"] == "data"
+    def _folder(self, place: DataPlace) -> MachineFolder:
+        if machine := self._sides.old.get(place.node_id) or self._sides.new.get(place.node_id):
+            return MachineFolder(machine, place)
+        raise CliError(
+            f"{place.title} cannot be copied back: a node of it is not ready and active",
+            advice="bring the node back, or add --old-data to go without the new writes",
         )
-    return False
 
+    def _plan_copy(self, transfer: DataTransfer) -> DataPlace:
+        """Returns where the cluster has the data now: a pinned volume may have been moved."""
+        place, path = transfer.target, f"/swarmlet/volumes/{quote_segment(transfer.target.name)}"
+        volume = self._app.client.find(path) if transfer.pins else None
+        for location in (volume or {}).get("Locations", ()):
+            if location["Role"] == "primary":
+                place = DataPlace(location["NodeID"], place.name)
+        if not transfer.copies and place == transfer.target:
+            return place
+        target, is_begun = self._folder(transfer.source), transfer.source.key in self._record.asides
+        if not (transfer.is_written or is_begun) and target.has_data():
+            self._app.out(f"{target.title} stays as it is: the services only read it")
+            return place
+        source = self._folder(place)
+        source.path()
+        source.require_unwritten(self._will_stop)
+        target.require_unwritten()  # a deployment may have restarted the service in the Swarm
+        self._app.out(f"{source.title} is copied back to {target.machine.title}")
+        self._copies.append(FolderCopy(source, target, transfer.labels))
+        return place
 
-def _is_imported(container: Json, names: Collection[str]) -> bool:
-    labels = container.get("Labels") or {}
-    return "swarmlet.task" in labels and labels.get("com.docker.swarm.service.name") in names
+    def _will_stop(self, container: Json) -> bool:
+        labels = container.get("Labels") or {}
+        name = labels.get("com.docker.swarm.service.name")
+        return "swarmlet.task" in labels and name in self._names
 
+    def _other_data(self, known: set[DataPlace]) -> Iterator[str]:
+        """The named volumes and paths that the services have filled, besides ``known`` ones."""
+        for node_id, machine in self._sides.new.items():
+            for container in filter(self._will_stop, machine.engine("/containers/json")):
+                for mount in filter(lambda m: m.get("RW"), container.get("Mounts") or ()):
+                    name = mount.get("Name") or mount.get("Source", "")
+                    folder = MachineFolder(machine, DataPlace(node_id, name))
+                    is_own = not is_system_path(name) and (folder.place.is_path or len(name) != 64)
+                    if name and is_own and folder.place not in known and folder.has_data():
+                        yield folder.title
 
-def _remove_services(sides: ImportSides, limit: float | None) -> None:
-    client, names = sides.app.client, sides.store.record.started.keys()
-    for name, service in read_cluster(client).services.items():
-        if name in names:
-            remove_if_present(client, f"/services/{service['ID']}")
-    sides.app.note("stopping the imported services in the cluster")
+    def copy(self) -> None:
+        """Copy the data once; or for the old data, restore what an earlier run has replaced."""
+        record = self._record
+        places = (copy.target.place for copy in self._copies)
+        record.written |= {place for place in places if place.key not in record.asides}
+        copy_all(self._sides, self._copies, final=False)
+        for place in (transfer.source for transfer in self._transfers if self._old_data):
+            if place.key in record.asides and place not in record.written:
+                folder, name = self._folder(place), record.asides[place.key]
+                folder.require_unwritten()
+                former = name and folder.beside(name).path()
+                folder.machine.call("mirror", path=former, to=folder.path())
 
-    def count() -> int:
-        # A machine of both sides still runs the tasks if only its daemon is down.
-        machines = (*sides.new.values(), *sides.old.values())
-        listed = {c["Id"]: c for machine in machines for c in machine.engine("/containers/json")}
-        return sum(_is_imported(container, names) for container in listed.values())
+    def switch(self) -> None:
+        """Remove the services from the cluster, and complete their data in the Swarm."""
+        if not self._names:
+            return
+        sides, record, client = self._sides, self._record, self._app.client
+        present = read_cluster(client).services
+        record.done -= self._names & present.keys()
+        sides.store.save()
+        self._app.note("stopping the imported services in the cluster")
+        for name in self._names & present.keys():
+            remove_if_present(client, f"/services/{present[name]['ID']}")
 
-    services.wait_for_stop(sides.app, count, "the cluster", limit)
+        def count() -> int:
+            # A machine of both sides still runs the tasks if only its daemon is down.
+            machines = (*sides.new.values(), *sides.old.values())
+            listed = (c for machine in machines for c in machine.engine("/containers/json"))
+            return len({container["Id"] for container in filter(self._will_stop, listed)})
 
+        services.wait_for_stop(self._app, count, "the cluster", sides.limit)
+        copy_all(sides, self._copies, final=True)
 
-def _wait_until_running(sides: ImportSides, names: set[str], limit: float | None) -> None:
-    app, start = sides.app, sides.app.monotonic()
-    while names:
-        for service in read_swarm(sides.swarm).services:
-            tasks = services.list_tasks(sides.swarm, service.id) if service.name in names else ()
+    def start(self) -> None:
+        """Let the Swarm's data count, restart its services, and wait until they run."""
+        sides, record = self._sides, self._record
+        if self._names:
+            record.started = {n: at for n, at in record.started.items() if n not in self._names}
+            record.done -= self._names
+            record.is_undoing = record.copies_back = False
+            for transfer in self._transfers:
+                record.transfers.remove(transfer)
+                record.written.discard(transfer.source)
+                record.asides.pop(transfer.source.key, None)
+            sides.store.save()
+            self._remove_objects()  # on the same machines, the Swarm needs the networks' names
+        swarm, failures = read_swarm(sides.swarm), []
+        stopped = [s for s in swarm.services if s.is_stopped and s.name not in record.started]
+        for service in stopped:
+            try:
+                restart.restart_service(sides, swarm, service)
+            except CliError as error:
+                failures.append(error)
+        if failures:
+            raise failures[0]
+        sides.disconnect()
+        self._tidy(swarm)
+        for service in (s for s in stopped if len(s.places) >= max(s.replicas, 1)):
+            self._wait_until_running(service)
+        count = sum(bool(service.places) for service in stopped)
+        self._app.note(f"services that run in the Swarm again: {count}")
+
+    def _remove_objects(self) -> list[tuple[str, Json]]:
+        """Remove what the import has created, unless it is still needed; returns all others."""
+        client, others = self._app.client, []
+        cluster, own = read_cluster(client), () if self._record.started else self._record.objects
+        for kind in ("service", "network", "secret", "config"):
+            for name, item in getattr(cluster, f"{kind}s").items():
+                with suppress(RemoteError):  # another service uses it
+                    if f"{kind} {name}" in own:
+                        remove_if_present(client, f"/{kind}s/{item.get('ID') or item['Id']}")
+                        continue
+                others.append((f"{kind} {name}", item.get("Spec", item).get("Labels") or {}))
+        return others
+
+    def _tidy(self, swarm: SwarmState) -> None:
+        """Name what stays in the cluster, and keep in the record what another import needs."""
+        store, record = self._sides.store, self._record
+        record.slot_nodes = {}
+        if record.started:
+            store.save()
+            return
+        images = {key for key in record.objects if key.startswith("image ")}
+        stacks = {(s.spec.get("Labels") or {}).get(STACK_LABEL) for s in swarm.services} - {None}
+        left = sorted(images) + [
+            title
+            for title, labels in self._remove_objects()
+            if title in record.objects or labels.get(STACK_LABEL) in stacks
+        ]
+        if left := left + sorted({place.title for place in record.places}):
+            self._app.note(f"left in the cluster: {', '.join(left)}")
+        store.record = ImportRecord(objects=images, places=record.places, written=record.written)
+        if images or record.places:
+            store.save()
+        else:
+            store.remove()
+
+    def _wait_until_running(self, service: SwarmService) -> None:
+        swarm, limit = self._sides.swarm, self._sides.limit
+        for tasks in poll(self._app, lambda: services.list_tasks(swarm, service.id), limit):
             running = sum(t["Status"]["State"] == t["DesiredState"] == "running" for t in tasks)
             if running >= max(service.replicas, 1):
-                names.remove(service.name)
-        if names and limit is not None and app.monotonic() - start > limit:
-            raise DidNotConverge(
-                f"{', '.join(sorted(names))} is restored, but does not run in the Swarm",
-                advice="docker service ps has the reason",
-            )
-        app.sleep(POLL)
-
-
-def _remove_objects(sides: ImportSides) -> None:
-    """Remove the networks, secrets and configs of the import, unless something else uses them."""
-    client, cluster = sides.app.client, read_cluster(sides.app.client)
-    kinds = {"network": cluster.networks, "secret": cluster.secrets, "config": cluster.configs}
-    for kind, objects in kinds.items():
-        for name, item in objects.items():
-            if f"{kind} {name}" in sides.store.record.objects:
-                try:
-                    remove_if_present(client, f"/{kind}s/{item.get('ID') or item['Id']}")
-                except RemoteError as error:
-                    sides.app.warn(f"{kind} {name} stays in the cluster: {error.message}")
-
-
-def _begin_undo(sides: ImportSides, *, old_data: bool) -> None:
-    """Record where the services return, and warn of the data that does not go with them."""
-    record = sides.store.record
-    record.return_nodes = {} if old_data else _return_nodes(record.transfers) | record.return_nodes
-    swarm = read_swarm(sides.swarm)
-    if not record.is_undoing:  # later runs lack the transfers that are complete
-        record.slot_nodes = {
-            service.name: restart.slot_nodes(swarm, service, record.transfers, old_data=old_data)
-            for service in swarm.services
-            if service.is_stopped and restart.has_data_per_slot(swarm, service)
-        }
-    for title in () if old_data else _left_behind(sides):
-        sides.app.warn(f"{title} is not copied back: the import did not fill it; it stays there")
-    record.is_undoing = True
-    sides.store.save()
-
-
-def undo(sides: ImportSides, limit: float | None, *, old_data: bool) -> None:
-    """Stop the imported services, bring their data back, and restart them in the Swarm."""
-    app, store, record = sides.app, sides.store, sides.store.record
-    if old_data and record.copies_back and any(t.copies for t in record.transfers):
-        raise CliError(
-            "a part of the new data is already back in the Swarm", advice="leave out --old-data"
+                return
+        raise DidNotConverge(
+            f"{service.name} is restored, but does not run in the Swarm",
+            advice=f"docker service ps {service.name} has the reason",
         )
-    ways = [] if old_data else _ways_back(sides)
-    _begin_undo(sides, old_data=old_data)
-    _remove_services(sides, limit)
-    for transfer, source, target in ways:
-        source.require_unwritten()
-        record.copies_back = True
-        store.save()
-        if name := target.set_aside():
-            app.note(f"{target.title}: its former data is now {name}")
-        count = copy_folder(source, target, transfer.labels, final=True)
-        app.note(f"{target.title}: {count} files and folders, compared byte by byte")
-        record.transfers.remove(transfer)
-        store.save()
-    record.transfers = []  # from here on, the Swarm's data is the newer one
-    store.save()
-    _remove_objects(sides)
-    swarm, failures = read_swarm(sides.swarm), []
-    stopped = [service for service in swarm.services if service.is_stopped]
-    for service in stopped:
-        try:
-            restart.restart_service(sides, swarm, service)
-        except CliError as error:
-            failures.append(error)
-    if failures:
-        raise failures[0]
-    images = {key for key in record.objects if key.startswith("image ")}
-    store.record = ImportRecord(objects=images, places=record.places, written=record.written)
-    if images or record.places:
-        store.save()
-    else:
-        store.remove()
-    complete = (s for s in stopped if len(s.places) >= max(s.replicas, 1))
-    _wait_until_running(sides, {service.name for service in complete}, limit)
-    app.note(f"services that run in the Swarm again: {sum(bool(s.places) for s in stopped)}")
 
 
 # --- the last step --------------------------------------------------------------------------------
@@ -243,6 +279,8 @@ def finish(sides: ImportSides, swarm: SwarmState) -> None:
     """Let each machine of the cluster leave the Swarm, the connected manager last."""
     by_old = {(m.engine("/info").get("Swarm") or {}).get("NodeID"): m for m in sides.new.values()}
     shared = sorted(swarm.nodes.keys() & by_old.keys(), key=lambda n: n == swarm.manager_id)
+    sides.store.record.last_engine = sides.swarm.get("/info")["ID"]
+    sides.store.save()
     for node_id in shared:
         if node_id != swarm.manager_id and swarm.nodes[node_id].get("ManagerStatus"):
             _demote(sides, node_id)  # the rest keeps its quorum, should this run be interrupted
@@ -251,7 +289,18 @@ def finish(sides: ImportSides, swarm: SwarmState) -> None:
         if machine.engine("/info")["Swarm"]["LocalNodeState"] != "inactive":
             raise CliError(f"{machine.title} is still in the Swarm")
         sides.app.note(f"{machine.title} has left the Swarm")
+    sides.disconnect()
     sides.store.remove()
     up = {ident for ident, node in swarm.nodes.items() if node["Status"]["State"] != "down"}
     if others := sorted(map(swarm.name_of, up - set(shared))):
         sides.app.note(f"still in the Swarm: {', '.join(others)}; docker swarm leave ends that")
+
+
+def complete_finish(app: App, engine_id: str) -> bool:
+    """Tidy up after a ``--finish`` that was killed as an engine left. Returns if there was one."""
+    stores = [store for store in all_records(app.client) if store.record.last_engine == engine_id]
+    for store in stores:
+        helpers.clean_up(app, app.client)
+        store.remove()
+        app.note("the cluster's machines have left the Swarm")
+    return bool(stores)

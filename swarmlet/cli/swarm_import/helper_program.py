@@ -4,6 +4,8 @@ Its source text is sent as an argument, and runs on the machine's own Python, 3.
 imports only the standard library. Requests and replies are frames: a length, then JSON or bytes.
 """
 
+from __future__ import annotations
+
 import base64
 import contextlib
 import errno
@@ -16,8 +18,9 @@ import signal
 import socket
 import ssl
 import stat
+import subprocess
 import sys
-import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
@@ -30,6 +33,8 @@ HOST = "/host"
 SECRETS = "/run/secrets"
 CERTIFICATE = "certificate"
 
+#: Seconds for which a task waits for its one session. It ends with that session.
+_WAIT = 900
 _BLOCK = 1 << 16
 _ENTRIES_PER_FRAME = 2000
 _XATTRS = ("user.", "system.posix_acl_", "security.capability")
@@ -220,7 +225,7 @@ def _measure(path: Path, *, size: bool) -> Json:
     elif kind.startswith(_NETWORK_FILE_SYSTEMS):
         facts["kind"] = "shared"
     elif path.is_dir():
-        facts["kind"] = "data" if any(path.iterdir()) else "empty"
+        facts["kind"] = "data" if any(p.name != "lost+found" for p in path.iterdir()) else "empty"
     else:
         facts["kind"] = "data" if path.is_file() else "special"
     if path.exists():
@@ -351,11 +356,18 @@ class HelperSession:
     def _do_flush(self) -> None:
         os.sync()
 
-    def _do_rename(self, path: str, to: str, *, keep_folder: bool) -> None:
-        source = Path(path).resolve()
-        source.rename(to)
-        if keep_folder:
-            source.mkdir()
+    def _do_mirror(self, path: str, to: str) -> None:
+        """Replace the content of ``to`` by a copy of ``path``, or by nothing."""
+        source, target = path and Path(path).resolve(strict=True), Path(to).resolve()
+        for name, _ in reversed(list(_walk(target))[1:]):
+            with contextlib.suppress(OSError):  # a mount point stays, without its content
+                _remove(target / name)
+        if source:
+            command = ["/bin/cp", "-aT", str(source), str(target)]
+            done = subprocess.run(command, capture_output=True, check=False)  # noqa: S603
+            if done.returncode:
+                raise OSError(done.stderr.decode(errors="replace").partition("\n")[0])
+        os.sync()
 
 
 # --- entry points -------------------------------------------------------------------------------
@@ -378,27 +390,30 @@ def _tls(*, serves: bool) -> ssl.SSLContext:
     return context
 
 
+def _accept(address: str) -> Iterator[socket.socket]:
+    with socket.socket() as listener:
+        listener.bind((address, PORT))
+        listener.listen()
+        listener.settimeout(_WAIT)
+        while True:
+            yield listener.accept()[0]
+
+
 def _listen() -> None:
-    """Serve the other tasks of this import."""
+    """Serve the task that relays for the client."""
     context = _tls(serves=True)
     _enter_host()
-
-    def serve(plain: socket.socket) -> None:
+    for plain in _accept(""):
         with contextlib.suppress(OSError), context.wrap_socket(plain, server_side=True) as tls:
             HelperSession(FrameStream(tls.makefile("rb"), tls.makefile("wb")), {}).run()
-
-    with socket.socket() as listener:
-        listener.bind(("", PORT))
-        listener.listen()
-        while True:
-            threading.Thread(target=serve, args=listener.accept()[:1], daemon=True).start()
+            return
 
 
 def _connect(address: str) -> socket.socket:
     for _ in range(40):  # the task may not listen yet
         with contextlib.suppress(OSError):
             return socket.create_connection((address, PORT), timeout=1)
-        threading.Event().wait(0.5)
+        time.sleep(0.5)
     return socket.create_connection((address, PORT), timeout=1)
 
 
@@ -438,14 +453,15 @@ def main(mode: str, address: str = "") -> None:
     if mode == "listen":
         _listen()
     elif mode == "wait":
-        signal.pause()
+        next(_accept("127.0.0.1")).recv(1)
     elif mode == "relay":
         _relay(address, client)
     else:
         files = Path(SECRETS).glob("*")
         secrets = {f.name: base64.b64encode(f.read_bytes()).decode() for f in files if f.is_file()}
-        _enter_host()
-        HelperSession(client, secrets).run()
+        with _connect("127.0.0.1"):  # the task ends with this connection
+            _enter_host()
+            HelperSession(client, secrets).run()
 
 
 if __name__ == "__main__":

@@ -3,23 +3,21 @@
 A task mounts the machine's own programs over its image, so any image will do. The client runs
 ``exec`` in it, whose streams are never logged. Docker Swarm allows that only on the connected
 manager, whose task therefore relays to the others, over TLS in a temporary network.
+A task ends with its session, so it does not outlive a client that was killed.
 """
 
 import base64
-import datetime as dt
 import io
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import IO, Final, cast
-
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
+from urllib.parse import quote
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.polling import POLL
+from swarmlet.cli.common.polling import POLL, poll
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helper_program, images
@@ -27,7 +25,10 @@ from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmState, hostn
 from swarmlet.cli.swarm_import.helper_program import FrameStream
 from swarmlet.client.api import Client, Json, RemoteError, encode_filters
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.display.cells import ENDED
 from swarmlet.errors import SwarmletError
+from swarmlet.runtime.clock import SECOND, Instant, wall_clock
+from swarmlet.security import ca
 
 #: Seconds for a task to start, which may include a pull, or for a removal.
 _PATIENCE: Final = 180.0
@@ -113,6 +114,9 @@ class MachineSession:
         method = "GET" if body is None else "POST"
         return self.call("engine", method=method, target=target, body=body)
 
+    def image(self, name: str) -> Json:
+        return self.engine(f"/images/{quote(name, safe='/:@')}/json")
+
 
 def _command(*arguments: str) -> list[str]:
     return [_PYTHON, "-I", "-B", "-c", Path(helper_program.__file__).read_text("utf-8"), *arguments]
@@ -164,39 +168,33 @@ def _run_tasks(
     """Try each node's specs until a task runs. Returns the tasks and the failures by node."""
     tasks: dict[str, Json] = {}
     failures = dict.fromkeys(specs, "no image is known to be on it")
-    services: dict[str, tuple[str, float]] = {}
-
-    def try_next(node_id: str) -> None:
-        if node_id in services:
-            client.delete(f"/services/{services.pop(node_id)[0]}")
-        if spec := next(specs[node_id], None):
-            services[node_id] = client.post("/services/create", spec)["ID"], app.monotonic()
-
-    for node_id in specs:
-        try_next(node_id)
-    while services:
-        app.sleep(POLL)
-        idents = [ident for ident, _ in services.values()]
-        listed = {t["ServiceID"]: t for t in client.get("/tasks", encode_filters(service=idents))}
-        for node_id, (ident, since) in list(services.items()):
+    while tries := {n: spec for n in failures if (spec := next(specs[n], None))}:
+        nodes = {client.post("/services/create", spec)["ID"]: n for n, spec in tries.items()}
+        query, listed = encode_filters(service=list(nodes)), {}
+        for answer in poll(app, partial(client.get, "/tasks", query), _PATIENCE):
+            listed = {task["ServiceID"]: task for task in answer}
+            if sum(task["Status"]["State"] in {"running", *ENDED} for task in answer) >= len(nodes):
+                break
+        for ident, node_id in nodes.items():
             status = listed.get(ident, {}).get("Status", {})
             if status.get("State") == "running":
                 tasks[node_id] = listed[ident]
-                del services[node_id], failures[node_id]
-            elif status.get("State") in {"failed", "rejected", "complete"} or (
-                app.monotonic() - since > _PATIENCE
-            ):
+                del failures[node_id]
+            else:
                 reason = status.get("Err") or "it did not start in time"
                 failures[node_id] = f"a task with the machine's {_PYTHON} failed: {reason}"
-                try_next(node_id)
     return tasks, failures
 
 
-def _remove_helpers(app: App, client: Client) -> None:
-    """Remove the temporary objects of this run, and of any run that was killed."""
-    for kind in ("services", "secrets", "networks"):
-        for item in client.get(f"/{kind}", _OURS):
-            path, start = f"/{kind}/{item.get('ID') or item['Id']}", app.monotonic()
+def clean_up(app: App, client: Client) -> None:
+    """Remove the temporary objects of this run, and of any run that was killed; or warn."""
+    try:
+        kinds = ("services", "secrets", "networks")
+        paths = [
+            f"/{k}/{i.get('ID') or i['Id']}" for k in kinds for i in client.get(f"/{k}", _OURS)
+        ]
+        for path in paths + images.empty_images(app, client):
+            start = app.monotonic()
             while True:
                 try:
                     remove_if_present(client, path)
@@ -205,25 +203,14 @@ def _remove_helpers(app: App, client: Client) -> None:
                     if app.monotonic() - start > _PATIENCE:
                         raise
                     app.sleep(POLL)
-
-
-def _clean_up(app: App, remove: Callable[[], None], place: str) -> None:
-    try:
-        remove()
     except SwarmletError as error:
-        app.warn(f"temporary objects stay in {place} until the next run: {error.message}")
+        app.warn(f"temporary objects stay on {client.path} until the next run: {error.message}")
 
 
 def _certificate() -> bytes:
     """A key and a self-signed certificate, by which the tasks of one run recognise each other."""
-    key, now = ec.generate_private_key(ec.SECP256R1()), dt.datetime.now(dt.UTC)
-    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "swarmlet import")])
-    period = now - dt.timedelta(days=30), now + dt.timedelta(days=30)
-    builder = x509.CertificateBuilder(name, name, key.public_key(), 1, *period)
-    pem = serialization.Encoding.PEM
-    return builder.sign(key, hashes.SHA256()).public_bytes(pem) + key.private_bytes(
-        pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
-    )
+    root = ca.create_root(Instant(wall_clock() - 30 * 86_400 * SECOND))  # clocks differ
+    return f"{root.cert}{root.key}".encode()
 
 
 def _secret_reference(ident: str, name: str, file: str) -> Json:
@@ -235,13 +222,7 @@ def open_swarm(
     stack: ExitStack, app: App, client: Client, swarm: SwarmState, *, writes: bool = False
 ) -> tuple[dict[str, MachineSession], dict[str, str]]:
     """Connect to the Swarm's nodes. Returns them by ID, and why each other node is missing."""
-
-    def remove() -> None:
-        _remove_helpers(app, client)
-        images.unload_empty(app, client)
-
-    _remove_helpers(app, client)
-    stack.callback(_clean_up, app, remove, "the Swarm")
+    stack.callback(clean_up, app, client)
     own = {"Name": f"swarmlet-import-{os.urandom(5).hex()}", "Labels": {HELPER_LABEL: ""}}
     network = client.post("/networks/create", own | {"Driver": "overlay", "Internal": True})["Id"]
     data = base64.b64encode(_certificate()).decode()
@@ -285,13 +266,7 @@ def open_swarm(
 
 def open_cluster(stack: ExitStack, app: App, nodes: Sequence[Json]) -> dict[str, MachineSession]:
     """Connect to nodes of the swarmlet cluster, and return them by ID."""
-
-    def remove() -> None:
-        _remove_helpers(app, app.client)
-        images.remove_empty(app)
-
-    _remove_helpers(app, app.client)
-    stack.callback(_clean_up, app, remove, "the cluster")
+    stack.callback(clean_up, app, app.client)
     pushed = images.push_empty(app, nodes)
     specs = {n["ID"]: iter([_service_spec(n, pushed[n["ID"]], "wait", writes=True)]) for n in nodes}
     tasks, failures = _run_tasks(app, app.client, specs)

@@ -5,20 +5,20 @@ from contextlib import contextmanager
 
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import import services
-from swarmlet.cli.swarm_import.core.data import mount_source
+from swarmlet.cli.swarm_import.core.data import is_system_path, mount_source
 from swarmlet.cli.swarm_import.core.facts import DataTransfer
 from swarmlet.cli.swarm_import.core.swarm import Json, SwarmService, SwarmState, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides
 
 
-def _data_mounts(swarm: SwarmState, service: SwarmService) -> list[Json]:
+def _data_names(swarm: SwarmState, service: SwarmService, slot: int) -> list[str]:
     any_node = swarm.nodes[swarm.manager_id]
-    return [mount for mount in service.mounts if mount_source(service, mount, any_node, 1)]
+    names = (mount_source(service, mount, any_node, slot) for mount in service.mounts)
+    return [name for name in names if name and not is_system_path(name)]
 
 
-def has_data_per_slot(swarm: SwarmState, service: SwarmService) -> bool:
-    """Whether the name of a volume or path of a service depends on the task's slot."""
-    return any(".Task.Slot" in mount["Source"] for mount in _data_mounts(swarm, service))
+def _has_data_per_slot(swarm: SwarmState, service: SwarmService) -> bool:
+    return _data_names(swarm, service, 1) != _data_names(swarm, service, 2)
 
 
 def slot_nodes(
@@ -29,28 +29,26 @@ def slot_nodes(
     New data returns to the node from which it was taken. Old data is where the slot's task ran.
     """
     holders = {t.source.name: t.source.node_id for t in transfers if t.pins}
-    any_node, places, nodes = swarm.nodes[swarm.manager_id], dict(service.places), []
+    places, nodes = dict(service.places), []
+    if not _has_data_per_slot(swarm, service):  # then the slots may have gaps
+        places = dict(enumerate(places.values(), 1))
     for slot in range(1, service.replicas + 1):
-        names = (mount_source(service, mount, any_node, slot) for mount in service.mounts)
+        names = _data_names(swarm, service, slot)
         taken_from = next((holders[name] for name in names if name in holders), "")
-        ran_on = places.get(slot, "")
+        ran_on = places.get(slot, "") if names else ""
         nodes.append((ran_on or taken_from) if old_data else (taken_from or ran_on))
     return nodes
 
 
 def restart_service(sides: ImportSides, swarm: SwarmState, service: SwarmService) -> None:
     """Restart a stopped service. Raises CliError, and leaves it stopped, if a task has no node."""
-    record, nodes = sides.store.record, [node_id for _, node_id in service.places]
-    if service.name in record.slot_nodes:
-        nodes = record.slot_nodes[service.name]
+    nodes = sides.store.record.slot_nodes.get(service.name)
+    nodes = nodes or slot_nodes(swarm, service, (), old_data=True)
+    if _has_data_per_slot(swarm, service):
         is_placed = _start_slots(sides, swarm, service, nodes)
     else:
-        count = len(nodes) if service.replicas and _data_mounts(swarm, service) else 0
-        home = record.return_nodes.get(service.name)
-        if home and service.replicas and set(nodes) != {home}:
-            # No task ran at the import, or --volume has chosen the data of another node.
-            nodes, count = [home], service.replicas
-        spec = only_on(service.spec, nodes, swarm.nodes)
+        spec, count = only_on(service.spec, nodes, swarm.nodes), sum(map(bool, nodes))
+        count = min(count, len(service.places) or count)  # the others may never have fitted
         is_placed = not count or len(_start(sides, service, spec, count)) >= count
     if not is_placed:
         _write(sides, service, service.stopped_spec(), service.replicas)

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.polling import POLL, retry_on_conflict, wait_until_gone
+from swarmlet.cli.common.polling import poll, retry_on_conflict, wait_until_gone
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.swarm_import.core.swarm import SwarmService
 from swarmlet.client.api import Client, Json, encode_filters
@@ -73,13 +73,10 @@ def wait_for_stop(app: App, count: Callable[[], int], side: str, limit: float | 
 
 def wait_for_nodes(app: App, client: Client, ident: str, count: int) -> list[tuple[int, str]]:
     """Wait until ``count`` tasks have a node, but not for ever; return their slots and nodes."""
-    start = app.monotonic()
-    while True:
-        places = [
-            (task.get("Slot", 0), task["NodeID"])
-            for task in list_tasks(client, ident)
-            if task.get("NodeID") and task["DesiredState"] in {"running", "ready"}
-        ]
-        if len(places) >= count or app.monotonic() - start > _PLACEMENT_TIMEOUT:
-            return sorted(places)
-        app.sleep(POLL)
+    places: list[tuple[int, str]] = []
+    for tasks in poll(app, lambda: list_tasks(client, ident), _PLACEMENT_TIMEOUT):
+        placed = (t for t in tasks if t.get("NodeID") and t["DesiredState"] in {"running", "ready"})
+        places = sorted((task.get("Slot", 0), task["NodeID"]) for task in placed)
+        if len(places) >= count:
+            break
+    return places

@@ -4,7 +4,7 @@ import base64
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from contextlib import ExitStack
-from urllib.parse import quote
+from typing import Final
 
 import msgspec
 
@@ -25,6 +25,11 @@ from swarmlet.cli.swarm_import.core.plan import is_everywhere
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, SwarmState, is_usable
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.client.api import Client, Json, RemoteError, encode_filters
+
+_RECORD: Final = "swarmlet-import."
+
+#: Seconds for tasks to stop, and to run in the Swarm again, unless ``--timeout`` is given.
+_LIMIT: Final = 600.0
 
 
 def _list(client: Client, kind: str) -> list[Json]:
@@ -77,7 +82,7 @@ class RecordStore:
     """Keeps an import's ``record`` in a config of the cluster, which each change replaces."""
 
     def __init__(self, client: Client, swarm_id: str) -> None:
-        self._client, self._prefix = client, f"swarmlet-import.{swarm_id}."
+        self._client, self._prefix = client, f"{_RECORD}{swarm_id}."
         self._configs = {
             int(number): config
             for config in client.get("/configs")
@@ -100,6 +105,11 @@ class RecordStore:
     def remove(self) -> None:
         for _, config in sorted(self._configs.items()):
             remove_if_present(self._client, f"/configs/{config['ID']}")
+
+
+def all_records(client: Client) -> list[RecordStore]:
+    names = (config["Spec"]["Name"] for config in client.get("/configs"))
+    return [RecordStore(client, name.split(".")[1]) for name in names if name.startswith(_RECORD)]
 
 
 def _mounted(swarm: SwarmState, nodes: Collection[Json]) -> set[str]:
@@ -126,15 +136,15 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
             mounted.add(data.bound_path(volume.get("Options")))
         volumes[name] = volume | facts
     names = {service.image for service in swarm.services} - {""}
-    images = {name: machine.engine(f"/images/{quote(name, safe='/:@')}/json") for name in names}
     return MachineFacts(
         volumes=volumes,
         paths={
-            path: machine.call("measure", path=path, size=True)
-            for path in filter(data.is_service_path, mounted)
+            path: machine.call("measure", path=path, size=not data.is_system_path(path))
+            for path in mounted
+            if path.startswith("/")
         },
-        images={name: image for name, image in images.items() if image},
-        containers=tuple(machine.engine("/containers/json")),
+        images={name: image for name in names if (image := machine.image(name))},
+        containers=tuple(machine.engine("/containers/json?size=1")),
         plugins=tuple(p.removesuffix(":latest") for p in info["Plugins"].get("Volume") or ()),
         free=machine.call("measure", path=info["DockerRootDir"], size=False)["free"],
         swarm_node_id=(info.get("Swarm") or {}).get("NodeID", ""),
@@ -142,27 +152,34 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
 
 
 class ImportSides:
-    def __init__(self, app: App, swarm: Client, *, with_auth: bool) -> None:
+    """The Swarm and the cluster. ``old`` and ``new`` have their connected machines by node."""
+
+    def __init__(self, app: App, swarm: Client, timeout: float | None, *, with_auth: bool) -> None:
         self.app, self.swarm, self._with_auth = app, swarm, with_auth
+        self.timeout, self.limit = timeout, timeout or _LIMIT
         self.store = RecordStore(app.client, swarm.get("/swarm")["ID"])
         self.old: Mapping[str, MachineSession] = {}
         self.new: Mapping[str, MachineSession] = {}
         self.unreached: Mapping[str, str] = {}
+        self._tasks = ExitStack()
 
-    def connect_swarm(self, stack: ExitStack, *, writes: bool = False) -> None:
-        """Start the temporary tasks in the Swarm, which ``stack`` removes."""
+    def connect_swarm(self, *, writes: bool = False) -> None:
         self.app.note("starting temporary tasks in the Swarm")
         self.old, self.unreached = helpers.open_swarm(
-            stack, self.app, self.swarm, read_swarm(self.swarm), writes=writes
+            self._tasks, self.app, self.swarm, read_swarm(self.swarm), writes=writes
         )
 
-    def connect_cluster(self, stack: ExitStack) -> None:
-        """Start the temporary tasks in the cluster, which ``stack`` removes."""
+    def connect_cluster(self) -> None:
         nodes = list(filter(is_usable, self.app.client.get("/nodes")))
         if not nodes:
             raise CliError("no node of the cluster is ready and active")
         self.app.note("starting temporary tasks in the cluster")
-        self.new = helpers.open_cluster(stack, self.app, nodes)
+        self.new = helpers.open_cluster(self._tasks, self.app, nodes)
+
+    def disconnect(self) -> None:
+        """Remove the temporary tasks of both sides."""
+        self.old, self.new = {}, {}
+        self._tasks.close()
 
     def login(self, image: str) -> Mapping[str, str]:
         """The headers with the user's registry login for an image, if logins are to be sent."""
@@ -181,7 +198,7 @@ class ImportSides:
             n: self.unreached.get(n, "it has just joined") for n in swarm.nodes.keys() - old
         }
         survey = ImportSurvey(swarm, cluster, self.store.record, choices, old, new, unreached)
-        other = (s for s in swarm.plain_secrets if self._has_other_data(survey, s))
+        other = (s for s in swarm.plain_secrets if old and self._has_other_data(survey, s))
         return survey._replace(
             pullable=self._pullable(survey),
             other_secrets=frozenset(secret["Spec"]["Name"] for secret in other),

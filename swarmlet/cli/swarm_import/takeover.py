@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import count_of
-from swarmlet.cli.errors import CliError, InvalidSpec
+from swarmlet.cli.errors import CliError, DidNotConverge, InvalidSpec
 from swarmlet.cli.service.wait import print_results, wait_for_convergence
 from swarmlet.cli.swarm_import import images, services
-from swarmlet.cli.swarm_import.copying import MachineFolder, copy_folder
+from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_all
 from swarmlet.cli.swarm_import.core.data import service_id_of
 from swarmlet.cli.swarm_import.core.facts import (
     DataTransfer,
@@ -20,7 +20,6 @@ from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_form
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
 from swarmlet.client.api import Json, RemoteError, quote_segment
-from swarmlet.errors import SwarmletError
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import POLICY
@@ -35,8 +34,8 @@ def _require_no_refusal(findings: Iterable[ImportFinding]) -> None:
 
 
 class Takeover:
-    def __init__(self, sides: ImportSides, choices: ImportChoices, limit: float | None) -> None:
-        self._sides, self._choices, self._limit = sides, choices, limit
+    def __init__(self, sides: ImportSides, choices: ImportChoices) -> None:
+        self._sides, self._choices = sides, choices
         self._app, self._client = sides.app, sides.app.client
         self._store, self._record = sides.store, sides.store.record
         self.plan = ImportPlan(sides.survey(choices))
@@ -48,26 +47,13 @@ class Takeover:
         print_findings(self._app, findings)
         _require_no_refusal(findings)
 
-    def run(self) -> None:
-        """Prepare the cluster, stop the Swarm's services, complete their data, and start them."""
-        stopped = "services are stopped in the Swarm; the same command goes on, --undo goes back"
-        is_stopped = any(service.is_stopped for service in self.plan.survey.swarm.services)
-        outcome = stopped if is_stopped else "the Swarm's services are as they were"
-        try:
-            self._prepare()
-            self._copy(final=False)
-            self._replan()  # the first copy may have taken hours
-            outcome = stopped
-            self._switch()
-            self._start()
-        except SwarmletError as error:
-            error.outcome = outcome
-            raise
-        except KeyboardInterrupt:
-            self._app.warn(f"interrupted: {outcome}")
-            raise
-
     # --- while the Swarm runs ---------------------------------------------------------------------
+
+    def copy(self) -> None:
+        """Create the objects in the cluster, and copy the data once."""
+        self._prepare()
+        self._copy(final=False)
+        self._replan()  # the first copy may have taken hours
 
     def _prepare(self) -> None:
         plan, record = self.plan, self._record
@@ -87,12 +73,8 @@ class Takeover:
         for spec in plan.configs.values():
             self._client.post("/configs/create", spec)
         for ident, labels in plan.nodes.labels.items():
-            node = self._client.get(f"/nodes/{ident}")
-            if labels != node["Spec"].get("Labels"):
-                version = {"version": str(node["Version"]["Index"])}
-                self._client.post(
-                    f"/nodes/{ident}/update", node["Spec"] | {"Labels": labels}, version
-                )
+            if labels != plan.survey.cluster.nodes[ident]["Spec"].get("Labels"):
+                services.update_node(self._client, ident, {"Labels": labels})
         for place, body in plan.data.definitions.items():
             self._sides.new[place.node_id].engine("/volumes/create", body)
         for image, node_id in plan.images.items():
@@ -109,27 +91,22 @@ class Takeover:
         self._store.save()
 
     def _copy(self, *, final: bool) -> None:
+        old, new, copies = self._sides.old, self._sides.new, []
         for transfer in filter(lambda t: t.copies, self.plan.data.transfers):
-            source = MachineFolder(self._sides.old[transfer.source.node_id], transfer.source)
-            target = MachineFolder(self._sides.new[transfer.target.node_id], transfer.target)
-            if transfer.target in self._record.written:
-                if name := target.set_aside():
-                    self._app.note(f"{target.title}: the data of the earlier import is now {name}")
-                self._record.written.remove(transfer.target)
-                self._store.save()
-            self._app.note(f"{source.title}: copying {'the last changes' if final else 'its data'}")
-            count = copy_folder(source, target, transfer.labels, final=final)
-            if final:
-                self._app.note(f"{target.title}: {count} files and folders, compared byte by byte")
+            source = MachineFolder(old[transfer.source.node_id], transfer.source)
+            target = MachineFolder(new[transfer.target.node_id], transfer.target)
+            copies.append(FolderCopy(source, target, transfer.labels))
+        copy_all(self._sides, copies, final=final)
 
     # --- while nothing runs -----------------------------------------------------------------------
 
-    def _switch(self) -> None:
+    def switch(self) -> None:
+        """Stop the Swarm's services, and complete their data."""
         if not self.plan.services:
             return
         running = [s.id for s in self.plan.services if not s.is_job]
         self._app.note(f"stopping {count_of(len(running), 'service')} in the Swarm")
-        services.stop_in_swarm(self._app, self._sides.swarm, running, self._limit)
+        services.stop_in_swarm(self._app, self._sides.swarm, running, self._sides.limit)
         self._replan()  # a task may have moved just before its stop
         self._require_stopped()
         self._copy(final=True)
@@ -138,7 +115,9 @@ class Takeover:
         for service in self.plan.services:
             self._record.started[service.name] = self.plan.data.start_nodes.get(service.name, ())
         self._record.transfers += self.plan.data.transfers
-        self._record.written |= {t.target for t in self.plan.data.transfers if t.copies}
+        for transfer in filter(lambda t: t.copies, self.plan.data.transfers):
+            self._record.written.add(transfer.target)
+            self._record.asides.pop(transfer.target.key, None)
         self._store.save()
 
     def _require_stopped(self) -> None:
@@ -164,7 +143,8 @@ class Takeover:
 
     # --- in the cluster ---------------------------------------------------------------------------
 
-    def _start(self) -> None:
+    def start(self) -> None:
+        """Create the services whose data is complete, and wait until they run."""
         record, cluster = self._record, read_cluster(self._client)
         ids = {f"secret {name}": secret["ID"] for name, secret in cluster.secrets.items()}
         ids |= {f"config {name}": config["ID"] for name, config in cluster.configs.items()}
@@ -181,9 +161,12 @@ class Takeover:
                 self._release(service, idents[service.name], specs[service.name])
         # A service that did not run in the Swarm is not expected to run here.
         awaited = [idents[s.name] for s in waiting if s.places and not s.is_job]
-        follow = "swarmlet service ls"
-        statuses = wait_for_convergence(self._app, awaited, timeout=self._limit, follow=follow)
-        print_results(self._app, statuses)
+        app, timeout = self._app, self._sides.timeout
+        try:
+            print_results(app, wait_for_convergence(app, awaited, timeout=timeout, follow=""))
+        except DidNotConverge as error:
+            error.advice = "correct that, give a longer --timeout, or leave it out with --skip"
+            raise
         for service in waiting:
             if service.replicas and not service.places:
                 self._app.warn(f"service {service.name} had no running task, and was not checked")
@@ -208,10 +191,7 @@ class Takeover:
         if self._record.started[service.name]:
             count = min(service.replicas, len(service.places))
             if len(services.wait_for_nodes(self._app, self._client, ident, count)) < count:
-                raise CliError(
-                    f"the tasks of {service.name} do not fit on the nodes of their data",
-                    advice=f"swarmlet service why {service.name} has the reason",
-                )
+                raise DidNotConverge(f"{service.name} does not fit on the nodes of its data")
         services.update_service(self._client, ident, lambda _: spec)
 
 

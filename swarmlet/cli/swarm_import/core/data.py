@@ -18,6 +18,7 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.nodes import NodeMap, find_nodes
 from swarmlet.cli.swarm_import.core.swarm import Json, SwarmService, constraints_of, hostname
 from swarmlet.errors import SwarmletError
+from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text
@@ -28,6 +29,9 @@ NOWHERE: Final = "none"
 
 #: The slots whose volumes are searched, beyond those that a service has now.
 _SPARE_SLOTS: Final = 64
+
+#: Bytes in a container's own layer that are more than the folders of its mounts.
+_OWN_FILES: Final = 1 << 16
 
 #: Paths that belong to a machine, not to a service. Each of the folders counts with its content.
 _SYSTEM_FOLDERS: Final = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/lib/docker", "/lib")
@@ -53,14 +57,14 @@ def bound_path(options: Json) -> str:
     return posixpath.normpath(options.get("device", "/")) if is_bind else ""
 
 
-def is_service_path(path: str) -> bool:
-    """Whether a bind mount's path may hold a service's data."""
-    is_system = path in _SYSTEM_PATHS or any(is_within(path, f) for f in _SYSTEM_FOLDERS)
-    return path.startswith("/") and not is_system
+def is_system_path(name: str) -> bool:
+    """Whether a name is a path of the machine itself, which holds no data of a service."""
+    is_system = name in _SYSTEM_PATHS or any(is_within(name, f) for f in _SYSTEM_FOLDERS)
+    return is_system and not name.startswith("/var/lib/docker/volumes/")
 
 
 def mount_source(service: SwarmService, mount: Json, node: Json, slot: int) -> str:
-    """The volume or path of a mount for a node and slot; "" if it keeps no data of a service."""
+    """The volume or path of a mount for a node and slot; "" if it ends with its task."""
     source, kind = mount.get("Source", ""), mount.get("Type") or "bind"
     if kind not in {"volume", "bind"} or ".Task.ID" in source or ".Task.Name" in source:
         return ""
@@ -80,9 +84,7 @@ def mount_source(service: SwarmService, mount: Json, node: Json, slot: int) -> s
             source = expand_text(source, TemplateScope(context.fields))
         except SwarmletError:
             return ""  # the cluster's validation reports it
-    if kind == "volume":
-        return str(source)
-    return path if is_service_path(path := posixpath.normpath(source)) else ""
+    return str(source if kind == "volume" or not source else posixpath.normpath(source))
 
 
 def slots_of(service: SwarmService, mount: Json) -> Sequence[int]:
@@ -165,6 +167,9 @@ class DataPlanner:
     def _names(self, node_ids: Iterable[str]) -> str:
         return ", ".join(sorted(map(self._swarm.name_of, node_ids)))
 
+    def _node(self, new: str) -> str:
+        return f"node {hostname(self._survey.cluster.nodes[new])}"
+
     def _refuse(self, subject: str, text: str) -> None:
         self.findings.append(refused(subject, text))
 
@@ -244,22 +249,26 @@ class DataPlanner:
 
     def _plan_storage(self, name: str, use: _Use, volume: Json) -> None:
         """Plan a volume with a driver or options, whose definition travels instead of its data."""
-        if path := bound_path(volume.get("Options")):
-            if is_service_path(path):
-                bound = self._uses[path]
-                bound.services |= use.services
-                bound.live |= use.live | use.live_global
-                bound.is_written |= use.is_written
-        elif any(s.places for s in use.services.values()) and volume["Driver"] != "local":
-            text = f"its data is not copied: the plugin {volume['Driver']} must reach it"
-            self.findings.append(differs(f"volume {name}", text))
-        body = {"Driver": volume["Driver"], "DriverOpts": volume.get("Options") or {}}
-        for old in use.live | use.live_global:
-            new = self._nodes.target[old]
+        subject, options = f"volume {name}", volume.get("Options") or {}
+        device, live = options.get("device", ""), use.live | use.live_global
+        moves = any(not self._survey.is_same_machine(old, self._nodes.target[old]) for old in live)
+        if path := bound_path(options):
+            bound = self._uses[path]
+            bound.services |= use.services
+            bound.live |= live
+            bound.is_written |= use.is_written
+        elif moves and device.startswith("/dev/") and name not in self._survey.choices.volumes:
+            text = f"the disk {device} is not copied; --volume {name}={NOWHERE} leaves it to you"
+            self._refuse(subject, text)
+        elif options.get("type") != "tmpfs" and (moves or not live):
+            storage = device or f"the storage of the plugin {volume['Driver']}"
+            text = f"its data is not copied: the cluster's nodes must reach {storage}"
+            self.findings.append(differs(subject, text))
+        body = {"Driver": volume["Driver"], "DriverOpts": options}
+        for new in sorted(self._nodes.target[old] for old in live):
             plugins = self._survey.new.get(new, MachineFacts()).plugins
             if volume["Driver"].removesuffix(":latest") not in {"local", *plugins}:
-                where = hostname(self._survey.cluster.nodes[new])
-                self._refuse(f"volume {name}", f"install the plugin {volume['Driver']} on {where}")
+                self._refuse(subject, f"install the plugin {volume['Driver']} on {self._node(new)}")
         for new, facts in self._survey.new.items():
             existing, place = facts.volumes.get(name), DataPlace(new, name)
             is_swarms = facts.swarm_node_id in self._swarm.nodes
@@ -272,8 +281,7 @@ class DataPlanner:
             elif (
                 existing and not is_swarms and (existing.get("Options") or {}) != body["DriverOpts"]
             ):
-                where = hostname(self._survey.cluster.nodes[new])
-                self._refuse(place.title, f"node {where} has one with other options; remove it")
+                self._refuse(subject, f"{self._node(new)} has one with other options; remove it")
 
     # --- bind mounts ----------------------------------------------------------------------------
 
@@ -282,28 +290,51 @@ class DataPlanner:
         if self._survey.choices.volumes.get(path) == NOWHERE:
             return
         keep = f"--volume {path}={NOWHERE} leaves the path to you"
-        if doubtful := live & self._survey.unreached.keys():
+        if (doubtful := live & self._survey.unreached.keys()) and not is_system_path(path):
             self._refuse(subject, f"{self._names(doubtful)} was not examined; {keep}")
         for old in sorted(self._survey.old, key=lambda node: (node not in live, node)):
-            new, new_path = self._nodes.target[old], use.new_names.get(old, path)
+            source = DataPlace(old, path)
+            target = DataPlace(self._nodes.target[old], use.new_names.get(old, path))
             here = self._survey.old[old].paths.get(path, {"kind": "missing"})
-            target = DataPlace(new, new_path)
-            is_taken = any(transfer.target == target for transfer in self.transfers)
-            if here["kind"] == "missing" or (is_taken and not (old in live and use.is_written)):
+            kind, is_same = here["kind"], self._is_same(source, target, here)
+            if kind == "missing" or is_system_path(path):
+                if kind in {"data", "shared"} and not is_same:
+                    self.findings.append(differs(subject, "it is the system's, and is not copied"))
                 continue
-            there = self._existing(target)["kind"]
+            is_used = old in live and use.is_written
+            is_spare = not is_used and any(t.target == target for t in self.transfers)
+            there, where = self._existing(target)["kind"], self._node(target.node_id)
             is_free = there in {"missing", "empty"} or target in self._survey.record.places
-            where = hostname(self._survey.cluster.nodes[new])
-            if self._is_same(DataPlace(old, path), target, here) or (
-                is_free and here["kind"] in {"data", "empty"}
-            ):
-                self._add(DataPlace(old, path), use, here, pins=False)
-            elif old in live and is_free:
+            if not is_spare and (is_same or (is_free and kind in {"data", "empty"})):
+                self._add(source, use, here, pins=False)
+            elif not is_spare and old in live and is_free:
                 self._refuse(subject, f"it is shared storage or a device; provide it on {where}")
-            elif old in live and here["kind"] == "data" and use.is_written:
-                self._refuse(subject, f"node {where} has other content; move that away, or {keep}")
-            elif old in live:
-                self.findings.append(differs(subject, f"it is not copied: node {where} has it"))
+            elif is_used and kind == "data":
+                self._refuse(subject, f"{where} has other content; move that away, or {keep}")
+            elif kind != "empty":
+                text = f"that of {self._names([old])} is not copied: {where} has its own"
+                self.findings.append(differs(subject, text))
+
+    def _check_paths(self, service: SwarmService, needed: set[str]) -> None:
+        """Refuse a service whose tasks would lack a path, on ``needed`` nodes or on all others."""
+        constraints, arriving = constraints_of(service.spec), {t.target for t in self.transfers}
+        nodes = [new for new in self._survey.new if self._nodes.admits(new, constraints)]
+        nodes = [new for new in nodes if new in needed or service.is_global or not needed]
+        for mount in service.mounts:
+            is_created = (mount.get("BindOptions") or {}).get("CreateMountpoint")
+            source = mount.get("Source", "")
+            if is_created or ".Task." in source or source in DOCKER_SOCKETS:
+                continue
+            places = (
+                DataPlace(new, mount_source(service, mount, self._survey.cluster.nodes[new], 1))
+                for new in nodes
+            )
+            lacking = [p for p in places if p.is_path and self._existing(p)["kind"] == "missing"]
+            lacking = [place for place in lacking if place not in arriving]
+            if service.is_global or needed or len(lacking) == len(nodes):
+                for place in lacking:
+                    text = f"{self._node(place.node_id)} lacks its {place.title}; provide it there"
+                    self._refuse(f"service {service.name}", f"{text}, or use --skip")
 
     # --- the place in the cluster ---------------------------------------------------------------
 
@@ -329,6 +360,7 @@ class DataPlanner:
             target=target,
             copies=copies,
             pins=pins,
+            is_written=use.is_written,
             size=data["size"],
             services=tuple(sorted(use.services)),
             labels=data.get("Labels") or {},
@@ -336,8 +368,7 @@ class DataPlanner:
         self.transfers.append(transfer)
 
     def _obstacle(self, source: DataPlace, target: DataPlace, *, copies: bool) -> str:
-        survey = self._survey
-        where = f"node {hostname(survey.cluster.nodes[target.node_id])}"
+        survey, where = self._survey, self._node(target.node_id)
         if target.node_id not in survey.new:
             return f"{where} is not ready and active"
         if other := next((t for t in self.transfers if t.target == target), None):
@@ -384,8 +415,10 @@ class DataPlanner:
                 self.start_nodes[service.name] = tuple(sorted(needed))
         for new in sorted(needed):
             if not self._nodes.admits(new, constraints_of(service.spec)):
-                where = hostname(self._survey.cluster.nodes[new])
-                self._refuse(subject, f"its constraints exclude {where}, which gets its data")
+                text = f"its constraints exclude {self._node(new)}, which gets its data"
+                self._refuse(subject, text)
+        if service.places:
+            self._check_paths(service, needed)
 
     def _check_room(self) -> None:
         needed: Counter[tuple[str, int]] = Counter()
@@ -398,19 +431,22 @@ class DataPlanner:
         for (new, free), size in needed.items():
             if size > free:
                 text = f"it needs {format_bytes(size)}, and has {format_bytes(free)} free"
-                self._refuse(f"node {hostname(self._survey.cluster.nodes[new])}", text)
+                self._refuse(self._node(new), text)
 
     def _report_rest(self) -> None:
-        """Report unknown choices, and the volumes that the import leaves behind."""
+        """Report unknown choices, and the data that no plan for a mount has named."""
         taken = self._uses.keys() | {t.source.name for t in self._survey.record.transfers}
         for name in self._survey.choices.volumes.keys() - taken:
             self._refuse(f"--volume {name}", "no service mounts this")
         names = {service.id: service.name for service in self._services}
         for old, facts in self._survey.old.items():
+            tasks = [(names[i], c) for c in facts.containers if (i := service_id_of(c)) in names]
+            for service in (name for name, task in tasks if task.get("SizeRw", 0) > _OWN_FILES):
+                text = "a task has written files outside its volumes, which a new task does not get"
+                self.findings.append(differs(f"service {service}", text))
             unnamed = {
-                mount["Name"]: (names[ident], mount["Destination"])
-                for container in facts.containers
-                if (ident := service_id_of(container)) in names
+                mount["Name"]: (service, mount["Destination"])
+                for service, container in tasks
                 for mount in container.get("Mounts") or ()
                 if mount.get("Name") and mount["Name"] not in taken
             }

@@ -37,6 +37,10 @@ class DataPlace(msgspec.Struct, frozen=True, order=True):
         return self.name.startswith("/")
 
     @property
+    def key(self) -> str:
+        return f"{self.node_id} {self.name}"
+
+    @property
     def title(self) -> str:
         """The name with its kind, for messages."""
         return f"{'path' if self.is_path else 'volume'} {self.name}"
@@ -50,6 +54,8 @@ class DataTransfer(msgspec.Struct, frozen=True, kw_only=True):
     copies: bool
     #: The tasks that mount the volume stay with it.
     pins: bool = False
+    #: A service can write to it, so the way back copies it too.
+    is_written: bool = True
     size: int = 0
     services: tuple[str, ...] = ()
     labels: dict[str, str] = {}
@@ -62,9 +68,12 @@ class ImportRecord(msgspec.Struct, kw_only=True):
     nodes: dict[str, str] = {}
     #: The objects that the import creates, such as ``secret db_password``.
     objects: set[str] = set()
-    #: The places that the import fills, and those of them to which services may have written.
+    #: The places that the import fills.
     places: set[DataPlace] = set()
+    #: The places, on either side, whose data must be set aside before a copy replaces it.
     written: set[DataPlace] = set()
+    #: Where that data is kept, by the ``key`` of a place that is being replaced; "" if it had none.
+    asides: dict[str, str] = {}
     #: The pushed image that replaces an image of the Swarm, with its platforms.
     images: dict[str, tuple[str, list[dict[str, str]]]] = {}
     #: The services whose data is complete, with the nodes on which they start; and that data.
@@ -72,12 +81,12 @@ class ImportRecord(msgspec.Struct, kw_only=True):
     transfers: list[DataTransfer] = []
     #: The services that have run in the cluster.
     done: set[str] = set()
-    #: The way back has begun, and has begun to replace the Swarm's data.
+    #: Version 0.3.0 has begun the way back, and to copy data. Only ``--undo`` can complete that.
     is_undoing: bool = False
     copies_back: bool = False
-    #: The Swarm's node on which the way back restarts a service, because its data is there.
-    return_nodes: dict[str, str] = {}
-    #: The same for each slot of a service that has a volume per slot; "" for a slot without data.
+    #: The ID of the engine that ``--finish`` lets leave last.
+    last_engine: str = ""
+    #: The Swarm's node with the data of each slot, for the way back; "" for a slot without data.
     slot_nodes: dict[str, list[str]] = {}
     #: The Swarm's nodes that the way back has paused, and must make active again.
     paused: set[str] = set()

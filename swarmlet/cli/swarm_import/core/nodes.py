@@ -1,7 +1,7 @@
 """Chooses a node of the cluster for each node of the Swarm, with its labels and former names."""
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 
 import msgspec
 
@@ -15,6 +15,20 @@ from swarmlet.model.specs import NodeSpec, Platform, Resources
 
 def find_nodes(nodes: Mapping[str, Json], name: str) -> list[str]:
     return [ident for ident, node in nodes.items() if name in {ident, hostname(node)}]
+
+
+def meets(node: Json, constraints: Iterable[str], labels: Json = None) -> bool:
+    """Whether a node of either side meets constraints, with its own labels or with ``labels``."""
+    spec = msgspec.convert(node["Spec"] | ({"Labels": labels} if labels else {}), NodeSpec)
+    description = NodeDescription(
+        hostname=hostname(node),
+        platform=msgspec.convert(node["Description"]["Platform"], Platform),
+        resources=Resources(),
+        engine_labels=node["Description"].get("Engine", {}).get("Labels") or {},
+    )
+    status = NodeStatus(addr=node["Status"].get("Addr", ""))
+    model = Node(id=node["ID"], spec=spec, role=spec.role, description=description, status=status)
+    return node_matches(tuple(constraints), model)
 
 
 class NodeMap:
@@ -105,18 +119,7 @@ class NodeMap:
 
     def admits(self, new: str, constraints: list[str]) -> bool:
         """Whether a node of the cluster, with its new labels, meets the Swarm's constraints."""
-        node = self._new[new]
-        labels = self.labels.get(new, node["Spec"].get("Labels") or {})
-        spec = msgspec.convert(node["Spec"] | {"Labels": labels}, NodeSpec)
-        description = NodeDescription(
-            hostname=hostname(node),
-            platform=msgspec.convert(node["Description"]["Platform"], Platform),
-            resources=Resources(),
-            engine_labels=node["Description"].get("Engine", {}).get("Labels") or {},
-        )
-        status = NodeStatus(addr=node["Status"].get("Addr", ""))
-        model = Node(id=new, spec=spec, role=spec.role, description=description, status=status)
-        return node_matches(tuple(map(self.constraint, constraints)), model)
+        return meets(self._new[new], map(self.constraint, constraints), self.labels.get(new))
 
     def all_findings(self) -> Iterator[ImportFinding]:
         """The problems of the choice, and the nodes of the Swarm that were not examined."""

@@ -192,6 +192,9 @@ class ImportPlan:
         elif service.runs_once and any(task["Status"]["State"] == "complete" for task in tasks):
             text = "its task has ended, and runs again in the cluster and after --undo"
             yield differs(subject, f"{text}; to prevent that, scale it to 0, {_SKIP}")
+        elif 0 < len(service.places) < service.replicas:
+            text = f"only {len(service.places)} of its {service.replicas} tasks run"
+            yield differs(subject, f"{text}; unless all run in the cluster, the import goes back")
         yield from self._port_findings(service)
 
     def _port_findings(self, service: SwarmService) -> Iterator[ImportFinding]:

@@ -1,46 +1,13 @@
 """Copies between folders, through two sessions of the temporary tasks' program."""
 
 import os
-import socket
-import threading
-from contextlib import ExitStack
+from unittest.mock import Mock
 
 import pytest
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import import helper_program
-from swarmlet.cli.swarm_import.copying import MachineFolder, copy_folder
-from swarmlet.cli.swarm_import.core.facts import DataPlace
-from swarmlet.cli.swarm_import.helper_program import FrameStream, HelperSession
-from swarmlet.cli.swarm_import.helpers import MachineSession
-
-
-@pytest.fixture
-def containers(monkeypatch):
-    """The running containers of both machines."""
-    running = []
-    monkeypatch.setattr(HelperSession, "_do_engine", lambda *_, **__: running)
-    monkeypatch.setattr(os, "sync", lambda: None)
-    return running
-
-
-@pytest.fixture
-def folders(tmp_path, containers):
-    with ExitStack() as stack:
-
-        def stream(end):
-            return FrameStream(*(stack.enter_context(end.makefile(mode)) for mode in ("rb", "wb")))
-
-        def folder(name):
-            near, far = map(stack.enter_context, socket.socketpair())
-            machine = MachineSession(name, stream(near), bytes)
-            thread = threading.Thread(target=HelperSession(stream(far), {}).run)
-            thread.start()
-            stack.callback(thread.join)
-            stack.callback(near.shutdown, socket.SHUT_RDWR)
-            return MachineFolder(machine, DataPlace(name, str(tmp_path / name)))
-
-        (tmp_path / "old").mkdir()
-        yield folder("old"), folder("new")
+from swarmlet.cli.swarm_import.copying import FolderCopy, copy_all, copy_folder
+from swarmlet.cli.swarm_import.core.facts import ImportRecord
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -116,6 +83,28 @@ def test_folder_is_not_copied_onto_itself(folders, tmp_path):
         copy_folder(*folders, {}, final=True)
 
 
-def test_data_that_is_set_aside_keeps_its_files(folders, tmp_path):
-    (tmp_path / "old" / "rows").write_text("rows")
-    assert (tmp_path / folders[0].set_aside() / "rows").read_text() == "rows"
+def test_folder_inside_another_is_copied_and_set_aside_with_it(folders, tmp_path):
+    for side in ("old", "new"):
+        (tmp_path / side / "db").mkdir(parents=True)
+        (tmp_path / side / "db" / "rows").write_text(side)
+    inner = [folder.beside(f"{folder.place.name}/db") for folder in folders]
+    sides = Mock()
+    sides.store.record = ImportRecord(written={folders[1].place, inner[1].place})
+
+    copy_all(sides, [FolderCopy(*inner, {}), FolderCopy(*folders, {})], final=False)
+
+    [aside] = sides.store.record.asides.values()
+    assert (tmp_path / aside / "db" / "rows").read_text() == "new"
+    assert (tmp_path / "new" / "db" / "rows").read_text() == "old"
+
+
+def test_new_disk_counts_as_empty(folders, tmp_path):
+    (tmp_path / "old" / "lost+found").mkdir()
+    assert not folders[0].has_data()
+
+
+def test_first_copy_finds_a_read_only_disk_although_nothing_differs(folders, monkeypatch):
+    copy_folder(*folders, {}, final=False)
+    monkeypatch.setattr(os, "lchown", Mock(side_effect=OSError("Read-only file system")))
+    with pytest.raises(CliError, match="Read-only"):
+        copy_folder(*folders, {}, final=False)

@@ -15,6 +15,7 @@ from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, const
 DATA = {"Name": "data", "Driver": "local", "kind": "data", "size": 100, "free": 1000}
 EMPTY = DATA | {"kind": "empty", "size": 0}
 NFS = DATA | {"kind": "shared", "Options": {"type": "nfs", "device": ":/data"}}
+DISK = NFS | {"Options": {"type": "ext4", "device": "/dev/sdb"}}
 BIND = {"Type": "bind", "Source": "/srv/db", "Target": "/db"}
 
 
@@ -130,11 +131,14 @@ PATH_ON_A = {"a": MachineFacts(paths={"/srv/db": DATA})}
             "other in the cluster uses",
         ),
         (service("a"), {"cluster": {"services": {"db": {"Endpoint": {}}}}}, "one of this name"),
-        (service("a", constraints=["node.id!=x"]), {"old": ON_A}, "its constraints exclude x"),
+        (service("a", constraints=["node.id!=x"]), {"old": ON_A}, "its constraints exclude node x"),
         (service("a", source="d{{.Service.ID}}"), {}, "the service's new ID"),
         (service("a", source="d{{.Task.Slot}}")._replace(places=((3, "a"),)), {}, "have gaps"),
         (service("a"), {"old": {"a": has(data=NFS | {"Driver": "rex"})}}, "install the plugin"),
         (service("a", mount=BIND), {"old": PATH_ON_A, "new": {"x": PATH_ON_A["a"]}}, "has other"),
+        (service("a"), {"old": {"a": has(data=DISK)}}, "the disk /dev/sdb is not copied"),
+        (service("a", mount=BIND, mode={"Global": {}}), {"old": PATH_ON_A}, "y lacks its path"),
+        (service("a", mount=BIND), {"old": PATH_ON_A, "volumes": {"/srv/db": "none"}}, "x lacks"),
         (service("a"), {"record": ImportRecord(started={"db": ()})}, "runs in the Swarm again"),
         (
             service(mode={"ReplicatedJob": {}}),
@@ -187,9 +191,50 @@ def test_ended_task_that_would_run_again_is_reported(on, condition, is_reported)
     assert any("runs again" in finding.text for finding in result.findings) == is_reported
 
 
-def test_paths_of_the_system_are_not_copied():
-    old = {"a": MachineFacts(paths={"/var/run/app": DATA})}
-    assert moves(plan(service("a", mount=BIND | {"Source": "/var/run/app"}), old)) == []
+def differences(result):
+    return [f"{f.subject}: {f.text}" for f in result.findings if f.level == "differs"]
+
+
+@pytest.mark.parametrize("path", ["/var/run/app", "/var/lib/docker/app", "/var/log", "/lib/app"])
+def test_path_of_the_system_is_named_and_must_exist_in_the_cluster(path):
+    db, holder = service("a", mount=BIND | {"Source": path}), MachineFacts(paths={path: DATA})
+    assert f"node x lacks its path {path}" in refusals(plan(db, {"a": holder}))
+    result = plan(db, {"a": holder}, {"x": has(), "y": holder})
+    assert moves(result) == []
+    assert differences(result) == [f"path {path}: it is the system's, and is not copied"]
+
+
+def test_folder_of_a_volume_is_copied_like_another_path():
+    path = "/var/lib/docker/volumes/old/_data"
+    db, old = service("a", mount=BIND | {"Source": path}), {"a": MachineFacts(paths={path: DATA})}
+    assert moves(plan(db, old)) == [("a", "x", path, False)]
+
+
+@pytest.mark.parametrize(
+    "mount",
+    [BIND | {"Source": "/var/run/docker.sock"}, BIND | {"BindOptions": {"CreateMountpoint": True}}],
+)
+def test_path_that_the_cluster_provides_may_be_missing(mount):
+    assert not refusals(plan(service("a", mount=mount)))
+
+
+TASK = {"Labels": {"com.docker.swarm.service.id": "s1"}, "SizeRw": 1 << 20}
+
+
+@pytest.mark.parametrize(
+    ("db", "how", "text"),
+    [
+        (service("a"), {"old": {"a": has(data=NFS)}}, "nodes must reach :/data"),
+        (service("a"), {"old": {"a": has(data=DISK)}, "volumes": {"data": "none"}}, "/dev/sdb"),
+        (service("a"), {"old": {"a": MachineFacts(containers=(TASK,))}}, "outside its volumes"),
+        (service(mount=BIND), {"old": PATH_ON_A, "new": {"x": PATH_ON_A["a"]}}, "a is not copied"),
+        (service("a", mode={"Replicated": {"Replicas": 2}}), {}, "only 1 of its 2 tasks"),
+    ],
+)
+def test_what_does_not_arrive_is_reported(db, how, text):
+    result = plan(db, **how)
+    assert not refusals(result)
+    assert text in " | ".join(differences(result))
 
 
 def test_shared_volume_is_defined_on_every_node_without_a_copy():
