@@ -163,36 +163,28 @@ class SessionHandler(Protocol):
 
     def advertised_ip(self) -> str:
         """This node's advertised IP address; "" if the leader should use the source address."""
-        ...
 
     @property
     def instance(self) -> str:
         """A random ID of this process, which tells apart machines with the same identity."""
-        ...
 
     async def dial(self, addr: str) -> trio.abc.Stream:
         """Connect to ``host:port`` on the AGENT protocol. Raises ConnectionLost."""
-        ...
 
     async def probe_readiness(self, node_id: str, addr: str) -> bool:
         """Whether another node's daemon answers at an address, and could run tasks."""
-        ...
 
     async def describe(self) -> NodeDescription:
         """This node's current description. Raises EngineUnavailable or EngineError."""
-        ...
 
     async def wait_engine_lost(self) -> None:
         """Wait until the engine has been unavailable for longer than a restart takes."""
-        ...
 
     def statuses(self) -> dict[str, TaskStatus]:
         """The latest status of each task on this node."""
-        ...
 
     async def running(self) -> tuple[str, ...]:
         """The IDs of the tasks that have a process; empty until the engine has listed them."""
-        ...
 
     def usage(self, request: UsageRequest) -> UsageResponse: ...
 
@@ -202,7 +194,6 @@ class SessionHandler(Protocol):
 
     async def wait_forwarding_applied(self) -> None:
         """Wait until the kernel has applied all forwarding records received so far."""
-        ...
 
     def on_settings(self, settings: SessionSettings) -> None: ...
 

@@ -22,7 +22,6 @@ class ViewerSocketServer(Protocol):
         self, path: Path, task_name: str, *, task_status: trio.TaskStatus[None]
     ) -> Awaitable[None]:
         """Report the start once the socket is bound. Raises OSError, SwarmletError."""
-        ...
 
 
 class ViewerSockets:

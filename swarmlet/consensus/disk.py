@@ -27,27 +27,21 @@ class Disk(Protocol):
 
     def names(self) -> list[str]:
         """Return the sorted names of the files."""
-        ...
 
     def read(self, name: str) -> bytes:
         """Return a whole file, including preallocated zeros."""
-        ...
 
     def sync(self, names: Iterable[str]) -> None:
         """Fsync existing files before they are used, as they may have just been copied here."""
-        ...
 
     def append(self, name: str, data: bytes) -> None:
         """Append to the data that this object has written to ``name``, durably."""
-        ...
 
     def replace(self, name: str, data: bytes) -> None:
         """Create or replace a file atomically."""
-        ...
 
     def remove(self, name: str) -> None:
         """Delete a file. It may come back after a crash."""
-        ...
 
 
 class _OpenLog:

@@ -121,11 +121,9 @@ class StateMachine(Protocol):
 
     def apply(self, index: int, command: bytes) -> bytes:
         """Apply one committed command and return its answer. Raises Damaged if unreadable."""
-        ...
 
     def snapshot(self) -> Callable[[], bytes]:
         """Make a cheap copy of the state, and return a function that encodes it in a thread."""
-        ...
 
     def load(self, state: bytes) -> None: ...
 
@@ -134,52 +132,43 @@ class Consensus(Protocol):
     @property
     def leadership(self) -> Leadership:
         """The leadership as this member knows it, without asking its peers."""
-        ...
 
     @property
     def applied(self) -> int: ...
 
     def watch_leadership(self) -> AsyncGenerator[Leadership, None]:
         """Yield the current leadership, then each change; intermediate ones may be skipped."""
-        ...
 
     async def wait_leadership_change(self, deadline: float) -> None: ...
 
     def while_led_by(self, leader: str) -> AbstractContextManager[None]:
         """A context that is cancelled, without an error, once ``leader`` no longer leads."""
-        ...
 
     async def propose(self, command: bytes, *, ident: ProposalId | None = None) -> ApplyResult:
         """Commit ``command`` once and return the state machine's answer.
 
         Raises NotLeader, OutcomeUnknown, or DiskFailed.
         """
-        ...
 
     async def read_index(self, witness: ReadRequester | None = None) -> int:
         """Return the index that a replica must apply to be up to date (ReadIndex, Raft §6.4).
 
         ``witness`` is the requesting member; it counts for the quorum. Raises NotLeader.
         """
-        ...
 
     async def wait_applied(self, index: int) -> None: ...
 
     def members(self) -> list[MemberStatus]:
         """Return the members of the current configuration, learners included."""
-        ...
 
     def has_lease(self) -> bool:
         """Whether this member leads, and may answer a read without asking the others."""
-        ...
 
     def is_dialable(self) -> bool:
         """Whether the other members can connect to this one; always True for a non-voter."""
-        ...
 
     def has_quorum_contact(self) -> bool:
         """Whether a majority answers this leader now, and can dial it."""
-        ...
 
     def statistics(self) -> RaftStatistics: ...
 
@@ -188,19 +177,15 @@ class Consensus(Protocol):
 
         They never catch up, and must join again.
         """
-        ...
 
     async def add_member(self, member: str) -> None:
         """Add a learner, let it catch up, make it a voter. Leader only; one change at a time."""
-        ...
 
     async def remove_member(self, member: str) -> None:
         """Remove a voter or learner; a leader that removes itself hands over first."""
-        ...
 
     async def transfer_leadership(self, target: str | None = None) -> None:
         """Transfer leadership to ``target``, by default to the most up-to-date member."""
-        ...
 
 
 # --- settings -----------------------------------------------------------------------------------

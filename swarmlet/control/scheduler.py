@@ -483,7 +483,6 @@ class _SpreadNode(Protocol):
 
     def resolve(self, task: Task) -> NodeInfo | None:
         """Put one task on the best node of this subtree; None when all its nodes are full."""
-        ...
 
 
 class _LeafFactory:

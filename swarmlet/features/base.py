@@ -71,11 +71,9 @@ class AgentParts(Protocol):
 
     async def probe(self, node_id: str, addr: str) -> bool:
         """Whether the daemon of a node answers at an address."""
-        ...
 
     async def wait_started(self) -> None:
         """Wait until paused containers are resumed and the task worker runs."""
-        ...
 
 
 class FeatureContext(NamedTuple):

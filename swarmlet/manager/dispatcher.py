@@ -92,11 +92,9 @@ NAT_PROBES: Final = 2
 class LivenessListener(Protocol):
     def on_heartbeat(self, node_id: str) -> None:
         """Called for every message from a node."""
-        ...
 
     def on_session_end(self, node_id: str, goodbye: GoodbyeReason | None) -> None:
         """Called when a node's session ends; ``goodbye`` is None if the connection was lost."""
-        ...
 
     def on_probe_result(self, number: int, *, reachable: bool) -> None: ...
 

@@ -78,15 +78,12 @@ class RaftMember(Consensus, SplitClusterSource, Protocol):
 
     async def run(self, *, task_status: trio.TaskStatus[None] = ...) -> None:
         """Take part in Raft until cancelled. Raises DiskFailed or Damaged."""
-        ...
 
     async def serve_peer(self, peer_id: str, stream: trio.abc.Stream) -> None:
         """Read messages of an authenticated peer until its connection ends."""
-        ...
 
     async def notify_removed(self, peer_id: str, stream: trio.abc.Stream) -> None:
         """Notify a former member of its removal, so that it stops campaigning; wait for its EOF."""
-        ...
 
 
 class Manager:

@@ -34,17 +34,14 @@ class SplitClusterSource(Protocol):
 
     def split_peers(self) -> list[str]:
         """The managers on the other side of a split that made contact recently."""
-        ...
 
     @property
     def forced_new_cluster(self) -> bool:
         """Whether this member continued alone with ``init --force-new-cluster``."""
-        ...
 
     @property
     def removed(self) -> bool:
         """Whether this member was notified of its removal."""
-        ...
 
 
 class SplitClusterDetector:

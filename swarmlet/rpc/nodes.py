@@ -152,13 +152,11 @@ async def closed_on_error(stream: trio.abc.AsyncResource) -> AsyncIterator[None]
 class NodeDirectory(Protocol):
     def managers(self) -> Sequence[Peer]:
         """The current managers, the leader first."""
-        ...
 
     def is_member(self, node_id: str) -> bool: ...
 
     async def live_nodes(self) -> Sequence[Peer]:
         """The nodes that are not down, this one included. Empty on a worker."""
-        ...
 
 
 class _Handler(NamedTuple):

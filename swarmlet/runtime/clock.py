@@ -26,7 +26,6 @@ _MICROSECOND = dt.timedelta(microseconds=1)
 class WallClock(Protocol):
     def __call__(self) -> Instant:
         """Nanoseconds since the epoch."""
-        ...
 
 
 class Rng(Protocol):

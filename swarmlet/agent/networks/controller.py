@@ -142,15 +142,12 @@ class RecordFollower(Protocol):
 
     async def wait_applied(self) -> None:
         """Wait until all changes so far are in effect."""
-        ...
 
     async def wait_policies(self) -> None:
         """Wait until the network policies of all changes so far are in effect."""
-        ...
 
     async def stop(self) -> None:
         """End for good, because the node leaves its cluster."""
-        ...
 
 
 class NetworkManager:

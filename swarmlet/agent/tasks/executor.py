@@ -52,7 +52,6 @@ class TaskImages(Protocol):
 
     async def pull(self, source: ImageSource, task_id: str) -> None:
         """Make the engine pull an image from the image store. Raises SwarmletError."""
-        ...
 
 
 #: Returns the image store, and starts it if needed. Raises SwarmletError.

@@ -48,11 +48,9 @@ CRASH_LOOP: Final = 3
 class ProgressView(Protocol):
     def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
         """Show the services' progress, and the seconds left until they count as stable."""
-        ...
 
     def print_line(self, text: str) -> None:
         """Print a message apart from the progress."""
-        ...
 
 
 class PlainProgress:

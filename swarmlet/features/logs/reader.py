@@ -24,11 +24,9 @@ class LogCatalog(Protocol):
 
     async def added(self) -> list[TaskLog]:
         """Wait for the logs of tasks that have started since."""
-        ...
 
     def gaps(self) -> Iterable[LogGap]:
         """The times of selected logs that were deleted."""
-        ...
 
 
 def filter_for_task(request: LogRequest, task_id: str, *, is_new: bool = False) -> LogFilter:
