@@ -1,7 +1,6 @@
 """``audit``: the audit logs of all nodes, merged."""
 
 import datetime as dt
-import json
 from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
@@ -9,13 +8,13 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import template
-from swarmlet.cli.common.message_codes import is_unknown_route
+from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, FilterValues, filter_option
+from swarmlet.cli.common.output import print_each
 from swarmlet.cli.common.table import Column, print_table, render_table
-from swarmlet.cli.common.times import to_unix_time
+from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import Json, RemoteError, encode_filters
+from swarmlet.client.api import Json, encode_filters
 from swarmlet.errors import FailedPrecondition
 
 COLUMNS: Final = (
@@ -65,20 +64,15 @@ class AuditIncomplete(CliError):
 def audit(app: App, since: str, until: str, tail: int | None, wanted: FilterValues) -> None:
     """Show who changed what, and what was refused, on all nodes."""
     params = encode_filters(**wanted) | ({"last": str(tail)} if tail else {})
-    for name, text in (("since", since), ("until", until)):
-        if text:
-            params[name] = to_unix_time(f"--{name}", text)
-    style = app.style
-    compiled = template.FormatTemplate(style) if style not in {"table", "json"} else None
+    params |= period_query(since, until)
     problems: list[str] = []
     entries = _entries(app, params, problems)
-    if style == "table":
+    if app.style == "table":
         _print_rows(app, map(_row, entries))
-    elif style.startswith("table "):
+    elif app.style.startswith("table "):
         print_table(app, (), list(entries))
     else:
-        for entry in entries:
-            app.out(compiled.render(entry) if compiled else json.dumps(entry))
+        print_each(app, entries)
     if problems:
         raise AuditIncomplete(
             "the audit log is not complete",
@@ -89,19 +83,16 @@ def audit(app: App, since: str, until: str, tail: int | None, wanted: FilterValu
 
 def _entries(app: App, params: dict[str, str], problems: list[str]) -> Iterator[Json]:
     """Yield the entries; then add to ``problems`` why some are missing."""
-    try:
+    refusal = FailedPrecondition(
+        "this swarmletd is an older release, which has no audit log",
+        advice="upgrade all nodes, and restart swarmletd",
+    )
+    with if_route_is_unknown(refusal):
         for line in app.client.stream_json("/swarmlet/audit", params):
             if "Missing" in line:
                 problems += (f"{n['Node'] or n['NodeID']}: {n['Reason']}" for n in line["Missing"])
                 return
             yield line
-    except RemoteError as error:
-        if is_unknown_route(error):
-            raise FailedPrecondition(
-                "this swarmletd is an older release, which has no audit log",
-                advice="upgrade all nodes, and restart swarmletd",
-            ) from error
-        raise
     problems.append("the manager's answer broke off")
 
 

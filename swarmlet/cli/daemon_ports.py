@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.errors import CliError, UsageError
-from swarmlet.client.api import Json, RemoteError, TlsAddress
+from swarmlet.client.api import Json, TlsAddress
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import (
     API,
@@ -58,15 +59,12 @@ def with_switches(
 
 def set_ports(app: App, labels: dict[str, str], show: Callable[[str], None] | None = None) -> None:
     """Store the labels, and show the state of each node (on stdout). Raises PortsNotApplied."""
-    try:
+    refusal = FailedPrecondition(
+        "this swarmletd is an older release, which has no such setting for the cluster",
+        advice="upgrade all nodes, and restart swarmletd",
+    )
+    with if_route_is_unknown(refusal):
         reports = app.client.post(_PATH, {"Labels": labels})
-    except RemoteError as error:
-        if error.status != 404:
-            raise
-        raise FailedPrecondition(
-            "this swarmletd is an older release, which has no such setting for the cluster",
-            advice="upgrade all nodes, and restart swarmletd",
-        ) from error
     failures = [
         failure
         for port in PORTS

@@ -95,7 +95,14 @@ class LazyGroup(click.Group):
             cmd_name = ALIASES[cmd_name]
         entry = self.tree.get(cmd_name)
         if isinstance(entry, GroupEntry):
-            return build_group(cmd_name, entry)
+            return LazyGroup(
+                name=cmd_name,
+                tree=entry.verbs,
+                prefix=cmd_name,
+                help=entry.help + ".",
+                epilog=example(*GROUP_EXAMPLES[cmd_name]),
+                hidden=entry.hidden,
+            )
         if entry is not None:
             return _load(entry)
         path = f"{self.prefix} {cmd_name}".strip()
@@ -131,18 +138,6 @@ class LazyGroup(click.Group):
         rows = [(name, entry.help) for name, entry in self.tree.items() if not entry.hidden]
         with formatter.section("Commands"):
             formatter.write_dl(rows)
-
-
-def build_group(name: str, entry: GroupEntry) -> LazyGroup:
-    return LazyGroup(
-        name=name,
-        tree=entry.verbs,
-        prefix=name,
-        help=entry.help + ".",
-        epilog=example(*GROUP_EXAMPLES[name]),
-        hidden=entry.hidden,
-        no_args_is_help=True,
-    )
 
 
 def _load(entry: CommandEntry) -> click.Command:

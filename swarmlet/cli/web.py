@@ -6,13 +6,13 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.message_codes import is_unknown_route
+from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
-from swarmlet.client.api import Json, RemoteError, TlsAddress, quote_segment
+from swarmlet.client.api import Json, TlsAddress, quote_segment
 from swarmlet.model.daemon_ports import OFF, WEB
 
 _PATH: Final = "/swarmlet/web-sessions"
@@ -57,15 +57,12 @@ def web(context: click.Context, role: str | None, stacks: tuple[str, ...]) -> No
 
 def _create_link(app: App, rights: Json) -> Json:
     """Request a link, then turn the page on if it is off. So invalid rights change nothing."""
-    try:
+    refusal = UnsupportedCommand(
+        "this manager's release of swarmlet has no web page",
+        advice="upgrade swarmlet on all managers",
+    )
+    with if_route_is_unknown(refusal):
         link = app.client.post(f"{_PATH}/create", rights)
-    except RemoteError as error:
-        if is_unknown_route(error):
-            raise UnsupportedCommand(
-                "this manager's release of swarmlet has no web page",
-                advice="upgrade swarmlet on all managers",
-            ) from error
-        raise
     if not link["Port"]:
         try:
             set_ports(app, with_switches(app, {}, {WEB: True}), app.note)

@@ -10,7 +10,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.message_codes import is_unknown_route
+from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
 from swarmlet.cli.common.output import print_object, print_warnings
 from swarmlet.cli.common.removal import remove_each
@@ -25,7 +25,7 @@ from swarmlet.cli.daemon_ports import (
     with_switches,
 )
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.client.dial import TlsAddress
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import API
@@ -205,12 +205,8 @@ def _older_manager(fact: str) -> FailedPrecondition:
 
 
 def _post(app: App, name: str, verb: str, body: Json) -> Json:
-    try:
+    with if_route_is_unknown(_older_manager(f"there is no client {verb}")):
         return app.client.post(f"/swarmlet/clients/{quote_segment(name)}/{verb}", body)
-    except RemoteError as error:
-        if is_unknown_route(error):
-            raise _older_manager(f"there is no client {verb}") from error
-        raise
 
 
 def _print_credential(

@@ -5,7 +5,8 @@ only the text. So the wording that is matched here must not change.
 """
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Generator, Iterable
+from contextlib import contextmanager
 
 from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.common.api_objects import ApiNode
@@ -40,6 +41,17 @@ def node_condition(node: ApiNode) -> NodeCondition:
 def is_unknown_route(error: SwarmletError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
     return error.message == PAGE_NOT_FOUND
+
+
+@contextmanager
+def if_route_is_unknown(refusal: SwarmletError) -> Generator[None]:
+    """Raise ``refusal`` if the daemon is too old for a request in the block."""
+    try:
+        yield
+    except RemoteError as error:
+        if is_unknown_route(error):
+            raise refusal from error
+        raise
 
 
 def lacks_leader(stale_reason: str) -> bool:

@@ -2,6 +2,7 @@
 
 import json
 import os
+from collections.abc import Iterable
 from pathlib import Path
 
 from swarmlet.cli.app import App
@@ -16,19 +17,21 @@ def count_of(number: int, noun: str) -> str:
     return f"{number} {noun}{'' if number == 1 else 's'}"
 
 
+def print_each(app: App, values: Iterable[Json]) -> None:
+    """Print objects as they arrive, each as a line of JSON or through a template."""
+    render = json.dumps if app.style == "json" else template.FormatTemplate(app.style).render
+    for value in values:
+        app.out(render(value))
+
+
 def print_object(app: App, value: Json) -> None:
-    """Print one object as a line of JSON, or through a template."""
-    if app.style == "json":
-        app.out(json.dumps(value))
-        return
-    app.out(template.FormatTemplate(app.style).render(value))
+    print_each(app, [value])
 
 
 def print_objects(app: App, values: list[Json]) -> None:
     """Print objects for ``inspect``: a JSON array, or with ``--format`` one line for each."""
     if app.style != "table":
-        for value in values:
-            print_object(app, value)
+        print_each(app, values)
     else:
         app.out_document(json.dumps(values, indent=4, ensure_ascii=False))
 

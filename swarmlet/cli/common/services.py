@@ -45,6 +45,16 @@ def get_service(app: App, name: str) -> Json:
     return app.client.get(f"/services/{quote_segment(name)}")
 
 
+def write_service(
+    app: App, service: Json, spec: Json, headers: Mapping[str, str] | None = None, **query: str
+) -> Json:
+    """Give a service a new spec, unless it has changed since it was read. Raises RemoteError."""
+    path = f"/services/{quote_segment(service['ID'])}/update"
+    return app.client.post(
+        path, spec, {"version": str(service["Version"]["Index"]), **query}, headers
+    )
+
+
 def _natural(name: str) -> list[tuple[int, str]]:
     return [(int(p), "") if p.isdigit() else (-1, p) for p in re.split(r"(\d+)", name) if p]
 

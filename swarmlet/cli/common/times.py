@@ -38,6 +38,12 @@ def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
         ) from exc
 
 
+def period_query(since: str, until: str) -> dict[str, str]:
+    """The query parameters for those of ``--since`` and ``--until`` that were given."""
+    given = {"since": since, "until": until}
+    return {name: to_unix_time(f"--{name}", text) for name, text in given.items() if text}
+
+
 def _parse_age(text: str) -> float:
     if (match := _AGE.fullmatch(text)) and match[2] in _AGE_SECONDS:
         return (int(match[1]) if match[1].isdecimal() else 1) * _AGE_SECONDS[match[2]]

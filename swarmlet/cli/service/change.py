@@ -140,9 +140,7 @@ def edit_service(app: App, name: str, options: Json) -> None:
         image = edit.image_of(spec)
         headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
         pin(spec, edit.image_of(service["Spec"]))
-        query = {"version": str(service["Version"]["Index"]), "registryAuthFrom": "spec"}
-        path = f"/services/{quote_segment(service['ID'])}/update"
-        answer = app.client.post(path, spec, query, headers)
+        answer = services.write_service(app, service, spec, headers, registryAuthFrom="spec")
         for warning in edit.removal_warnings(service["Spec"], options):
             app.warn(warning)
         print_warnings(app, answer)
@@ -237,8 +235,7 @@ def promote(app: App, service: str, timeout: str, *, full: bool, detach: bool) -
     spec = details["Spec"]
     spec["Labels"] = {**spec.get("Labels", {}), PROMOTE.name: "full" if full else "next"}
     # Not repeated after a conflict: the other change may be a promotion, or another version.
-    query = {"version": str(details["Version"]["Index"])}
-    app.client.post(f"/services/{quote_segment(details['ID'])}/update", spec, query)
+    services.write_service(app, details, spec)
     app.out(service)
     _wait_for_service(app, service, detach=detach, timeout=limit)
 
@@ -267,11 +264,9 @@ def _roll_back(
 ) -> None:
     service = services.get_service(app, name)
     target = "previous" if revision is None else str(revision)
-    query = {"version": str(service["Version"]["Index"]), "rollback": target}
-    path = f"/services/{quote_segment(service['ID'])}/update"
     spec = service.get("PreviousSpec", service["Spec"]) if with_auth else service["Spec"]
     headers = edit.registry_headers(edit.image_of(spec), with_auth=with_auth)
-    print_warnings(app, app.client.post(path, spec, query, headers))
+    print_warnings(app, services.write_service(app, service, spec, headers, rollback=target))
 
 
 @click.command(epilog=example("swarmlet service override db"))

@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import ceil, inf
-from typing import Final, Protocol
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago, message_codes
@@ -22,7 +22,7 @@ from swarmlet.cli.service.convergence import (
     fetch_progress,
     with_failing_checks,
 )
-from swarmlet.cli.service.progress import live_progress
+from swarmlet.cli.service.progress import LiveProgress, live_progress
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
@@ -43,14 +43,6 @@ PROGRESS_DEADLINE: Final = 120.0
 UPDATE_DEADLINE: Final = 600.0
 #: The number of task exits in one slot that counts as a crash loop.
 CRASH_LOOP: Final = 3
-
-
-class ProgressView(Protocol):
-    def show(self, statuses: Sequence[ServiceProgress], *, stable_in: float | None) -> None:
-        """Show the services' progress, and the seconds left until they count as stable."""
-
-    def print_line(self, text: str) -> None:
-        """Print a message apart from the progress."""
 
 
 class PlainProgress:
@@ -94,6 +86,9 @@ class PlainProgress:
 
     def print_line(self, text: str) -> None:
         self._app.note(one_line(text))
+
+
+ProgressView = PlainProgress | LiveProgress
 
 
 def wait_for_convergence(  # noqa: PLR0913 - options by keyword

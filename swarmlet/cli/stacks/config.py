@@ -39,6 +39,11 @@ from swarmlet.stack.values import service_name
 #: The name that a stack has while its file is only checked.
 UNNAMED: Final = "stack"
 
+STACK_FILES: Final = click.option(
+    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
+    help="Stack file, or - for stdin. Several files are merged.",
+)  # fmt: skip
+
 
 class StackInputs(NamedTuple):
     files: Sequence[str]
@@ -146,10 +151,7 @@ def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: J
         "swarmlet --format json stack config -c shop.yml -c production.yml shop",
     )
 )
-@click.option(
-    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
-    help="Stack file, or - for stdin. Several files are merged.",
-)  # fmt: skip
+@STACK_FILES
 @ENV_FILE
 @PROFILE
 @click.argument("name", default="")

@@ -12,7 +12,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.older_managers import has_older_manager
-from swarmlet.cli.common.options import DETACH, ENV_FILE, FILE, HUSH, PROFILE, STACK
+from swarmlet.cli.common.options import DETACH, ENV_FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
@@ -43,10 +43,7 @@ from swarmlet.stack.resources import StackNetwork
         "swarmlet stack deploy -c - --prune shop < shop.yml",
     )
 )
-@click.option(
-    "-c", "--compose-file", "files", multiple=True, required=True, metavar="FILE", type=FILE,
-    help="Stack file, or - for stdin. Several files are merged.",
-)  # fmt: skip
+@config.STACK_FILES
 @click.option(
     "--prune", is_flag=True, help="Remove services of the stack that are not in the file any more."
 )

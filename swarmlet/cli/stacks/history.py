@@ -1,7 +1,5 @@
 """``stack history``: a stack's deployments: who made them, what changed, and how they ended."""
 
-from collections.abc import Generator
-from contextlib import contextmanager
 from typing import Final
 
 import click
@@ -10,11 +8,11 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.history import HistoryView, describe_origin, diff_option
-from swarmlet.cli.common.message_codes import is_unknown_route
+from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import Json, quote_segment
 from swarmlet.display.changes import (
     author_cells,
     deployment_result,
@@ -40,18 +38,11 @@ def stack_path(stack: str, rest: str) -> str:
     return f"/swarmlet/stacks/{quote_segment(stack)}/{rest}"
 
 
-@contextmanager
-def requiring_history() -> Generator[None]:
-    """Turn the 404 of a daemon without stack histories into UnsupportedCommand."""
-    try:
-        yield
-    except RemoteError as error:
-        if not is_unknown_route(error):
-            raise
-        raise UnsupportedCommand(
-            "this manager's release of swarmlet keeps no history of stacks",
-            advice="upgrade swarmlet on all managers, or use service history and service rollback",
-        ) from error
+def no_history() -> UnsupportedCommand:
+    return UnsupportedCommand(
+        "this manager's release of swarmlet keeps no history of stacks",
+        advice="upgrade swarmlet on all managers, or use service history and service rollback",
+    )
 
 
 @click.command(
@@ -76,7 +67,7 @@ def history(app: App, stack: str | None, diff: str | None) -> None:
 
 
 def _fetch(app: App, stack: str) -> list[Json]:
-    with requiring_history():
+    with if_route_is_unknown(no_history()):
         return list(app.client.get(stack_path(stack, "deployments")))
 
 

@@ -1,29 +1,34 @@
 """Creates and removes objects so that concurrent deployments or removals of a stack succeed."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from swarmlet.client.api import Client, Json, RemoteError
 from swarmlet.errors import AlreadyExists
+
+
+def find_named(objects: Iterable[Json], name: str) -> Json:
+    """The object with exactly this name, or None. Only a network has its name outside a spec."""
+    return next((obj for obj in objects if obj.get("Spec", obj)["Name"] == name), None)
 
 
 def create_or_get(
     client: Client,
     path: str,
     body: Json,
-    lookup: Callable[[], Json],
+    candidates: Callable[[], Iterable[Json]],
     *,
     query: Mapping[str, str] | None = None,
     headers: Mapping[str, str] | None = None,
 ) -> tuple[Json, Json]:
     """Create an object. Returns (response, None), or (None, object) if it exists by now.
 
-    ``lookup`` finds the existing object, or returns None if it is not the stack's. Raises
-    RemoteError.
+    Only one of the ``candidates`` counts as the existing object. Raises RemoteError.
     """
     try:
         return client.post(path, body, query, headers), None
     except RemoteError as error:
-        existing = lookup() if error.remote_code == AlreadyExists.code else None
+        is_taken = error.remote_code == AlreadyExists.code
+        existing = find_named(candidates(), body["Name"]) if is_taken else None
         if existing is None:
             raise
         return None, existing

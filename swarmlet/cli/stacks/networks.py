@@ -42,7 +42,7 @@ def ensure_networks(
             app.out(f"network {desired.name}  would be created")
             continue
         if actual is None:
-            lookup = partial(_find_network, app, name, desired.name)
+            lookup = partial(list_stack_networks, app, name)
             created, actual = idempotent.create_or_get(
                 app.client, "/networks/create", desired.body, lookup
             )
@@ -59,12 +59,6 @@ def ensure_networks(
             )
         ids[desired.name] = str(actual["Id"])
     return ids
-
-
-def _find_network(app: App, stack: str, name: str) -> Json:
-    return next(
-        (network for network in list_stack_networks(app, stack) if network["Name"] == name), None
-    )
 
 
 def _network_differs(body: Json, actual: Json) -> bool:

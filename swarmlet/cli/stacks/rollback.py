@@ -7,11 +7,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.diff import show_fields
+from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
-from swarmlet.cli.stacks.history import requiring_history, stack_path
+from swarmlet.cli.stacks.history import no_history, stack_path
 from swarmlet.client.api import Json
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
@@ -50,7 +51,7 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
     The data in volumes and the work of jobs are not undone.
     """
     limit, dry = parse_timeout(timeout), how["dry_run"] or how["diff"]
-    with requiring_history():
+    with if_route_is_unknown(no_history()):
         plan = request(app, stack, to, dry_run=dry)
     target, steps = plan["ReturnsTo"], plan["Steps"]
     for warning in plan["Warnings"]:

@@ -7,7 +7,7 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import retry_on_conflict
-from swarmlet.cli.common.services import get_service
+from swarmlet.cli.common.services import get_service, write_service
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.convergence import ServiceProgress
@@ -16,7 +16,6 @@ from swarmlet.cli.stacks import idempotent
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.deployment import RecordedDeployment
-from swarmlet.client.api import Json, quote_segment
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
@@ -114,23 +113,16 @@ class Rollout:
                 ) from error
             self._app.warn(f"{error.message}; started without it: {', '.join(waiting)}")
 
-    def _find_service(self, name: str) -> Json:
-        stack_services = list_stack_services(self._app, self._stack)
-        return next(
-            (service for service in stack_services if service["Spec"]["Name"] == name), None
-        )
-
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
         app, change = self._app, self._changes[name]
         if change.existing is None:
             registry.pin_image(change.spec, change.digest)
-            lookup = partial(self._find_service, name)
             created, existing = idempotent.create_or_get(
                 app.client,
                 "/services/create",
                 change.spec,
-                lookup,
+                partial(list_stack_services, app, self._stack),
                 query=self._record.query,
                 headers=change.headers,
             )
@@ -155,10 +147,8 @@ class Rollout:
             app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
             self._unchanged_ids.add(service["ID"])
             return
-        version = str(service["Version"]["Index"])
-        query = {"version": version, "registryAuthFrom": "spec", **self._record.query}
-        path = f"/services/{quote_segment(service['ID'])}/update"
-        print_warnings(app, app.client.post(path, desired, query, change.headers))
+        query = {"registryAuthFrom": "spec", **self._record.query}
+        print_warnings(app, write_service(app, service, desired, change.headers, **query))
         if "JobStatus" not in service:
             self._record.updated.append(name)
         app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")

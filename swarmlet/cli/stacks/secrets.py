@@ -48,12 +48,12 @@ def ensure_files(
 def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
     """Create a secret or config unless it exists, and return its ID."""
     path = desired.kind.path
-    existing = _find_file(app, desired)
+    lookup = partial(app.client.get, path, encode_filters(name=[desired.name]))
+    existing = idempotent.find_named(lookup(), desired.name)
     if existing is None and dry:
         app.out(f"{desired.kind.noun} {desired.name}  would be created")
         return ""
     if existing is None:
-        lookup = partial(_find_file, app, desired)
         created, existing = idempotent.create_or_get(
             app.client, f"{path}/create", desired.body, lookup
         )
@@ -71,14 +71,6 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
                 advice="remove its name: from the file; each new content then gets a new version",
             ) from error
     return existing["ID"]
-
-
-def _find_file(app: App, desired: DesiredFile) -> Json:
-    """Find the existing secret or config with exactly this name; None if there is none."""
-    candidates = app.client.get(desired.kind.path, encode_filters(name=[desired.name]))
-    return next(
-        (candidate for candidate in candidates if candidate["Spec"]["Name"] == desired.name), None
-    )
 
 
 def with_file_references(

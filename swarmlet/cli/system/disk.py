@@ -20,6 +20,7 @@ from swarmlet.cli.errors import PartialFailure
 from swarmlet.client.api import Client, Json, RemoteError, quote_segment
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
+from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.images.store import STORE_ADDRESSES
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import format_bytes
@@ -148,12 +149,8 @@ def _is_prunable_volume(volume: Json, released: Mapping[str, int]) -> bool:
     """Whether a volume is anonymous, and unused once the prunable containers are gone."""
     users, _ = _volume(volume)
     name = str(volume["Name"])
-    is_nameless = _ANONYMOUS in _labels(volume) or _is_digest(name)
+    is_nameless = _ANONYMOUS in _labels(volume) or bool(ENGINE_ID.fullmatch(name))
     return is_nameless and users == released.get(name, 0)
-
-
-def _is_digest(name: str) -> bool:
-    return len(name) == 64 and set(name) <= set("0123456789abcdef")
 
 
 def _volume(volume: Json) -> tuple[int, int]:

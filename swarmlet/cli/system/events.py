@@ -1,15 +1,14 @@
 """``events``: what happens in the cluster, as it happens."""
 
 import datetime as dt
-import json
 from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import template
 from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option
-from swarmlet.cli.common.times import to_unix_time
+from swarmlet.cli.common.output import print_each
+from swarmlet.cli.common.times import period_query
 from swarmlet.client.api import Json, encode_filters
 from swarmlet.display.cells import format_labels
 from swarmlet.runtime.plain_text import one_line
@@ -35,16 +34,14 @@ FILTERS: Final = (
 @pass_app
 def events(app: App, since: str, until: str, wanted: FilterValues) -> None:
     """Show events as they happen: of the cluster, and of containers on this node."""
-    params = encode_filters(**wanted)
-    for name, text in (("since", since), ("until", until)):
-        if text:
-            params[name] = to_unix_time(f"--{name}", text)
-    compiled = template.FormatTemplate(app.style) if app.style not in ("table", "json") else None
-    for event in app.client.stream_json("/events", params):
-        if compiled:
-            app.out(compiled.render(event))
-        else:
-            app.out(json.dumps(event) if app.style == "json" else one_line(format_event(event)))
+    stream = app.client.stream_json(
+        "/events", encode_filters(**wanted) | period_query(since, until)
+    )
+    if app.style != "table":
+        print_each(app, stream)
+        return
+    for event in stream:
+        app.out(one_line(format_event(event)))
 
 
 def format_event(event: Json) -> str:

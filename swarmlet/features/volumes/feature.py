@@ -16,7 +16,7 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/volume-protection", VIEW, cluster_volumes.list_protection),
     ("POST", "/volumes/create", ADMIN, engine_volumes.create_volume),
     ("POST", "/volumes/prune", ADMIN, engine_volumes.prune_volumes),
-    ("PUT", "/volumes/{name}", ADMIN, engine_volumes.update_volume),
+    ("PUT", "/volumes/{name}", ADMIN, engine_volumes.refuse_csi),
     ("DELETE", "/volumes/{name}", ADMIN, engine_volumes.remove_volume),
     ("DELETE", "/swarmlet/stacks/{name}/volumes", OPERATE, engine_volumes.remove_stack_volumes),
     ("POST", "/swarmlet/volumes/{name}/move", DEPLOY, operations.move_volume),

@@ -4,7 +4,6 @@ Clients use a newer API than some engines. An older engine ignores unknown field
 cluster volume as an ordinary one, and prune named volumes.
 """
 
-import re
 from collections.abc import Collection
 from contextlib import suppress
 from typing import Any, Final, NoReturn
@@ -26,7 +25,7 @@ from swarmlet.errors import (
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.routes import cluster_volumes
 from swarmlet.model.access.grants import VOLUME
-from swarmlet.model.ids import is_service_name
+from swarmlet.model.ids import ENGINE_ID, is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.volumes.requests import ASIDE_LABEL
@@ -37,9 +36,6 @@ from swarmlet.runtime.clock import Seconds
 _SPARES_NAMED: Final = (1, 42)
 
 _FILTERS: Final = frozenset({"label", "label!", "all"})
-
-#: The name that engines give an anonymous volume.
-_ANONYMOUS: Final = re.compile("[0-9a-f]{64}")
 
 
 class _CreateVolumeBody(msgspec.Struct, rename="pascal"):
@@ -66,16 +62,12 @@ class _Volumes(msgspec.Struct, rename="pascal"):
 async def create_volume(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/create``."""
     if (await call.body(_CreateVolumeBody)).cluster_volume_spec is not None:
-        _refuse_csi()
+        await refuse_csi(call)
     return None
 
 
-async def update_volume(_call: ApiCall) -> ApiResponse:
+async def refuse_csi(_call: ApiCall) -> NoReturn:
     """``PUT /volumes/{name}``: refused, since it applies only to CSI cluster volumes."""
-    _refuse_csi()
-
-
-def _refuse_csi() -> NoReturn:
     raise NotSupported(
         "cluster volumes (CSI) are not supported by swarmlet",
         advice="create a volume with a driver on each node, or mount one with the options of its "
@@ -112,7 +104,7 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     removed = [
         volume
         for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ()
-        if (include_named or _ANONYMOUS.fullmatch(volume.name))
+        if (include_named or ENGINE_ID.fullmatch(volume.name))  # an anonymous volume
         and volume.name not in protected
         and ASIDE_LABEL not in (volume.labels or {})
         and volume.driver == "local"
