@@ -90,7 +90,7 @@ class FileDisk:
             log = self._logs.get(name) or self._open(name)
             if log.end + len(data) > log.size:
                 self._grow(log, len(data))
-            _write_at(log.fd, data, log.end)
+            durable.write_at(log.fd, data, log.end)
             os.fdatasync(log.fd)
             log.end += len(data)
 
@@ -116,7 +116,7 @@ class FileDisk:
 
     def _grow(self, log: _OpenLog, min_size: int) -> None:
         grown = max(min_size, min(FULL_GROWTH, max(FIRST_GROWTH, log.size)))
-        _write_at(log.fd, bytes(grown), log.size)
+        durable.write_at(log.fd, bytes(grown), log.size)
         os.fsync(log.fd)
         log.size += grown
 
@@ -138,10 +138,3 @@ class FileDisk:
                 advice=durable.disk_advice(exc),
             )
             raise self._failed from exc
-
-
-def _write_at(fd: int, data: bytes, offset: int) -> None:
-    remaining = memoryview(data)
-    while remaining:
-        written = os.pwrite(fd, remaining, offset)
-        remaining, offset = remaining[written:], offset + written

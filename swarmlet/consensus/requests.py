@@ -32,12 +32,11 @@ _DONE: Final = ProposalResult(ok=True, value=b"")
 
 
 class Waiter:
-    """A caller that waits for the commit of a proposal, or of a membership change (None)."""
+    """A caller that waits for the commit of a proposal, or of a membership change."""
 
-    __slots__ = ("_done", "_failure", "_result", "proposal")
+    __slots__ = ("_done", "_failure", "_result")
 
-    def __init__(self, proposal: Proposal | None) -> None:
-        self.proposal = proposal
+    def __init__(self) -> None:
         self._done = trio.Event()
         self._result: ApplyResult | None = None
         self._failure: SwarmletError | None = None
@@ -79,7 +78,7 @@ class PendingProposals:
         return len(self._queue) + sum(map(len, self._awaiting_commit.values()))
 
     def queue(self, proposal: Proposal) -> Waiter:
-        waiter = Waiter(proposal)
+        waiter = Waiter()
         self._queue.append((waiter, proposal))
         return waiter
 
@@ -297,7 +296,7 @@ class MembershipChanger:
         while not self._core.may_change:
             await self._rounds.wait_round()
             self._rounds.require_term(term)
-        waiter = Waiter(None)
+        waiter = Waiter()
         self._proposals.mark_submitted(self._core.change_members(members), [waiter])
         self._rounds.wake()
         await waiter.wait()

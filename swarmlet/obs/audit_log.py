@@ -22,6 +22,7 @@ import trio
 
 from swarmlet.errors import DiskFailed
 from swarmlet.obs.audit_entry import AuditEntry, AuditQuery, AuditResult
+from swarmlet.runtime import durable
 from swarmlet.runtime.checkpoints import checkpoint
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.wakeup import Wakeup
@@ -213,7 +214,7 @@ class AuditLog:
         return self._running_fd
 
     def _write_running(self, data: bytes) -> None:
-        _write_at(self._open_running(), data, self._running_bytes)
+        durable.write_at(self._open_running(), data, self._running_bytes)
         self._running_bytes += len(data)
 
     def _recover(self) -> None:
@@ -261,12 +262,6 @@ class AuditLog:
                 start, size = end, 0
 
 
-def _write_at(fd: int, data: bytes, offset: int) -> None:
-    while data:  # after a short write, the next one raises the reason
-        written = os.pwrite(fd, data, offset)
-        data, offset = data[written:], offset + written
-
-
 def _append(paths: list[Path], data: bytes) -> None:
     """Append lines to the first of a series' files, all or none; rotate a full file first."""
     with suppress(FileNotFoundError):
@@ -279,7 +274,7 @@ def _append(paths: list[Path], data: bytes) -> None:
         size = os.fstat(fd).st_size
         is_torn = size and os.pread(fd, 1, size - 1) != b"\n"  # by a power cut
         try:
-            _write_at(fd, b"\n" + data if is_torn else data, size)
+            durable.write_at(fd, b"\n" + data if is_torn else data, size)
         except OSError:
             os.ftruncate(fd, size)
             raise

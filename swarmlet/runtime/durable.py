@@ -117,6 +117,14 @@ def disk_advice(exc: OSError) -> str:
     )
 
 
+def write_at(fd: int, data: bytes, offset: int) -> None:
+    """Write all of ``data`` at an offset, without a sync. Raises OSError."""
+    remaining = memoryview(data)
+    while remaining:  # after a short write, the next one raises the reason
+        written = os.pwrite(fd, remaining, offset)
+        remaining, offset = remaining[written:], offset + written
+
+
 def sync_directory(path: Path) -> None:
     """Sync a directory, so that its created and removed files survive a crash. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
