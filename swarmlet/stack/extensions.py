@@ -108,11 +108,11 @@ def _explain_unknown(name: str, findings: Diagnostics) -> str:
     if label := SETTINGS[Place.SERVICE].get(PREFIX + parent):
         return f"{parent} takes a value, not further keys. {label.help}"
     siblings = [key for key in _SERVICE_KEYS if key.partition(".")[0] == name.partition(".")[0]]
-    similar = _similar_key(name, findings)
-    hint = f"; did you mean {similar}?" if similar else findings.hint(name, _SERVICE_KEYS)
-    return "swarmlet has no such setting" + (
-        hint or f"; there are {', '.join(siblings or _GROUPS)}"
-    )
+    if similar := _similar_key(name, findings):
+        return f"swarmlet has no such setting; did you mean {similar}?"
+    # The name of their group would make any two keys seem alike.
+    hint = "" if siblings else findings.hint(name, _SERVICE_KEYS)
+    return f"swarmlet has no such setting{hint or '; there are ' + ', '.join(siblings or _GROUPS)}"
 
 
 def _similar_key(name: str, findings: Diagnostics) -> str:

@@ -457,6 +457,8 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         ):
             if TLS.read(labels) == TLS_OFF and label.read(labels):
                 yield label_name(label, number), reason
+        if options.MAX_BODY.read(labels) and PROTOCOL.read(labels) == "h2c":
+            yield label_name(options.MAX_BODY, number), "refuses all gRPC calls, which have no size"
     if CANARY_HEADER.name in spec.labels and not routes:
         yield CANARY_HEADER.name, "has no effect: the service has no route"
 

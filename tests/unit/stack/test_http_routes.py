@@ -64,6 +64,7 @@ def test_certificate_is_a_secret_of_the_stack_or_of_the_cluster(declaration, nam
         ("\n        - {hosts: a.test, port: 1}\n        - {hosts: b.test}", "8:19: …http[1].hosts"),
         ("[{hosts: a.test, port: x}]", "6:38: …http[0].port: the port on which"),
         ("[{host: a.test}]", "6:23: …http[0].host: swarmlet has no such setting; did you mean"),
+        ("{gzip: true}", "6:22: …http.gzip: swarmlet has no such setting; there are http.allow"),
         ("a.test", "6:15: …http: a route is wanted"),
         ("{hosts: a.test, port: 1, tls: {secret: a}}", "6:54: …http.tls.secret: http.tls takes a"),
         ("[a.test]", "6:16: …http[0]: a route is wanted"),

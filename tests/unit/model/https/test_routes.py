@@ -163,6 +163,7 @@ def test_service_that_no_proxy_can_reach_gets_no_route(service, message):
     [
         ({"swarmlet.publish.allow": "192.0.2.0/24"}, "does not limit the service's HTTP routes"),
         ({"swarmlet.http.strip-path": "true"}, "the route has no path"),
+        ({"swarmlet.http.protocol": "grpc", "swarmlet.http.max-body": "1M"}, "refuses all gRPC"),
         ({"swarmlet.http.2.prot": "1"}, "swarmlet has no such label"),
     ],
 )
