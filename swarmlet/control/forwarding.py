@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmlet.control.https.route_notes import passwords_of
 from swarmlet.control.network_policies.records import policy_record
 from swarmlet.model.allowed_clients import allowed_ranges
-from swarmlet.model.autoscaling import is_asleep, is_load_balanced, scaling_policy
+from swarmlet.model.autoscaling import is_load_balanced, is_switched_off, scaling_policy
 from swarmlet.model.basic_labels import STICKY, WEIGHT
 from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
@@ -124,14 +124,9 @@ def service_record(service: Service, routes: tuple[RouteRecord, ...] = ()) -> Se
         canary_share=service.release.share if service.release else 0,
         routes=routes,
         canary_header=CANARY_HEADER.read(service.spec.labels) if routes else None,
-        stopped=bool(routes) and _is_stopped(service),
+        stopped=bool(routes) and is_switched_off(service.spec),
     )
     return published_at(record, service.spec.labels)
-
-
-def _is_stopped(service: Service) -> bool:
-    spec = service.spec
-    return not spec.is_global and not spec.replicas and not is_asleep(spec)
 
 
 def published_at(record: ServiceRecord, labels: Mapping[str, str]) -> ServiceRecord:

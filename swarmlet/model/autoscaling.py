@@ -259,6 +259,11 @@ def is_asleep(spec: ServiceSpec) -> bool:
     return policy is not None and policy.sleeps
 
 
+def is_switched_off(spec: ServiceSpec) -> bool:
+    """Whether the service is scaled to zero, and no client can wake it."""
+    return not (spec.is_global or spec.replicas or is_asleep(spec))
+
+
 def is_load_balanced(spec: ServiceSpec) -> bool:
     """Whether the service has clients, and all of them pass a node's load balancer."""
     has_clients = bool(spec.ports or spec.effective_networks) or has_routes(spec)

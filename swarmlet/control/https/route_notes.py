@@ -1,8 +1,9 @@
 """Warnings about HTTP routes that follow from the state alone."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
+from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.https.options import GUARDS, LOGIN, MAINTENANCE, PASSWORD, password_digests
 from swarmlet.model.https.routes import declared_routes, has_routes, route_pairs, route_problems
 from swarmlet.model.https.settings import runs_proxy
@@ -43,13 +44,22 @@ def lacks_guards(view: StoreView, service: Service) -> bool:
     )
 
 
-def guard_problems(view: StoreView, labels: Mapping[str, str]) -> Iterator[str]:
-    """Why no proxy can check a route's guards. The view must have all stacks, and their secrets."""
+def guard_problems(
+    view: StoreView, labels: Mapping[str, str], closed: Container[tuple[str, int]]
+) -> Iterator[str]:
+    """Why no proxy can check a route's guards. The view must have all stacks, and their secrets.
+
+    ``closed`` has the IDs and ports of the tasks that refuse a proxy's connections.
+    """
     if login := LOGIN.read(labels):
         asked = view.service_by_name(login.service)
+        start = f"{NOBODY_ENTERS}: login service {login.service}"
         if asked is None or not view.routes.of(asked.id):
-            lack = "has no route" if asked else "does not exist"
-            yield f"{NOBODY_ENTERS}: login service {login.service} {lack}"
+            yield f"{start} {'has no route' if asked else 'does not exist'}"
+        elif is_switched_off(asked.spec):
+            yield f"{start} is scaled to 0"
+        elif {(t.id, login.port) in closed for t in view.active_tasks(asked.id)} == {True}:
+            yield f"{start} accepts no connections on port {login.port}"
     if (name := PASSWORD.read(labels)) and not passwords_of(view, "", labels):
         yield f"{NOBODY_ENTERS}: secret {name} is gone, or has no passwords"
 

@@ -183,7 +183,7 @@ def route_problem(
     """The problem of a service with a route that lacks nodes, tasks or its certificate."""
     found = []
     for route in routes:
-        has_no_task = not (route.ready_tasks or route.redirect_to)
+        has_no_task = not (route.ready_tasks or route.redirect_to or route.asleep)
         is_changing = not view.steady_slots(service.id) if has_no_task else service.is_updating
         if route.serving_nodes and (is_changing or not route.problems):
             continue

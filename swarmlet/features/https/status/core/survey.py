@@ -90,7 +90,7 @@ class RouteSurvey:
             task_problems = tuple(_task_problems(route, closed, deaf, len(running) - len(tasks)))
             if unready and not running:
                 task_problems = (f"no task serves: {unready[0]}",)
-            task_problems += tuple(guard_problems(view, route.labels))
+            task_problems += tuple(guard_problems(view, route.labels, self._closed))
             load = loads.of(service.id, route_name(route)) if loads else None
             for host in route.names:
                 is_redirect = host not in route.hosts
@@ -181,6 +181,7 @@ def service_notes(
         target = f" redirects to {route.redirect_to}" if route.redirect_to else ""
         target = target or f" goes to port {route.port} of the tasks"
         served = f", on {name_some(route.serving_nodes)}" if route.serving_nodes else ""
+        served += f"; guarded by {', '.join(route.guards)}" * bool(route.guards)
         subjects["route", target + served][route.url] = None
         for problem in route.problems:
             subjects["http", f": {problem}"][route.url] = None

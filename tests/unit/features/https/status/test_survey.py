@@ -16,7 +16,7 @@ from swarmlet.model.objects import NodeState
 from swarmlet.model.problems import Severity
 from swarmlet.state.commands import PutSecret
 
-from tests.fakes.routes import routed
+from tests.fakes.routes import route_labels, routed
 from tests.fakes.world import World, a_network, a_node, a_secret, a_service
 
 SHOP = "shop.example.com"
@@ -187,3 +187,26 @@ def test_guard_that_cannot_be_checked_is_an_outage(world, guard, reason):
     problem = route_problem(world.store, world.found(), [survey(world)[0]])
     expected = reason and (Severity.OUTAGE, f"nobody can enter: {reason}")
     assert (problem and (problem.severity, problem.reason)) == expected
+
+
+@pytest.mark.parametrize("scale", [{}, {"swarmlet.scale.min": "0", "swarmlet.scale.max": "1"}])
+@pytest.mark.parametrize(
+    ("replicas", "reason"), [(0, "is scaled to 0"), (2, "accepts no connections on port 81")]
+)
+def test_login_service_that_cannot_answer_is_an_outage_also_in_sleep(
+    world, scale, replicas, reason
+):
+    world.service(a_service("sso", replicas=replicas, labels=route_labels("sso.test")))
+    labels = route_labels(SHOP, redirect_from="www.example.com", login="name-sso:81/") | scale
+    world.update(a_service("web", replicas=0 if scale else 3, labels=labels))
+    world.run()
+    closed = {task.id: (81,) for task in world.store.active_tasks("sso")}
+    check = replace(SERVING, status=replace(SERVING.status, closed_ports=closed))
+    problem = route_problem(world.store, world.found(), [survey(world, check)[0]])
+    assert problem.severity is Severity.OUTAGE
+    assert problem.reason == f"nobody can enter: login service name-sso {reason}"
+
+
+def test_why_does_not_say_of_a_route_in_maintenance_only_that_it_goes_to_the_tasks(world):
+    world.update(routed("web", SHOP, redirect_from="www.example.com", maintenance="true"))
+    assert dict(service_notes([survey(world)[0]], []))["route"].endswith("guarded by maintenance")
