@@ -44,6 +44,7 @@ local function ask(txn, socket, backend, target, copied)
     return txn:reply({status = status, headers = headers, body = socket:receive(LARGEST_PAGE) or ""})
   elseif line then
     for name in copied:gmatch("[^,]+") do
+      txn.http:req_del_header(name)
       for _, value in ipairs(headers[name] or {}) do txn.http:req_add_header(name, value) end
     end
     for index, value in ipairs(headers["set-cookie"] or {}) do

@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -33,14 +33,13 @@ KeepLine = Callable[[str, int, str], None]
 
 def proxy_names(
     pid: int,
-    routes: Iterable[PlannedRoute],
+    routes: Collection[PlannedRoute],
     states: Mapping[str, RouteState],
     releasing: Collection[str],
 ) -> ProxyNames:
     """The routes and tasks of a process. ``releasing`` are the IDs of services in a release."""
     by_backend: dict[str, tuple[str, str]] = {}
     tasks: dict[tuple[str, str], str] = {}
-    routes = [route for route in routes if route.record.hosts]
     for route in routes:
         names = (route.name, route.name + CANARIES, route.name + WAITING)
         by_backend |= dict.fromkeys(names, (route.service_id, route_name(route.record)))

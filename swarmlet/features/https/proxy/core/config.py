@@ -101,7 +101,7 @@ def config_files(
     lines = [
         f"global\n.if feature(LUA)\n  lua-load-per-thread {LOGIN_SCRIPT}\n.endif" * has_logins,
         _preamble(host),
-        _login_frontend(host) * has_logins,
+        *(_login_frontend(layout, host) if has_logins else ()),
         *_frontend("http", layout, host.http_port, host),
         *_frontend("https", layout, host.https_port, host),
         *(line for route in layout.routes for line in _backends(route, states[route.name])),
@@ -221,21 +221,9 @@ def _frontend(scheme: str, layout: ProxyLayout, port: int, host: ProxyHost) -> I
     yield f"  bind unix@{JAIL}/{scheme}.sock uid {host.uid} mode 600 accept-proxy"
     if layout.balancers:
         yield "  tcp-request connection expect-proxy layer4 if { src -f balancers.list }"
-    yield '  log "fd@$SWARMLET_LOG" len 2048 format raw local0 notice'
-    yield f'  log-format "{_LOG_FORMAT}"'
-    for rule in (
-        "set-log-level silent",
-        "allow if { stopping }",
-        *_client_rules(scheme, layout),
-        *_routing_rules(scheme, layout),
-    ):
-        yield f"  http-request {rule}"
-    yield f"  use_backend next-{scheme} unless {{ {_ROUTE} -m found }}"
-    for route in layout.routes:
-        if route.has_canaries:
-            yield from _canary_rules(route)
-    yield f"  use_backend %[{_ROUTE}] if {{ {_ROUTE},nbsrv gt 0 }} || {_IS_REDIRECT}"
-    yield f"  use_backend %[{_ROUTE}]{WAITING}"
+    rules = "allow if { stopping }", *_client_rules(scheme, layout), *_routing_rules(scheme, layout)
+    yield from _dispatch(rules, layout)
+    yield f"  use_backend next-{scheme}"
     yield f"""
 # A process that a reload has replaced gets no more changes, so its successor routes its requests.
 backend next-{scheme}
@@ -244,15 +232,23 @@ backend next-{scheme}
 """
 
 
-def _login_frontend(host: ProxyHost) -> str:
+def _login_frontend(layout: ProxyLayout, host: ProxyHost) -> Iterator[str]:
     """Where :data:`LOGIN_SCRIPT` sends its questions, so that they reach a task that serves."""
-    return f"""\
-frontend login
-  bind unix@{JAIL}/login.sock uid {host.uid} mode 600
-  http-request set-var(txn.route) req.hdr(x-swarmlet-login)
-  use_backend %[{_ROUTE}] if {{ {_ROUTE},nbsrv gt 0 }}
-  use_backend %[{_ROUTE}]{WAITING}
-"""
+    yield f"frontend login\n  bind unix@{JAIL}/login.sock uid {host.uid} mode 600"
+    client = "set-var(txn.client) req.hdr_ip(x-real-ip)"
+    yield from _dispatch(("set-var(txn.route) req.hdr(x-swarmlet-login)", client), layout)
+
+
+def _dispatch(rules: Iterable[str], layout: ProxyLayout) -> Iterator[str]:
+    """Choose the backend of a request whose route and client the ``rules`` have found."""
+    yield '  log "fd@$SWARMLET_LOG" len 2048 format raw local0 notice'
+    yield f'  log-format "{_LOG_FORMAT}"'
+    yield from (f"  http-request {rule}" for rule in ("set-log-level silent", *rules))
+    if releasing := [route for route in layout.routes if route.has_canaries]:
+        yield f"  http-request set-var(txn.share) {_ROUTE},map_str_int({SHARES_MAP})"
+        yield from (rule for route in releasing for rule in _canary_rules(route))
+    yield f"  use_backend %[{_ROUTE}] if {{ {_ROUTE},nbsrv gt 0 }} || {_IS_REDIRECT}"
+    yield f"  use_backend %[{_ROUTE}]{WAITING} if {{ {_ROUTE} -m found }}"
 
 
 def _client_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
@@ -320,8 +316,6 @@ def _routing_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
             "redirect location https://%[var(txn.host)]%[pathq] code 308"
             f" unless {plain} || {_IS_REDIRECT}{was_secure}"
         )
-    if any(route.has_canaries for route in layout.routes):
-        yield f"set-var(txn.share) {_ROUTE},map_str_int({SHARES_MAP})"
 
 
 def _canary_rules(route: PlannedRoute) -> Iterator[str]:

@@ -35,6 +35,8 @@ _USER_HEADERS: Final = (
     *(f"remote-{part}" for part in ("user", "groups", "name", "email")),
     *(f"x-auth-request-{part}" for part in ("user", "groups", "preferred-username", "email")),
 )
+#: The guards need these from the client, so they are replaced only once it is admitted.
+_CREDENTIALS: Final = frozenset({"authorization", "cookie"})
 
 
 class PlannedRoute(NamedTuple):
@@ -119,7 +121,7 @@ def _login_route(routes: list[PlannedRoute], port: int) -> PlannedRoute:
     protocol = tuple(item for item in like.record.options if item[0] == PROTOCOL.name)
     record = RouteRecord(hosts=(), port=port, h2c=like.record.h2c, options=protocol)
     name = f"{like.service_id}.login{port}"
-    return PlannedRoute(name, like.service_id, record, like.vip, on_demand=like.on_demand)
+    return like._replace(name=name, record=record, is_near_guard=False)
 
 
 def user_headers(record: RouteRecord) -> tuple[str, ...]:
@@ -135,7 +137,7 @@ def _routes_of(
     header = service.canary_header
     if header and not (_HEADER_NAME.fullmatch(header[0]) and header[1]):
         header = None
-    forged = tuple(sorted({name for record in service.routes for name in user_headers(record)}))
+    forged = {name for record in service.routes for name in user_headers(record)} - _CREDENTIALS
     for index, sent in enumerate(service.routes):
         record = replace(sent, port=sent.port or sent.guarded_port, guarded_port=0)
         if vip and service.id.isalnum() and _is_well_formed(record):
@@ -149,7 +151,7 @@ def _routes_of(
                 has_canaries=bool(service.release),
                 canary_header=header,
                 is_near_guard=is_near_guard(record, service.routes, guarded),
-                forged_headers=forged,
+                forged_headers=tuple(sorted(forged)),
             )
 
 

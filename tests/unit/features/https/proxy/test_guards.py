@@ -182,6 +182,22 @@ async def test_the_login_service_gets_no_forged_header_and_names_the_user(rig):
         assert await client.echoes()
 
 
+@pytest.mark.parametrize("name", ["authorization", "cookie"])
+async def test_credential_that_the_login_service_replaces_still_reaches_the_guards(rig, name):
+    await add_login(rig)
+    digests = password_digests(b"ann:x", "web")
+    rig.set_service(
+        "web",
+        rig.route("a.test", login="sso/v", login_headers=name),
+        rig.route("b.test", password="secret:s", passwords=digests),
+    )
+    await rig.settle()
+    for answer, passed in (([(f"answer-{name}", "new")], ["new"]), ([], [])):
+        assert values(await rig.get("a.test", headers=[(name, "own"), *answer]), name) == passed
+        assert (name.encode(), b"own") in list(rig.requests[-2].headers)
+    assert await rig.served_by("b.test", headers=basic("ann:x")) == "web.1"
+
+
 @pytest.mark.parametrize("target", ["/", "/crash"])
 async def test_cookies_that_the_login_service_renews_reach_the_client_and_no_cache(rig, target):
     await add_login(rig)
@@ -195,6 +211,17 @@ async def test_cookies_that_the_login_service_renews_reach_the_client_and_no_cac
     assert [line[12:] for line in lines if line.startswith("set-cookie: ")] == cookies
     assert "cache-control: private" in lines
     assert not {"set-cookie", "cache-control"} & (await rig.get("a.test")).headers.keys()
+
+
+async def test_sticky_login_service_is_asked_at_the_task_where_the_client_has_logged_in(rig):
+    await rig.add_service("sso", rig.route("sso.test"), sticky=True)
+    await rig.add_task("sso.2")
+    await rig.add_service("web", rig.route("a.test", login="sso/"))
+    await rig.settle()
+    for source in (f"127.0.0.{number}" for number in range(1, 9)):
+        task = await rig.served_by("sso.test", source=source)
+        assert [await rig.served_by("a.test", source=source) for _ in range(2)] == ["web.1"] * 2
+        assert rig.received[-4::2] == [task, task]
 
 
 async def test_refusal_of_the_login_service_goes_to_the_client(rig):

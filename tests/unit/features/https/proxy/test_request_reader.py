@@ -67,6 +67,19 @@ async def test_answers_are_counted_and_timed_by_task_and_by_route(rig):
     assert values["swarmlet_route_latency_seconds_count"] == 4
 
 
+async def test_release_of_a_login_service_gets_its_share_of_the_questions_and_is_measured(rig):
+    await rig.add_service("sso", rig.route("sso.test"), release=2, canary_share=100)
+    await rig.add_task("sso.2", weight=0, canary_weight=1)
+    await rig.add_service("web", rig.route("a.test", login="sso/fail"))
+    await rig.settle()
+    assert (await rig.served_by("a.test"), rig.received) == (503, ["sso.2"])
+    await eventually(
+        lambda: (
+            [(c.errors, c.timed) for r in rig.reports[-1:] for c in r.tasks.values()] == [(1, 1)]
+        )
+    )
+
+
 @pytest.mark.parametrize("method", ["GET", "POST"])
 @pytest.mark.parametrize("is_reused", [False, True])
 async def test_a_request_that_a_task_closes_is_one_error(rig, method, is_reused):
