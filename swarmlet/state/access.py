@@ -49,23 +49,34 @@ def short_names(spec: ServiceSpec) -> set[str]:
     return {n for n in (spec.name.removeprefix(prefix), *partners) if not n.startswith(prefix)}
 
 
+def _is_shared(view: StoreView, spec: ServiceSpec, target: str) -> bool:
+    network = network_by_name(view, target)
+    return network is not None and network.spec.labels.get(STACK_LABEL) != stack_of(spec)
+
+
 def lost_aliases(view: StoreView, spec: ServiceSpec, target: str, names: Iterable[str]) -> set[str]:
     """Those of a deployer's short names that do not resolve in a network, given by ID or name."""
-    stack, network = stack_of(spec), network_by_name(view, target)
-    is_shared = network is not None and network.spec.labels.get(STACK_LABEL) != stack
-    return {name for name in names if is_shared and not grants_of(view, stack).allows(ALIAS, name)}
+    grants = grants_of(view, stack_of(spec))
+    return {n for n in names if _is_shared(view, spec, target) and not grants.allows(ALIAS, n)}
 
 
 def enforced_attachments(view: StoreView, owner: Service | Task) -> tuple[Attachment, ...]:
-    """The networks of a service or a task, with the aliases that resolve there."""
+    """The networks of a service or a task, with the aliases that resolve there.
+
+    A confined task looks names up in its stack's networks first, so no stranger answers for ``db``.
+    """
     service = view.service(owner.service_id) if isinstance(owner, Task) else owner
-    names = view.confined.get(service.id, ()) if service else ()
-
-    def enforced(each: Attachment) -> Attachment:
-        lost = lost_aliases(view, service.spec, each.network_id, names) if service else each.aliases
-        return replace(each, aliases=tuple(alias for alias in each.aliases if alias not in lost))
-
-    return tuple(map(enforced, owner.attachments)) if names or not service else owner.attachments
+    if service is None:
+        return tuple(replace(each, aliases=()) for each in owner.attachments)
+    if (names := view.confined.get(service.id)) is None:
+        return owner.attachments
+    enforced = []
+    for each in owner.attachments:
+        lost = lost_aliases(view, service.spec, each.network_id, names)
+        enforced.append(replace(each, aliases=tuple(a for a in each.aliases if a not in lost)))
+    if isinstance(owner, Task):
+        enforced.sort(key=lambda each: _is_shared(view, service.spec, each.network_id))
+    return tuple(enforced)
 
 
 @applies

@@ -289,9 +289,9 @@ ANTI_AFFINITY = "swarmlet.placement.anti-affinity"
 def aliases(world):
     """The aliases in each network, on which the records of the service and its task agree."""
     records = (forwarding.find_record(world.store, ident) for ident in ("web", *running(world)))
-    service, task = ([a.aliases for a in record.attachments] for record in records)
+    service, task = ({a.network_id: a.aliases for a in record.attachments} for record in records)
     assert service == task
-    return service
+    return list(service.values())
 
 
 def test_a_short_name_in_a_shared_network_follows_its_grant_and_stays_in_the_spec(world):
@@ -313,6 +313,14 @@ def test_a_short_name_is_an_admins_until_a_deployer_writes_the_service(world):
     for author in (DEPLOYER, ADMIN):
         write(world, spec, author)
         assert aliases(world) == [(), ("web",)]
+
+
+@pytest.mark.parametrize(("author", "first"), [(DEPLOYER, "shop_net"), (ADMIN, "proxy")])
+def test_a_deployers_task_looks_a_name_up_in_its_own_stack_first(world, author, first):
+    write(world, shop_spec(template=SHARED), author)
+    (task,) = running(world)
+    attachment, _ = forwarding.find_record(world.store, task).attachments
+    assert world.store.network(attachment.network_id).spec.name == first
 
 
 def test_the_tasks_of_a_removed_service_get_no_short_name_while_they_stop(world):
