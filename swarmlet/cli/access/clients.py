@@ -327,33 +327,23 @@ def rm(app: App, name: tuple[str, ...]) -> None:
 @click.option("--revoke-earlier", is_flag=True, help="Revoke all but its newest certificate.")
 @click.argument("name", type=CLIENT)
 @pass_app
-def update(  # noqa: PLR0913 - its options
-    app: App,
-    name: str,
-    *,
-    role: str | None,
-    stack: tuple[str, ...],
-    stack_add: tuple[str, ...],
-    stack_rm: tuple[str, ...],
-    all_stacks: bool,
-    deploy_only: bool | None,
-    revoke_earlier: bool,
-) -> None:
+def update(app: App, /, name: str, *, all_stacks: bool, **options: Json) -> None:
     """Change the role or the stacks of a client.
 
     Its certificate stays valid, and its open connections end within a second.
     """
-    if all_stacks and (stack or stack_add or stack_rm):
+    stack, deploy_only = options["stack"], options["deploy_only"]
+    if all_stacks and (stack or options["stack_add"] or options["stack_rm"]):
         raise UsageError(
             "--all-stacks contradicts the options that name stacks", advice="give only one"
         )
     body = {
-        "Role": role or "",
+        "Role": options["role"] or "",
         "Stacks": stack if stack or all_stacks else None,
-        "AddStacks": stack_add,
-        "RemoveStacks": stack_rm,
+        "AddStacks": options["stack_add"],
+        "RemoveStacks": options["stack_rm"],
         "DeployOnly": deploy_only,
-        "RevokeEarlier": revoke_earlier,
+        "RevokeEarlier": options["revoke_earlier"],
     }
     if not (any(body.values()) or all_stacks) and deploy_only is None:
         raise UsageError("there is nothing to change", advice="give --role, or a --stack option")

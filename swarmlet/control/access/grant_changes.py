@@ -71,8 +71,7 @@ def warnings(view: StoreView, stack: str) -> Iterator[str]:
             f"change nor enter them: {name_some(exceeding)}"
         )
     for kind in (grants.CPUS, grants.MEMORY):
-        used = quota.stack_use(view, stack, kind)
-        if any(used > quota.parse_amount(kind, value) for value in scope.grants.of(kind)):
+        if quota.is_exceeded(scope, kind, used := quota.stack_use(view, stack, kind)):
             yield (
                 f"stack {stack} counts {kind.name} {quota.format_amount(kind, used)}, above its "
                 "quota; deployers can only make changes that need no more"

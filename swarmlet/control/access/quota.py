@@ -88,8 +88,8 @@ def stack_use(view: StoreView, stack: str, kind: grants.GrantKind) -> int:
     return sum(service_use(view, service, kind) for service in stack_services(view, stack))
 
 
-def parse_amount(kind: grants.GrantKind, value: str) -> int:
-    return _RESOURCES[kind][2](value)
+def is_exceeded(scope: StackScope, kind: grants.GrantKind, amount: int) -> bool:
+    return any(amount > _RESOURCES[kind][2](value) for value in scope.grants.of(kind))
 
 
 def format_amount(kind: grants.GrantKind, amount: int) -> str:
@@ -113,7 +113,7 @@ def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
         for sidecar in view.sidecars_naming(name)
         if sidecar.spec.name not in names and stack_of(sidecar.spec) == scope.stack
     ]
-    for kind, (_, field, parse, show) in _RESOURCES.items():
+    for kind, (_, field, _, show) in _RESOURCES.items():
         for quota in scope.grants.of(kind):
             growth = 0
             for service in (*services, *sidecars):
@@ -121,7 +121,7 @@ def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
                 before = service_use(view, old, kind) if old else 0
                 growth += max(0, service_use(view, service, kind, services) - before)
             total = stack_use(view, scope.stack, kind) + growth
-            if growth and total > parse(quota):
+            if growth and is_exceeded(scope, kind, total):
                 yield Denial(
                     f"TaskTemplate.Resources.Limits.{field}",
                     f"the stack's tasks could need {kind.name} {show(total)} at once, updates "

@@ -124,11 +124,7 @@ def judge_stored(view: StoreView, service: Service, task: Task | None = None) ->
     The specs of its tasks that have not ended count too, and that of ``task``.
     """
     specs = list(quota.specs_in_use(service))
-    tasks = (
-        *view.active_tasks(service.id),
-        *view.stopping_tasks(service.id),
-        *filter(None, [task]),
-    )
+    tasks = filter(None, (*view.active_tasks(service.id), *view.stopping_tasks(service.id), task))
     templates = [spec.template for spec in specs]
     for template in {id(task.spec): task.spec for task in tasks}.values():
         if template not in templates:

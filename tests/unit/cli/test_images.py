@@ -109,7 +109,13 @@ def test_a_compressed_archive_that_breaks_off_is_refused(tmp_path):
 def test_a_refused_push_of_a_remote_client_sends_one_request(monkeypatch):
     app = mock.MagicMock()
     app.client.path = mock.Mock(TlsAddress)
-    request = mock.Mock(side_effect=RemoteError(403, "refused", code="", advice=""))
+
+    def refuse(_stream, method, _path):
+        if method != "HEAD":  # its response has no message, so the client asks again
+            raise RemoteError(403, "refused", code="", advice="")
+        return mock.Mock(status=403)
+
+    request = mock.Mock(side_effect=refuse)
     monkeypatch.setattr(ImageUpload, "_request", request)
     with pytest.raises(RemoteError):
         ImageUpload(app, mock.Mock()).run(mock.Mock(blobs={"a": range(1), "b": range(2)}))
