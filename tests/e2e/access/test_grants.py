@@ -210,8 +210,10 @@ def test_a_granted_network_is_shared_without_aliases_and_a_quota_bounds_scaling(
     hosts.swarmlet("m1", "grant", "add", "shop", "--network", "bank_net", "--memory", "64M")
     deployer.docker(*deploy)
     (attachment,) = hosts.get("m1", "/services/shop_api")["Spec"]["TaskTemplate"]["Networks"]
-    assert not attachment.get("Aliases")
-    assert "shop_api  unchanged" in deployer.swarmlet(*deploy, "--dry-run")
+    assert attachment["Aliases"] == ["api"]
+    preview = deployer.swarmlet(*deploy, "--dry-run")
+    assert "shop_api  unchanged" in preview
+    assert "loses its short name api" in preview
     alias = ("--network-rm", "bank_net", "--network-add", "name=bank_net,alias=db")
     assert "--alias db" in deployer.docker("service", "update", "-d", *alias, "shop_api", status=1)
     assert "--memory 96M" in deployer.docker("service", "scale", "-d", "shop_api=3", status=1)
