@@ -190,6 +190,8 @@ class RestartNeeded(Unavailable):
 
     #: Why an import of this process last failed. Only a restart ends that.
     last_reason = ""
+    #: Begins that reason if no new daemon could start.
+    CANNOT_START = "its Python or its files were removed"
 
 
 class LeaderTimeout(Unavailable):

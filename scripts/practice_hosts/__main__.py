@@ -75,7 +75,8 @@ def main() -> None:
     )
 
 
-try:
-    main()
-except SwarmletError as error:
-    sys.exit(f"error: {error.message}" + (f"\n  fix:  {error.advice}" if error.advice else ""))
+if __name__ == "__main__":
+    try:
+        main()
+    except SwarmletError as error:
+        sys.exit(f"error: {error.message}" + (f"\n  fix:  {error.advice}" if error.advice else ""))

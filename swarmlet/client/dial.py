@@ -218,7 +218,7 @@ def _connection_hint(address: DaemonAddress) -> str:
         case SshAddress():
             return (
                 f"check that this works without a prompt: ssh {address.destination} swarmlet "
-                "version"
+                "version; if only swarmlet fails there, swarmlet upgrade repairs it"
             )
         case _:
             # Any other socket belongs to a playground, or to a daemon that was started by hand.

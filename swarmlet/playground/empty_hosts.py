@@ -34,14 +34,14 @@ _EMPTY: Final = (
     ),
 )
 
-#: Runs as process 1 of a host. Arguments: its data folder, its /run, its name, then the options of
-#: mount for each cgroup hierarchy. Only the network's kernel settings can be written.
+#: Runs as process 1 of a host. Arguments: its data folder, its /run, its name, its system, then
+#: the options of mount for each cgroup hierarchy. Only the network's settings can be written.
 _BOOT: Final = f"""
 set -e
-data=$1 run=$2; hostname "$3"; shift 3
+data=$1 run=$2 system=$4; hostname "$3"; shift 4
 rm -rf "$data/work/work"  # left by "volatile", with which a host's sync spares the machine's disk
-mount -t overlay overlay -o "lowerdir=/,upperdir=$data/files,workdir=$data/work,volatile" \
-  "$data/root"
+mount -t overlay overlay -o "lowerdir=$system,upperdir=$data/files,workdir=$data/work" \
+  -o volatile "$data/root"
 cd "$data/root"
 for folder in docker containerd; do
   mkdir -p "$data/$folder" var/lib/$folder; mount --bind "$data/$folder" var/lib/$folder
@@ -120,8 +120,10 @@ def write_client_config(layout: PlaygroundLayout, record: PlaygroundRecord) -> N
     (folder / "known_hosts").write_text("".join(keys))
 
 
-def boot(layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -> None:
-    """Start a host's systemd, and wait until its engine and its sshd answer."""
+def boot(
+    layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord, system: str = "/"
+) -> None:
+    """Start a host's systemd, and wait for its sshd. Only this machine's system has an engine."""
     paths = layout.host(host.name)
     if not (paths.data_dir / "files").exists():
         _write_files(layout, record, paths)
@@ -131,12 +133,12 @@ def boot(layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord) -
     argv = ["sh", "-c", _JOIN, "sh", *map(str, folders), "--"]
     argv += ["nsenter", f"--net=/run/netns/{paths.netns}", "--"]
     argv += ["unshare", "--uts", "--mount", "--ipc", "--cgroup", "--pid", "--fork", "--"]
-    argv += ["sh", "-c", _BOOT, "sh", str(paths.data_dir), str(paths.run_dir), host.name]
+    argv += ["sh", "-c", _BOOT, "sh", str(paths.data_dir), str(paths.run_dir), host.name, system]
     environ = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
     machine.launch([*argv, *_cgroup_mounts()], log=paths.engine_log, env=environ, cwd=Path("/"))
 
     def is_up() -> bool:
-        return api_calls.ping(paths.engine_socket) and _has_sshd(host.address)
+        return (system != "/" or api_calls.ping(paths.engine_socket)) and _has_sshd(host.address)
 
     def is_off() -> bool:
         return machine.is_written(paths.engine_log) and not cgroups.list_pids(paths.cgroup)

@@ -9,6 +9,7 @@ Type checkers and the check of layers see an ordinary import::
 """
 
 import importlib
+import os
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
@@ -37,8 +38,11 @@ _NOT_COPIED: Final = tuple(
 
 def _restart_needed(reason: str) -> RestartNeeded:
     advice = "run sudo systemctl restart swarmletd on this node"
-    log.error("restart-needed", reason=reason, advice=advice)
     RestartNeeded.last_reason = f"its files have changed since it started ({reason})"
+    if not all(Path(file).exists() for file in (os.__file__, sys.executable, __file__)):
+        advice = "run swarmlet upgrade on your computer; until then, the daemon cannot start again"
+        RestartNeeded.last_reason = f"{RestartNeeded.CANNOT_START} ({reason})"
+    log.error("restart-needed", reason=reason, advice=advice)
     return RestartNeeded(f"swarmletd needs a restart: {RestartNeeded.last_reason}", advice=advice)
 
 

@@ -130,6 +130,13 @@ def test_setup_refuses_without_a_change_then_finishes_an_interrupted_run(make_la
     assert "Nothing was changed." in laptop.run("upgrade")
     assert laptop.on_all(state) == before
 
+    # The Python of a manager and of the worker is replaced, and the worker has rebooted since.
+    for host in "ad":
+        laptop.shell(host, "ln -sf /nowhere $(echo /opt/swarmlet-versions/*/bin/python)")
+    laptop.shell("d", "systemctl stop swarmletd")
+    assert "4 nodes run swarmlet" in laptop.run("-H", "ssh://a", "upgrade", "d")
+    assert laptop.on_all("swarmlet version | grep -c Server") == ["1\n"] * 4
+
 
 def _release_archive(folder: Path) -> bytes:
     """Pack 0.2.0 with the libraries of this environment."""

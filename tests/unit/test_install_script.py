@@ -34,7 +34,9 @@ esac
 #: The package manager. Like Debian's, a package with a unit enables and starts it.
 MANAGER = """#!/bin/sh
 echo "$*" >>{root}/calls
+if [ -e {root}/lock-$1 ]; then cat {root}/lock-$1 >&2; rm {root}/lock-$1; exit 100; fi
 case "$0 $*" in
+  *"apt-get update "*) [ ! -e {root}/mirror ] || cat {root}/mirror >{root}/offered ;;
   *"apt-cache show "*) # of a name that is only mentioned it prints nothing, and succeeds
     grep -x "$2" {root}/offered || true ;;
   *"dnf -q list "*) grep -qx "$3" {root}/offered ;;
@@ -80,7 +82,7 @@ class Distribution(NamedTuple):
     offers: str
 
 
-DEBIAN = f"{COMMON} iproute2 conntrack rsync restic docker.io"
+DEBIAN = f"{COMMON} ca-certificates iproute2 conntrack rsync restic docker.io"
 DEBIAN_12 = Distribution("apt-get", 11, f"{DEBIAN} python3.11-venv")
 DEBIAN_13 = Distribution("apt-get", 0, f"{DEBIAN} docker-cli python3.13-venv")
 UBUNTU_22 = Distribution("apt-get", 10, f"{DEBIAN} python3.10-venv python3.11-venv")
@@ -106,7 +108,8 @@ class Machine:
         for tool in TOOLS.split():
             (self._bin / tool).symlink_to(shutil.which(tool) or tool)
         self.program("id", "#!/bin/sh\necho 0\n")
-        self.program("true", "#!/bin/sh\n")
+        self.program("true")
+        self.program("sleep")
         self.program("systemctl", SYSTEMCTL.format(root=root))
         for name in ("invoke-rc.d", "deb-systemd-invoke"):
             self.program(name, f'#!/bin/sh\necho "$*" >>{root}/started\n')
@@ -126,6 +129,7 @@ class Machine:
         assert "PATH=$PATH:/usr/sbin:/sbin\n" in text
         text = text.replace("/etc/swarmlet/", f"{root}/")
         text = text.replace("/usr/lib/postgresql/", f"{root}/postgresql/")
+        text = text.replace("/var/lib/dpkg/updates/", f"{root}/journal")
         text = text.replace("/bin/busybox", "busybox")
         text = text.replace("/usr/bin/python3", f"{self._bin}/system-python")
         self.script = root / "checkout/scripts/install"
@@ -277,6 +281,40 @@ def test_debians_docker_is_not_installed_over_parts_of_dockers_own_packages(tmp_
     assert "docker.io" not in machine.installed
 
 
+@pytest.mark.parametrize(
+    ("kind", "step", "message"),
+    [
+        (DEBIAN_12, "update", "E: Could not get lock /var/lib/apt/lists/lock. It is held by"),
+        (DEBIAN_12, "install", "E: Could not get lock /var/cache/apt/archives/lock"),
+        (ROCKY_9, "install", "Failed to obtain the transaction lock (logged in as: root)."),
+    ],
+)
+def test_a_lock_of_the_package_manager_is_waited_for(tmp_path, kind, step, message):
+    machine = Machine(tmp_path, kind, *DOCKERS_OWN.split())
+    (tmp_path / f"lock-{step}").write_text(message)
+    if step == "update":
+        (tmp_path / "offered").rename(tmp_path / "mirror")
+    done = machine.install()
+    assert done.returncode == 0, done.stderr
+    assert {"nftables", "rsync"} <= machine.installed
+
+
+def test_an_installation_that_was_cut_off_is_finished(tmp_path):
+    machine = Machine(tmp_path, DEBIAN_12)
+    (tmp_path / "journal0001").touch()
+    (tmp_path / "lock-install").write_text("E: dpkg was interrupted")
+    machine.program("dpkg", f"#!/bin/sh\nrm {tmp_path}/lock-install\n")
+    assert machine.install().returncode == 0
+
+
+def test_an_optional_program_that_fails_to_install_is_a_warning(tmp_path):
+    machine = Machine(tmp_path, DEBIAN_12)
+    (tmp_path / "broken").write_text("restic")
+    done = machine.install()
+    assert done.returncode == 0
+    assert "\nwarning: restic is not installed" in done.stdout
+
+
 def test_only_root_installs_packages(tmp_path):
     machine = Machine(tmp_path, DEBIAN_12)
     machine.program("id", "#!/bin/sh\necho 1000\n")
@@ -340,6 +378,7 @@ def test_the_package_manager_is_not_called_when_nothing_is_missing(tmp_path, kin
     programs = (
         "dockerd docker nft iptables ip conntrack nsenter wg wireguard-go apparmor_parser busybox "
         "rsync restic docker-registry htpasswd nginx pebble haproxy prometheus mkfs.xfs "
+        "update-ca-certificates "
         "lego knotd mkfs.btrfs fish zsh groff git sudo chromium sshd ssh curl openssl"
     )
     for program in programs.split():

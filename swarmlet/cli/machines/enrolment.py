@@ -33,6 +33,8 @@ _READY_WITHIN: Final = 60.0
 #: The checks whose warnings are left out: they are about the moment, or reported in other words.
 _TRANSIENT_CHECKS: Final = frozenset({"advertised", "daemon", "quorum", "swarm-mode"})
 
+_INCOMPLETE: Final = "The work is not complete; the same command continues it."
+
 #: Sends a GET request to a manager of the cluster.
 ClusterReader = Callable[[str], Json]
 
@@ -199,7 +201,7 @@ def _enrolling(app: App, destinations: Sequence[str]) -> Generator["Enrolment"]:
 
 
 class Enrolment:
-    """Makes machines nodes. Machines that are nodes already are checked, and not changed."""
+    """Makes machines nodes. Machines that are nodes already are checked and repaired."""
 
     def __init__(self, app: App, machines: Sequence[Machine]) -> None:
         self.app = app
@@ -216,22 +218,24 @@ class Enrolment:
         """Log in to all machines, and run doctor's checks there."""
         connect_all(self.app, self.machines)
         plan.check_distinct({machine.name: machine.system for machine in self.machines})
-        self._on_each(self.machines, Machine.check_engine_source)
+        self._on_each(self.machines, Machine.check_sources)
         bare = [machine for machine in self.machines if machine.lacks_basics]
-        self._on_each(bare, Machine.check_basics)
         self._on_each([m for m in self.machines if m not in bare], Machine.upload)
         self._on_each(self.machines, self._refuse_obstacles)
         if bare:
             names = ", ".join(machine.name for machine in bare)
             self.outcome = f"Only Python and iproute2 may have been installed, on {names}."
-            self._on_each(bare, Machine.install_basics)
             self._on_each(bare, Machine.upload)
             self._on_each(bare, self._refuse_obstacles)
         self.new = [machine for machine in self.machines if not machine.node.is_member]
 
     def _refuse_obstacles(self, machine: Machine) -> None:
+        if machine.node.is_broken and not machine.node.version:  # only a daemon knows its cluster
+            self.outcome = _INCOMPLETE
+            machine.repair()
         if machine.node.is_member:
             return
+        machine.refuse_downgrade()
         if not machine.node.has_systemd and not machine.node.has_engine:
             raise CliError(
                 f"{machine.name} has no systemd, and no Docker Engine that answers",
@@ -283,10 +287,9 @@ class Enrolment:
         self._on_each(self.new, connect)
 
     def install(self) -> None:
-        """Install packages and swarmlet on the new machines, and start their daemons."""
-        if self.new:
-            self.outcome = "The work is not complete; the same command continues it."
-        self._on_each(self.new, self._install)
+        """Install packages and swarmlet on the new machines, and on nodes what they lack."""
+        self.outcome = _INCOMPLETE
+        self._on_each(self.machines, lambda m: self._install(m) if m in self.new else m.complete())
 
     def _install(self, machine: Machine) -> None:
         failure = machine.install_packages()
@@ -355,8 +358,8 @@ class Enrolment:
             for check in machine.node.checks:
                 if check.result == WARNING and check.check not in _TRANSIENT_CHECKS:
                     warnings.setdefault(f"{check.detail}; {check.fix}", []).append(machine.name)
-            if machine.node.version != __version__:
-                text = f"swarmlet {machine.node.version} runs there; see swarmlet upgrade"
+            if not machine.node.is_current:
+                text = f"another build of {machine.node.version} runs there; see swarmlet upgrade"
                 warnings.setdefault(text, []).append(machine.name)
         for text, names in warnings.items():
             self.app.warn(f"{', '.join(names)}: {text}")

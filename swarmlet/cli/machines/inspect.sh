@@ -5,7 +5,6 @@ echo "kernel=$(uname -s)"
 echo "architecture=$(uname -m)"
 echo "libc=$(getconf GNU_LIBC_VERSION 2>/dev/null)"
 echo "system=$(. /etc/os-release 2>/dev/null && echo "$PRETTY_NAME")"
-echo "packager=$system"
 # Clones of a disk share their machine-id, and containers of one machine their boot_id.
 boot=$(cat /proc/sys/kernel/random/boot_id 2>/dev/null)
 echo "boot_id=$boot"
@@ -15,9 +14,9 @@ has ip && echo "has_ip=yes"
 ip -o -4 address show up scope global 2>/dev/null | while read -r _ device _ address _; do
   echo "address=$device $address"
 done
-echo "old_python=$(python3 -V 2>/dev/null)"
 find_python
+# Not the link python3, which an upgrade of the system points to another version.
 [ -z "$python" ] || "$python" -I -c '
 import os, sys
-print("python=" + (sys.executable if sys.prefix == sys.base_prefix else os.path.realpath(sys.executable)))
+print("python=" + os.path.realpath(sys.executable))
 print("python_version=%d.%d" % sys.version_info[:2])'

@@ -1,11 +1,12 @@
 """A machine that the client works on over ssh, and steps that run on several at once."""
 
 import json
+import re
 import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -15,7 +16,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError, PartialFailure, render_error
 from swarmlet.cli.machines import bundle, ssh
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts, parse_system_facts
-from swarmlet.cli.machines.core.plan import ClusterNode
+from swarmlet.cli.machines.core.plan import ClusterNode, is_newer
 from swarmlet.cli.machines.remote.versions import VERSIONS
 from swarmlet.client.api import Json
 from swarmlet.client.dial import SshAddress
@@ -35,18 +36,6 @@ _STEP_WITHIN: Final = 1800.0
 #: Machines that are worked on at once. A jump host refuses more than ten logins at a time.
 _AT_ONCE: Final = 8
 
-#: Prints the package that has a usable Python, or nothing.
-_FIND_PYTHON_PACKAGE: Final = """
-update_package_lists >/dev/null 2>&1; need_python
-[ "${packages[0]}" = python3-venv ] || echo "${packages[0]}"
-"""
-
-#: Installs what the checks themselves need.
-_INSTALL_BASICS: Final = """
-update_package_lists; find_python; [ -n "$python" ] || need_python
-need ip iproute2 iproute; install_packages
-"""
-
 _OUTPUT: Final = threading.Lock()
 
 #: msgspec can crash if two threads are the first to use a type.
@@ -57,6 +46,10 @@ def _script(commands: str, *, engine: str = "yes") -> str:
     """Return a bash script that runs commands with the functions of ``packages.sh``."""
     variables = f"purpose=node engine={engine} python=present again='the command again'"
     return f"{variables}\n{(_HERE / 'packages.sh').read_text()}\n{commands}"
+
+
+def _last_lines(output: str) -> str:
+    return " ".join(" ".join(output.splitlines()[-4:]).split())
 
 
 class Machine:
@@ -71,6 +64,7 @@ class Machine:
         self.options = options
         self.system = SystemFacts()
         self.node = NodeFacts()
+        self.was_repaired = False
         self._app = app
         self._session: ssh.SshSession | None = None
 
@@ -119,48 +113,29 @@ class Machine:
         """Whether the machine needs packages before it can be checked completely."""
         return not (self.system.python and self.system.has_ip)
 
-    def check_basics(self) -> None:
-        """Raise CliError if the machine has no usable Python, and no package of one."""
-        if self.system.python:
-            return
-        if not self.session.run_bash(_script(_FIND_PYTHON_PACKAGE), _STEP_WITHIN)[1].strip():
-            raise CliError(
-                f"{self.name} has {self.system.old_python or 'no Python'}, but swarmlet needs "
-                "Python 3.11 or later",
-                why=f"{self.system.system or 'its system'} offers no package of it there",
-                advice="install it there, or use Debian 12, Ubuntu 22.04, Rocky 9, Alma 9 or later",
-            )
+    def check_sources(self) -> None:
+        """Raise CliError if the machine lacks Python or an engine, and has no package of it."""
+        self._run_function("check_sources")
 
-    def check_engine_source(self) -> None:
-        """Raise CliError if a Rocky or Alma machine has no engine, and no package of one."""
-        if self.system.packager != "redhat":
-            return
-        if self.session.run_bash(_script("need_docker"), _STEP_WITHIN)[0]:
-            raise CliError(
-                f"{self.name} has no Docker Engine",
-                why=f"{self.system.system or 'its system'} offers no package of it there",
-                advice="add Docker's own repository there "
-                "(https://docs.docker.com/engine/install), then repeat the command",
-            )
-
-    def install_basics(self) -> None:
-        """Install Python and ``ip``."""
-        self.report("installing Python and iproute2, which the checks need", done=False)
-        _, output = self.session.run_bash(_script(_INSTALL_BASICS), _STEP_WITHIN)
-        self._inspect()
-        if self.lacks_basics:
-            raise CliError(
-                f"cannot install Python and iproute2 on {self.name}",
-                why=ssh.last_line(output),
-                advice="install them there, then repeat the command",
-            )
+    def _run_function(self, name: str) -> None:
+        """Run a function of ``packages.sh``. Raises its error as CliError."""
+        status, output = self.session.run_bash(_script(name), _STEP_WITHIN)
+        if status:
+            why, _, error = output.rpartition("error: ")
+            message, _, advice = error.strip().partition("\n  fix:  ")
+            raise CliError(f"{self.name}: {message}", why=_last_lines(why), advice=advice)
 
     def upload(self) -> None:
         """Copy the client's version into a folder of its own, and run the checks from there.
 
         The machine removes that folder at the end of the session, unless it was activated.
         """
-        folder = VERSIONS / bundle.bundle_name(self.system.python_version)
+        if self.lacks_basics:
+            self.report("installing Python and iproute2, which the checks need", done=False)
+            self._run_function("install_basics")
+            self._inspect()
+        version, digest, _ = bundle.read_build()
+        folder = VERSIONS / f"{version}-{digest}-py{self.system.python_version}"
         source = (_HERE / "remote/unpack.py").read_text()
         self.session.replace_shell([self.system.python, "-I", "-c", source, ssh.MARK, str(folder)])
         if self._receive():
@@ -187,9 +162,8 @@ class Machine:
         """Run a script before ``upload``; returns its output. Raises CliError if it fails."""
         status, output = self.session.run_bash(script, within, text)
         if status:
-            why = " ".join(" ".join(output.splitlines()[-4:]).split())
             message = f"{self.name}: {name} failed with status {status}"
-            raise CliError(message, why=why, advice="correct that on the machine")
+            raise CliError(message, why=_last_lines(output), advice="correct that on the machine")
         return output
 
     def check(self) -> NodeFacts:
@@ -210,12 +184,57 @@ class Machine:
             status, output = self.request(
                 "install_packages", script=script, start_engine=not self.node.has_engine
             )
-        lines = output.splitlines()
-        if status:
-            return " ".join(" ".join(lines[-4:]).split())
-        if names := [n for s in lines if s.startswith("installing ") for n in s.split()[1:-1]]:
+        if names := " ".join(re.findall(r"^installed (.*)", output, re.MULTILINE)).split():
+            self.was_repaired = True
             self.report(f"installed {', '.join(names)}")
-        return ""
+        for warning in re.findall(r"^warning: (.*)", output, re.MULTILINE):
+            self._app.warn(f"{self.name}: {warning}")
+        return _last_lines(output) if status else ""
+
+    def complete(self) -> None:
+        """Give a node what it lacks of its installation and of its packages."""
+        self.repair()
+        if failure := self.install_packages():
+            self._app.warn(f"{self.name}: {failure}")
+
+    def refuse_downgrade(self, *, allow_older: bool = False) -> None:
+        """Raise CliError if the client's code is older than the machine's, or may be on a node."""
+        own, build = bundle.read_build(), self.node.build
+        version = self.node.version or build.version
+        if is_newer(version, own.version):
+            raise CliError(
+                f"{self.name} has swarmlet {version}, and this client's {own.version} would be a "
+                "downgrade",
+                advice="install the newer client on this computer; for the way back to an earlier "
+                "version, see docs/installing.md",
+            )
+        if allow_older or build.digest == own.digest or version not in {own.version, ""}:
+            return
+        is_known = own.times and build.times
+        if own.times < build.times if is_known else self.node.has_state:
+            way = "; to replace it anyway: swarmlet upgrade --allow-older"
+            raise CliError(
+                f"this client's build of swarmlet {own.version} {'is' if is_known else 'may be'} "
+                f"older than the one on {self.name}",
+                advice=f"use the client that installed it{way if self.node.has_state else ''}",
+            )
+
+    def repair(self, *, allow_older: bool = False) -> None:
+        """Give a node back its command, its unit and a daemon. A daemon that runs is not touched.
+
+        It keeps its version if that still works, and gets the client's otherwise.
+        """
+        if not self.node.is_broken:
+            return
+        self.was_repaired = True
+        if self.node.program:
+            with suppress(CliError):
+                self.request("activate", installed=self.node.program, restarts=False)
+        if self.check().is_broken:
+            self.refuse_downgrade(allow_older=allow_older)
+            self.request("activate", restarts=False)
+            self.check()
+        self.report("repaired its command and its service")
 
     def refuse(self, problems: Sequence[HostCheckResult], verdict: str, why: str = "") -> None:
         """Raise CliError for the problems that doctor found, if there are any."""

@@ -1,7 +1,7 @@
 # Bash functions that find and install the system's packages for swarmlet, on Debian, Ubuntu, Rocky
 # and Alma. scripts/install and swarmlet setup use them, and set these variables:
 #   purpose  node, checkout (also runs playgrounds) or development (also runs tests)
-#   engine   yes, running (the other programs of a node, but no engine) or no (only Python)
+#   engine   yes, running (the other programs of a node, but no engine) or no (Python, and ip for a node)
 #   python   a usable Python, or empty
 #   again    the command to repeat after an error
 
@@ -63,6 +63,7 @@ need_engine() {
   need ip iproute2 iproute
   need conntrack conntrack conntrack-tools
   need nsenter util-linux util-linux
+  need update-ca-certificates ca-certificates  # for registries; docker.io only recommends it
   # For encrypted networks: by the kernel's WireGuard, or without it by wireguard-go.
   need wg wireguard-tools wireguard-tools
   [ -d /sys/module/wireguard ] || modprobe -n wireguard 2>/dev/null || need wireguard-go wireguard-go
@@ -104,21 +105,34 @@ need_python() { # the present one lacks venv, or there is a newer one beside it
   packages+=(python3-venv)
 }
 
+# A machine that has just booted is often updating itself. apt's own option to wait covers only one
+# of its three locks, and dnf does not wait for rpm's.
+when_unlocked() { # COMMAND: repeats it in the script's first 20 minutes; prints only its errors
+  local errors
+  until errors=$(LC_ALL=C DEBIAN_FRONTEND=noninteractive "$@" 2>&1 </dev/null >/dev/null); do
+    if [ $SECONDS -gt 1200 ] ||
+      ! grep -qE 'Could not get lock|locked by another|obtain.* transaction lock' <<<"$errors"; then
+      echo "$errors" >&2
+      return 1
+    fi
+    sleep 2
+  done
+}
+
 is_updated=no
 update_package_lists() {
   [ $system = debian ] && [ $is_updated = no ] || return 0
-  apt-get update -qq || true  # the broken repository may be another program's
+  when_unlocked apt-get update -qq || true  # the broken repository may be another program's
   is_updated=yes
 }
 
 install_packages() { # [options of apt-get]
-  echo "installing ${packages[*]} …"
   case $system in
-    # A new machine may still be installing its updates. needrestart would restart other services.
-    debian) DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get install -qq -y \
-      -oDPkg::Lock::Timeout=300 --no-install-recommends "$@" "${packages[@]}" </dev/null >/dev/null ;;
-    redhat) dnf install -q -y "${packages[@]}" </dev/null >/dev/null ;;
-  esac
+    # needrestart would restart other services.
+    debian) NEEDRESTART_SUSPEND=1 when_unlocked apt-get install -qq -y --no-install-recommends \
+      "$@" "${packages[@]}" ;;
+    redhat) when_unlocked dnf install -q -y --setopt=exit_on_lock=False "${packages[@]}" ;;
+  esac && echo "installed ${packages[*]}"
 }
 
 enabled_units() {
@@ -145,19 +159,41 @@ install_packages_without_services() (
 find_missing() {
   packages=()
   [ -n "$python" ] || need_python
-  [ $engine = no ] || need_engine
+  if [ $engine != no ]; then need_engine; elif [ $purpose = node ]; then need ip iproute2 iproute; fi
+}
+
+# Changes nothing but the lists of packages.
+check_sources() {
+  [ $system != redhat ] || need_docker
+  find_python
+  [ -z "$python" ] || return 0
+  update_package_lists
+  need_python
+  [ "${packages[-1]}" != python3-venv ] ||
+    fail "swarmlet needs Python 3.11 or later, and this system offers no package of it" \
+      "install it there, or use Debian 12, Ubuntu 22.04, Rocky 9, Alma 9 or later"
+}
+
+install_basics() { # what the checks need
+  engine=no
+  find_python
+  install_required
+  [ -n "$python" ] || fail "no Python 3.11 or later works" "install one, then run $again"
 }
 
 install_required() {
+  # After an installation that was cut off, apt refuses all work, and programs are not set up.
+  if [ "$(id -u)" = 0 ] && compgen -G '/var/lib/dpkg/updates/[0-9]*' >/dev/null; then
+    when_unlocked dpkg --force-confold --configure -a || true
+  fi
   find_missing
   [ ${#packages[@]} -gt 0 ] || return 0
   [ $system != other ] || fail "these programs are missing: ${packages[*]}" \
     "install them with this system's package manager, then run $again"
   [ "$(id -u)" = 0 ] || fail "packages are missing: ${packages[*]}" "$again"
-  if [ $system = debian ]; then
-    update_package_lists
-    find_missing  # again, because the choice depends on which packages are offered
-  fi
+  update_package_lists
+  find_missing  # again, because the choice depends on which packages are offered
+  echo "installing ${packages[*]} …"
   # A Docker Engine of the machine's own is not wanted for the playground, but harmless:
   # playground engines have folders, sockets and networks of their own.
   install_packages || fail "not all of these packages could be installed; the lines above say why" \
@@ -173,7 +209,7 @@ install_optional() {
     if [ "$(id -u)" = 0 ]; then
       update_package_lists
       packages=("$program")
-      if offered $program && install_packages_without_services; then continue; fi
+      if offered $program; then install_packages_without_services && continue; printf 'warning: '; fi
     fi
     case $program in
       haproxy) echo "haproxy is not installed; only routes need it (docs/routes.md)" ;;

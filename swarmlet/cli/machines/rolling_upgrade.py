@@ -20,10 +20,11 @@ from swarmlet.cli.machines.core import plan
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run_on_each
-from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.cli.machines.ssh import LoginFailed, login_name, parse_destination
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.cli.system.backup import read_passphrase, save_backup
 from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.dial import DaemonUnreachable, SshAddress
 from swarmlet.errors import SwarmletError
 
 #: Seconds for a node to be well after its restart.
@@ -40,23 +41,31 @@ CONTINUE: Final = "Repeat the command to continue."
 
 
 def upgrade_cluster(
-    app: App, destinations: Sequence[str], skip: Sequence[str], passphrase_file: str | None
+    app: App,
+    destinations: Sequence[str],
+    skip: Sequence[str],
+    passphrase_file: str | None,
+    *,
+    allow_older: bool,
 ) -> None:
     """Upgrade all nodes but those in ``skip``. ``destinations`` are logins of some of them."""
     passphrase = read_passphrase(passphrase_file, confirm=False) if passphrase_file else ""
+    was_repaired = _repair_silent_nodes(app, destinations, skip, allow_older=allow_older)
     skipped = {resolve_node(app, name)["ID"] for name in skip}
-    nodes = wait_until_up(app, app.client.get, lambda node: node.id not in skipped, _UP_WITHIN)
+    within = _WELL_WITHIN if was_repaired else _UP_WITHIN
+    nodes = wait_until_up(app, app.client.get, lambda node: node.id not in skipped, within)
     wanted = [node for node in nodes if node.id not in skipped]
     finder = NodeFinder(app, nodes)
     with closing_all(finder.opened):
         try:
             machines = finder.find(wanted, destinations)
-            _check(app, machines)
+            _check(app, machines, allow_older=allow_older)
             pending = [n for n in plan.upgrade_order(wanted) if not machines[n.id].node.is_current]
             for node in pending:
                 plan.check_quorum_without(node, nodes)
             if context := current_context.selected_context(app):
                 saved_context.remember(context, list(machines.values()))
+            run_on_each(app, list(machines.values()), Machine.complete)
             if pending:
                 _back_up(app, passphrase, passphrase_file, machines[pending[-1].id].url)
         except SwarmletError as error:
@@ -67,9 +76,39 @@ def upgrade_cluster(
             raise
         RollingUpgrade(app, machines).run(pending)
     others = f" Skipped: {', '.join(skip)}." if skip else ""
-    already = "" if pending else " Nothing was changed."
+    is_changed = pending or was_repaired or any(m.was_repaired for m in machines.values())
+    already = "" if is_changed else " Nothing was changed."
     verb = "runs" if len(wanted) == 1 else "run"
     app.note(f"{count_of(len(wanted), 'node')} {verb} swarmlet {__version__}.{others}{already}")
+
+
+def _repair_silent_nodes(
+    app: App, destinations: Sequence[str], skip: Sequence[str], *, allow_older: bool
+) -> bool:
+    """Repair what keeps managers or nodes from answering; returns whether there was any."""
+    context = current_context.selected_context(app)
+    logins = context.machines if context else {}
+    try:
+        skipped = {resolve_node(app, name)["ID"] for name in skip}
+        down = {node.id for node in parse_nodes(app.client.get("/nodes")) if not node.is_up}
+        if down <= skipped:
+            return False
+        urls = [url for node_id, url in logins.items() if node_id in down - skipped]
+    except DaemonUnreachable:
+        urls = [*logins.values(), *(str(a) for a in app.addresses if isinstance(a, SshAddress))]
+    addresses = {login_name(a): a for a in map(parse_destination, (*urls, *destinations))}
+    machines = [Machine(app, address) for address in addresses.values()]
+
+    def repair(machine: Machine) -> None:
+        with suppress(LoginFailed):  # the machine is off, which the next steps report
+            machine.connect()
+            if machine.system.hostname not in skip:
+                machine.upload()
+                machine.repair(allow_older=allow_older)
+
+    with closing_all(machines):
+        run_on_each(app, machines, repair)
+    return any(machine.was_repaired for machine in machines)
 
 
 def wait_until_up(
@@ -90,23 +129,15 @@ def wait_until_up(
         app.sleep(PAUSE)
 
 
-def _check(app: App, machines: Mapping[str, Machine]) -> None:
+def _check(app: App, machines: Mapping[str, Machine], *, allow_older: bool = False) -> None:
     """Copy the new version to all nodes; refuse a downgrade, and nodes that are not well."""
     ids = {machine: node_id for node_id, machine in machines.items()}
 
     def check(machine: Machine) -> None:
-        if machine.lacks_basics:
-            machine.check_basics()
-            machine.install_basics()
         machine.upload()
+        machine.refuse_downgrade(allow_older=allow_older)
+        machine.repair(allow_older=allow_older)
         facts = machine.node
-        if plan.is_newer(facts.version, __version__):
-            raise CliError(
-                f"{machine.name} runs swarmlet {facts.version}, and this client's {__version__} "
-                "would be a downgrade",
-                advice="install the newer client on this computer; for the way back to an earlier "
-                "version, see docs/installing.md",
-            )
         failed = {problem.check for problem in facts.problems}
         machine.refuse(plan.upgrade_problems(facts, failed), "is not well")
         if facts.node_id != ids[machine]:
@@ -205,8 +236,6 @@ class RollingUpgrade:
         self, node: ClusterNode, nodes: Sequence[ClusterNode], *, has_one_manager_left: bool
     ) -> None:
         machine = self._machines[node.id]
-        if failure := machine.install_packages():
-            self._app.warn(f"{machine.name}: {failure}")
         before = machine.check()
         earlier = {problem.check for problem in before.problems}
         machine.refuse(plan.upgrade_problems(before, earlier), "is not well")

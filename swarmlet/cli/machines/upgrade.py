@@ -5,6 +5,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FILE, NODE
 from swarmlet.cli.machines.rolling_upgrade import upgrade_cluster
+from swarmlet.client.api import Json
 
 
 @click.command(
@@ -22,17 +23,18 @@ from swarmlet.cli.machines.rolling_upgrade import upgrade_cluster
     metavar="FILE",
     help="Seal the backup with the first line of FILE (default: a passphrase that swarmlet keeps).",
 )
+@click.option(
+    "--allow-older", is_flag=True, help="Also replace newer builds of the same version number."
+)
 @click.argument("machine", nargs=-1)
 @pass_app
-def upgrade(
-    app: App, machine: tuple[str, ...], skip: tuple[str, ...], passphrase_file: str | None
-) -> None:
+def upgrade(app: App, machine: tuple[str, ...], skip: tuple[str, ...], **options: Json) -> None:
     """Upgrade all nodes to this client's version over ssh, one at a time, after a backup.
 
     No container is touched. The command stops at the first node that is not well afterwards;
-    repeat it to continue.
+    repeat it to continue. It also repairs nodes: missing packages or files, and a replaced Python.
 
     Nodes are reached as setup and node add reached them, or else by their host names and addresses.
     Name a MACHINE (USER@HOST) only for a node that is not found in these ways.
     """
-    upgrade_cluster(app, machine, skip, passphrase_file)
+    upgrade_cluster(app, machine, skip, **options)

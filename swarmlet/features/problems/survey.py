@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import object_exists
 from swarmlet.control.problems.subjects import node_problem
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import RestartNeeded, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
@@ -108,8 +108,10 @@ class NodeSurvey:
         self._memory_kills = {i: at for i, at in self._memory_kills.items() if view.task(i)} | kills
         found = list(measured.log_problems(view, node, findings.logs, self._found))
         found += measured.image_problems(view, node, findings.lost_blobs)
-        if findings.restart_reason:
-            found.append(node_problem(ProblemKind.RESTART_NEEDED, node, findings.restart_reason))
+        if reason := findings.restart_reason:
+            stale = node_problem(ProblemKind.RESTART_NEEDED, node, reason)
+            is_removed = reason.startswith(RestartNeeded.CANNOT_START)
+            found.append(replace(stale, advice="swarmlet upgrade") if is_removed else stale)
         if findings.policy_problem:
             found.append(node_problem(ProblemKind.POLICY_UNENFORCED, node, findings.policy_problem))
         old = (

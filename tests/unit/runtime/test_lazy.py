@@ -103,6 +103,17 @@ def test_removed_library_is_reported():
         _ = LazyModule("removed_library").VERSION
 
 
+@pytest.mark.parametrize("has_python", [True, False])
+def test_restart_is_advised_only_if_the_daemon_could_start_again(monkeypatch, has_python):
+    monkeypatch.setattr(RestartNeeded, "last_reason", "")
+    if not has_python:
+        monkeypatch.setattr(os, "__file__", "/removed/os.py")
+    with pytest.raises(RestartNeeded) as raised:
+        _ = LazyModule("removed_library").VERSION
+    assert ("systemctl restart" if has_python else "swarmlet upgrade") in raised.value.advice
+    assert RestartNeeded.last_reason.startswith(RestartNeeded.CANNOT_START) != has_python
+
+
 def test_each_lazy_module_is_the_one_that_type_checkers_see():
     """Otherwise a wrong name would fail only at the feature's first use."""
     sources = (path.read_text() for path in Path(swarmlet.__file__).parent.rglob("*.py"))

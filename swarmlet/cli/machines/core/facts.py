@@ -45,12 +45,10 @@ class SystemFacts(NamedTuple):
     architecture: str = ""
     libc: str = ""
     system: str = ""
-    packager: str = ""
     boot_id: str = ""
     identity: str = ""
     disk: str = ""
     has_ip: str = ""
-    old_python: str = ""
     python: str = ""
     python_version: str = ""
     addresses: tuple[DeviceAddress, ...] = ()
@@ -76,10 +74,22 @@ def parse_system_facts(output: str) -> SystemFacts:
     return SystemFacts._make([*texts, tuple(addresses)])
 
 
+class Build(NamedTuple):
+    """One state of swarmlet's files. What is unknown is empty.
+
+    ``times`` orders the builds of one version: the time of the last commit, then of later edits.
+    """
+
+    version: str = ""
+    digest: str = ""
+    times: tuple[int, ...] = ()
+
+
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The state of swarmlet on a machine, and the results of doctor's checks there.
 
-    ``version`` is that of the daemon, "" if none answers, and ``program`` its command.
+    ``version`` is that of the daemon, "" if none answers. ``build`` is what is installed, and
+    ``program`` its command, if that runs. ``is_broken``: a node lacks its daemon, unit or command.
     ``is_current``: the daemon runs the client's own files. ``is_from_setup``: it runs files that
     ``setup`` or ``upgrade`` installed. ``has_state``: the disk has the state of a node.
     ``is_in_swarm``: the engine is in a Docker Swarm.
@@ -89,6 +99,8 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     pid: int = 0
     program: str = ""
     version: str = ""
+    build: Build = Build()
+    is_broken: bool = False
     is_current: bool = False
     is_from_setup: bool = False
     has_systemd: bool = True

@@ -1,8 +1,10 @@
 """Finds a machine's running daemon, and starts one where systemd does not."""
 
 import os
+import re
 import signal
 import subprocess
+import sys
 import time
 from contextlib import suppress
 from pathlib import Path
@@ -35,6 +37,12 @@ class DaemonProcess(NamedTuple):
     def is_in_unit(self) -> bool:
         """Whether systemd runs the daemon as swarmletd.service."""
         return systemd.FILE.name in Path(f"/proc/{self.pid}/cgroup").read_text()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether it runs this process's version, whose files and Python were not replaced."""
+        is_stale = re.search(rb"python.* \(deleted\)", Path(f"/proc/{self.pid}/maps").read_bytes())
+        return Path(self.python).is_relative_to(sys.prefix) and not is_stale
 
 
 def _shares_namespaces(process: Path) -> bool:
@@ -80,8 +88,10 @@ def find_socket(daemon: DaemonProcess | None) -> Path:
     return Path(config.load(flags, daemon.environ, file).config.socket)
 
 
-def start_detached(previous: DaemonProcess | None) -> tuple[subprocess.Popen[bytes], Path]:
-    """Start this version's daemon in place of ``previous``, with its options and its log file."""
+def start_detached(
+    program: Path, previous: DaemonProcess | None
+) -> tuple[subprocess.Popen[bytes], Path]:
+    """Start a program's daemon in place of ``previous``, with its options and its log file."""
     arguments, environ, log, folder = [], dict(os.environ), LOG, Path("/")
     if previous is not None:
         arguments, environ = previous.arguments, previous.environ
@@ -92,7 +102,7 @@ def start_detached(previous: DaemonProcess | None) -> tuple[subprocess.Popen[byt
         _stop(previous.pid)
     with open(log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
         process = subprocess.Popen(  # noqa: S603 - the arguments of root's own daemon
-            [systemd.program_path(), "daemon", *arguments],
+            [program, "daemon", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=file,
             stderr=file,

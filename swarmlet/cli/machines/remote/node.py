@@ -2,18 +2,21 @@
 
 import os
 import re
+import shlex
+import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.cluster.membership import FORMING
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.machines.core.facts import NodeFacts
+from swarmlet.cli.machines.bundle import read_build
+from swarmlet.cli.machines.core.facts import Build, NodeFacts
 from swarmlet.cli.machines.remote import daemon_process
 from swarmlet.cli.machines.remote.versions import LINKS, VERSIONS
 from swarmlet.cli.machines.ssh import last_line
@@ -44,15 +47,18 @@ def check() -> NodeFacts:
         components = client.get("/version")["Components"]
         version = next(part["Version"] for part in components if part["Name"] == "swarmlet")
         swarm = client.get("/info")["Swarm"]
-    python = Path(daemon.python if daemon and version else "")
+    program, uses_systemd = _installed_program(daemon), _uses_systemd(daemon)
+    has_unit = systemd.is_installed() or not uses_systemd
     return NodeFacts(
         socket=str(socket),
         pid=daemon.pid if daemon else 0,
-        program=daemon.program if daemon else "",
+        program=program if _can_run(program) else "",
         version=version,
-        is_current=python.is_relative_to(sys.prefix),
-        is_from_setup=python.is_relative_to(VERSIONS),
-        has_systemd=_uses_systemd(daemon),
+        build=_installed_build(Path(program).parent.parent),
+        is_broken=facts.remains and not (version and has_unit and _can_run(_command())),
+        is_current=bool(daemon and version and daemon.is_current),
+        is_from_setup=Path(program).is_relative_to(VERSIONS),
+        has_systemd=uses_systemd,
         has_engine=not facts.engine.error,
         has_state=facts.remains,
         is_in_swarm=facts.engine.swarm not in {"", "inactive"},
@@ -61,6 +67,34 @@ def check() -> NodeFacts:
         is_manager=bool(swarm.get("ControlAvailable")),
         checks=tuple(results),
     )
+
+
+def _command() -> str:
+    return os.path.realpath(shutil.which("swarmlet") or LINKS[0])
+
+
+def _installed_program(daemon: daemon_process.DaemonProcess | None) -> str:
+    """Return the program of the daemon, of the unit, or else of the command ``swarmlet``."""
+    if daemon and daemon.program:
+        return os.path.realpath(daemon.program)
+    unit = systemd.FILE.read_text() if systemd.is_installed() else ""
+    start = re.search(r"^ExecStart=(.+)", unit, re.MULTILINE)
+    return os.path.realpath(shlex.split(start[1])[0]) if start else _command()
+
+
+@cache
+def _can_run(program: str) -> bool:
+    with suppress(OSError):
+        return not _run([program, "--version"])[0]
+    return False
+
+
+def _installed_build(prefix: Path) -> Build:
+    """Return the build of a virtual environment, which may be that of a checkout."""
+    for folder in (*prefix.glob("lib/python*/site-packages"), prefix.parent):
+        if (folder / "swarmlet/__init__.py").exists():
+            return read_build(folder / "swarmlet")
+    return Build(*prefix.name.split("-")[:2]) if prefix.parent == VERSIONS else Build()
 
 
 def _uses_systemd(daemon: daemon_process.DaemonProcess | None) -> bool:
@@ -88,14 +122,14 @@ def _run(command: Sequence[str]) -> tuple[int, str]:
     return process.returncode, process.stdout.decode(errors="replace")
 
 
-def activate(unlock_key: str = "") -> None:
-    """Make this version the machine's command and daemon, and wait until the daemon answers.
+def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True) -> None:
+    """Make this version, or an ``installed`` one, the command and daemon; wait until it answers.
 
     It is one request, so that the machine completes it even if the client is interrupted.
     """
     daemon = daemon_process.find_daemon()
     client = Client(daemon_process.find_socket(daemon), timeout=_START_WITHIN)
-    program = systemd.program_path()
+    program = Path(installed or systemd.program_path())
     if _uses_systemd(daemon):
         status, output = _run([str(program), "--quiet", "--context", "default", "install"])
         log = "journalctl -u swarmletd -n 50"
@@ -109,7 +143,7 @@ def activate(unlock_key: str = "") -> None:
                 advice="correct that, then repeat the command",
             )
         started = daemon_process.find_daemon()
-        if started is None or not Path(started.python).is_relative_to(sys.prefix):
+        if restarts and not (started and started.is_current):
             try:
                 systemctl("restart", systemd.FILE.name)
             except CliError as error:
@@ -122,8 +156,9 @@ def activate(unlock_key: str = "") -> None:
                 draft = link.with_name(f".swarmlet-{os.getpid()}")
                 draft.symlink_to(program)
                 draft.replace(link)
-        process, file = daemon_process.start_detached(daemon)
-        _wait_for_daemon(client, f"tail {file}", has_exited=lambda: process.poll() is not None)
+        if restarts or daemon is None:
+            process, file = daemon_process.start_detached(program, daemon)
+            _wait_for_daemon(client, f"tail {file}", has_exited=lambda: process.poll() is not None)
     if unlock_key and client.get("/info")["Swarm"]["LocalNodeState"] == "locked":
         client.post("/swarm/unlock", {"UnlockKey": unlock_key})
 

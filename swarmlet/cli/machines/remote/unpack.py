@@ -1,7 +1,7 @@
 """Receives the client's files on a machine, and starts the server of requests from them.
 
 It is sent as text to the machine's Python, so it uses only the standard library. Its arguments are
-the mark of protocol lines and the folder. A folder with its final name is complete.
+the mark of protocol lines and the folder. A folder that is damaged is made again.
 """
 
 import io
@@ -14,6 +14,7 @@ import sys
 import tarfile
 import time
 import venv
+import zlib
 from contextlib import suppress
 from pathlib import Path
 
@@ -44,8 +45,23 @@ def lock_machine() -> None:
     sys.exit(1)
 
 
+def checksum(folder: Path) -> str:
+    """Return a checksum of a version's files. Of its Python, only the presence counts."""
+    value = 0
+    for path in sorted(folder.glob("*/**/*")):
+        if path.is_file() and path.parent.name != "__pycache__":
+            value = zlib.crc32(b"link" if path.is_symlink() else path.read_bytes(), value)
+    return str(value)
+
+
+def is_intact(folder: Path) -> bool:
+    with suppress(OSError):
+        return (folder / "checksum").read_text() == checksum(folder)
+    return False
+
+
 def install(archive: bytes, folder: Path) -> None:
-    """Make a virtual environment with the files of an archive, atomically. Raises OSError."""
+    """Make a virtual environment with the files of an archive. Raises OSError."""
     draft = folder.with_name(f".new-{socket.gethostname()}")
     shutil.rmtree(draft, ignore_errors=True)
     try:
@@ -58,18 +74,20 @@ def install(archive: bytes, folder: Path) -> None:
         (draft / "bin/swarmlet").chmod(0o755)
         compile_all = [sys.executable, "-I", "-m", "compileall", "-qq", str(libraries)]
         subprocess.run(compile_all, stdin=subprocess.DEVNULL, check=False)  # noqa: S603
+        (draft / "checksum").write_text(checksum(draft))
         subprocess.run(["sync", "-f", str(draft)], check=False)  # noqa: S603, S607
-        if not folder.exists():
+        if not is_intact(folder):
+            shutil.rmtree(folder, ignore_errors=True)
             draft.rename(folder)
     finally:
         shutil.rmtree(draft, ignore_errors=True)
 
 
 def main() -> None:
-    """Request the archive if the folder is missing, then become the server."""
+    """Request the archive if the folder is missing or damaged, then become the server."""
     folder = Path(sys.argv[2])
     lock_machine()
-    is_new = not folder.exists()
+    is_new = not is_intact(folder)
     reply(result=is_new)
     if is_new:
         size = int(sys.stdin.buffer.readline() or sys.exit(1))

@@ -25,16 +25,11 @@ def _is_used(folder: Path) -> bool:
     return any(os.fsencode(f"{folder}/") in reference for reference in references)
 
 
-def _remove(folder: Path) -> None:
-    """Remove a folder, after a rename: a folder with the name of a version is complete."""
-    shutil.rmtree(folder.rename(folder.with_name(f".old-{os.getpid()}-{folder.name}")))
-
-
 def discard_if_unused() -> None:
     """Remove the version that this process runs, unless it was put to use. Raises OSError."""
     folder = Path(sys.prefix)
     if folder.parent == VERSIONS and not _is_used(folder):
-        _remove(folder)
+        shutil.rmtree(folder)
         VERSIONS.rmdir()
 
 
@@ -42,4 +37,4 @@ def prune(previous: str) -> None:
     """Remove the unused versions, except that of the program ``previous``: the way back."""
     for folder in VERSIONS.glob("[0-9]*"):
         if not Path(previous).is_relative_to(folder) and not _is_used(folder):
-            _remove(folder)
+            shutil.rmtree(folder)

@@ -1,11 +1,14 @@
 """Which of the client's libraries are copied to a machine."""
 
+import os
+import subprocess
 import tomllib
 from pathlib import Path
 
 import pytest
 from swarmlet.cli.machines import bundle
 from swarmlet.cli.machines.core.facts import PythonPlatform
+from swarmlet.cli.machines.remote import unpack
 
 DEBIAN = PythonPlatform("3.12", "x86_64", "glibc 2.36")
 LOCKED = {requirement.name: requirement for requirement in bundle.locked_requirements()}
@@ -49,3 +52,47 @@ def test_wheel_contains_the_scripts_and_the_lock():
     packed = {path for pattern in patterns for path in (root / "swarmlet").glob(pattern)}
     folder = root / "swarmlet/cli/machines"
     assert {path for path in folder.glob("*.*") if path.suffix != ".py"} <= packed
+
+
+def test_builds_are_ordered_by_their_commits_then_by_their_edits(tmp_path):
+    package = tmp_path / "swarmlet"
+    package.mkdir()
+
+    def git(*words, time=0):
+        environ = os.environ | {"GIT_COMMITTER_DATE": f"@{time} +0000"}
+        user = ("-c", "user.name=a", "-c", "user.email=a@example.com")
+        subprocess.run(["git", *user, *words], cwd=tmp_path, env=environ, check=True)
+
+    def write(text):
+        (package / "__init__.py").write_text(f'__version__ = "1.2.3"  # {text}')
+        return bundle.read_build.__wrapped__(package)
+
+    git("init", "-q")
+    assert write("first").times == ()
+    git("add", ".")
+    git("commit", "-qm", "first", time=100)
+    first, edited = write("first"), write("second")
+    git("commit", "-qam", "second", time=200)
+    second = write("second")
+    assert first.times < edited.times < second.times
+    assert (second.version, second.digest) == ("1.2.3", edited.digest)
+    assert first.digest != second.digest
+
+
+def test_installed_version_knows_its_build_and_is_made_again_after_damage(tmp_path, monkeypatch):
+    init = bundle._PACKAGE / "__init__.py"
+    build = bundle.read_build()._replace(times=(5, 6))
+    monkeypatch.setattr(bundle, "read_build", lambda: build)
+    monkeypatch.setattr(bundle, "_package_files", lambda _: {"swarmlet/__init__.py": init})
+    monkeypatch.setattr(bundle, "locked_requirements", list)
+    archive, folder = bundle._pack.__wrapped__(DEBIAN), tmp_path / "version"
+    monkeypatch.undo()
+    unpack.install(archive, folder)
+    [package] = folder.glob("lib/*/site-packages/swarmlet")
+    assert bundle.read_build(package).times == (5, 6)
+    for file in (package / "__init__.py", folder / "bin/python"):
+        assert unpack.is_intact(folder)
+        file.unlink()
+        assert not unpack.is_intact(folder)
+        unpack.install(archive, folder)
+        assert file.exists()

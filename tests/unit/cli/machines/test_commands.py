@@ -7,16 +7,18 @@ import subprocess
 from unittest.mock import Mock
 
 import pytest
+from swarmlet import __version__
 from swarmlet.cli import contexts
 from swarmlet.cli.common import current_context
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.machines import rolling_upgrade
-from swarmlet.cli.machines.core.facts import NodeFacts
+from swarmlet.cli.machines import bundle, rolling_upgrade
+from swarmlet.cli.machines.core.facts import Build, NodeFacts
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine
 from swarmlet.cli.machines.remote.node import find_start_error
-from swarmlet.client.dial import SshAddress
+from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.client.dial import DaemonUnreachable, SshAddress
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 
 from tests.fakes import swarm
@@ -81,6 +83,56 @@ def _machine(cli, name: str, facts: NodeFacts) -> Machine:
 def test_upgrade_refuses_a_newer_node_and_a_foreign_one(cli, facts, message):
     with pytest.raises(CliError, match=message):
         rolling_upgrade._check(cli.app(), {"1": _machine(cli, "a", facts)})
+
+
+@pytest.mark.parametrize(
+    ("own", "there", "verdict"),
+    [
+        ((2,), Build(__version__, "other", (1,)), ""),
+        ((2,), Build(__version__, "other", (3,)), "is older"),
+        ((2,), Build(__version__, "other", (2, 7)), "is older"),
+        ((2, 8), Build(__version__, "other", (2, 7)), ""),
+        ((1, 8), Build(__version__, "other", (2,)), "is older"),
+        ((), Build(__version__, "other", (1,)), "may be older"),
+        ((2,), Build(__version__, "other"), "may be older"),
+        ((2,), Build(), "may be older"),
+        ((), Build(__version__, "own"), ""),
+        ((), Build("0.2.0", "other", (3,)), ""),
+    ],
+)
+def test_older_build_of_one_version_needs_a_flag(cli, monkeypatch, own, there, verdict):
+    monkeypatch.setattr(bundle, "read_build", lambda: Build(__version__, "own", own))
+    machines = {"1": _machine(cli, "a", NodeFacts(node_id="1", has_state=True, build=there))}
+    rolling_upgrade._check(cli.app(), machines, allow_older=True)
+    if verdict:
+        with pytest.raises(CliError, match=verdict) as raised:
+            rolling_upgrade._check(cli.app(), machines)
+        assert "--allow-older" in raised.value.advice
+    else:
+        rolling_upgrade._check(cli.app(), machines)
+
+
+def test_dead_node_of_a_later_version_is_not_repaired_with_this_one(cli):
+    machine = _machine(cli, "a", NodeFacts(is_broken=True, build=Build("99.0.0")))
+    with pytest.raises(CliError, match="would be a downgrade"):
+        machine.repair(allow_older=True)
+    machine.request.assert_not_called()
+
+
+@pytest.mark.parametrize("works", [True, False])
+def test_repair_keeps_the_installed_version_if_that_works(cli, works):
+    machine = _machine(cli, "a", NodeFacts(is_broken=True, program="/old", build=Build("0.2.0")))
+    started = []
+
+    def activate(_, installed="own", *, restarts):
+        started.append((installed, restarts))
+        if installed == "/old" and not works:
+            raise CliError("swarmletd does not start")
+        machine.node = NodeFacts()
+
+    machine.request = activate
+    machine.repair()
+    assert started == [("/old", False), ("own", False)][: 1 if works else 2]
 
 
 def test_upgrade_stops_at_the_first_node_that_is_not_well(cli, api):
@@ -183,16 +235,16 @@ def test_rocky_without_a_package_of_docker_is_refused_before_any_change(
     def run_bash(script, _within):
         argv = [shutil.which("bash"), "-c", script]
         run = subprocess.run(argv, env={"PATH": str(tmp_path)}, capture_output=True, check=False)
-        return run.returncode, ""
+        return run.returncode, run.stderr.decode()
 
     def connect(machine):
-        machine.system = machine.system._replace(packager="redhat")
+        machine.system = machine.system._replace(python="python3", has_ip="yes")
         machine._session = Mock(run_bash=run_bash)
 
     monkeypatch.setattr(Machine, "connect", connect)
-    monkeypatch.setattr(Machine, "check_basics", Mock(side_effect=CliError("the next check")))
+    monkeypatch.setattr(Machine, "upload", Mock(side_effect=CliError("the next check")))
     result = cli("setup", "root@a")
-    assert ("the next check" if has_repository else "root@a has no Docker Engine") in result.err
+    assert ("the next check" if has_repository else "root@a: there is no Docker") in result.err
     assert "No machine was changed." in result.err
 
 
@@ -239,6 +291,25 @@ def test_promoted_node_is_added_to_the_context(cli, store):
     store.update(store.get("prod")._replace(hosts=("ssh://root@wrk-2",)))
     current_context.record_role(cli.app(), swarm.node("wrk-1")["ID"], "manager")
     assert store.get("prod").hosts == ("ssh://root@wrk-2", "ssh://root@wrk-1")
+
+
+@pytest.mark.parametrize("manager_answers", [True, False])
+def test_upgrade_repairs_silent_nodes_except_skipped_ones(store, monkeypatch, manager_answers):
+    def connect(machine):
+        if machine.name == "root@off":
+            raise LoginFailed("cannot run commands")
+        machine.system = machine.system._replace(hostname=machine.name.removeprefix("root@"))
+
+    nodes = [swarm.node(name, state="down") for name in ("wrk-1", "wrk-2")]
+    app = Mock(addresses=(SshAddress("root@wrk-2"),))
+    app.client.get.side_effect = [nodes if manager_answers else DaemonUnreachable(Mock(), "")]
+    repaired = []
+    monkeypatch.setattr(rolling_upgrade, "resolve_node", lambda _, name: swarm.node(name))
+    monkeypatch.setattr(Machine, "connect", connect)
+    monkeypatch.setattr(Machine, "upload", Mock())
+    monkeypatch.setattr(Machine, "repair", lambda machine, **_: repaired.append(machine.name))
+    rolling_upgrade._repair_silent_nodes(app, ["root@off"], ["wrk-1"], allow_older=False)
+    assert repaired == ["root@wrk-2"]
 
 
 def test_upgrade_does_not_log_in_to_a_skipped_node(store, monkeypatch):

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.errors import Unavailable
+from swarmlet.errors import RestartNeeded, Unavailable
 from swarmlet.features.https.proxy.core.messages import ProxyStatus
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.core.proxies import ProxyCheck
@@ -100,6 +100,14 @@ async def test_a_finding_stays_listed_while_its_node_does_not_answer(autojump_cl
     )
     kinds = [[problem.kind for problem in await problems()] for _ in answers]
     assert kinds == [[kind], [kind], []]
+
+
+async def test_a_node_without_its_python_is_not_advised_to_restart(autojump_clock):
+    world = World()
+    world.nodes(a_node("a"))
+    findings = mock.Mock(return_value=NodeFindings(restart_reason=RestartNeeded.CANNOT_START))
+    [problem] = await surveyor(world, mock.AsyncMock(return_value=disks(50)), findings=findings)()
+    assert problem.advice == "swarmlet upgrade"
 
 
 async def test_errors_from_the_time_without_a_task_are_no_problem_of_the_route(autojump_clock):
