@@ -82,7 +82,9 @@ SYSTEM: Final[CommandTree] = {
 
 ROOT: Final[CommandTree] = {
     "setup": _entry("machines.setup:setup", "Install swarmlet over ssh, and form a cluster"),
-    "upgrade": _entry("machines.upgrade:upgrade", "Upgrade all nodes over ssh, one at a time"),
+    "upgrade": _entry(
+        "machines.rolling_upgrade:upgrade", "Upgrade all nodes over ssh, one at a time"
+    ),
     **CLUSTER,
     "node": GroupEntry(
         "Manage the nodes of the cluster",

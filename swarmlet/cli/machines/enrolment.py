@@ -218,7 +218,7 @@ class Enrolment:
         """Log in to all machines, and run doctor's checks there."""
         connect_all(self.app, self.machines)
         plan.check_distinct({machine.name: machine.system for machine in self.machines})
-        self._on_each(self.machines, Machine.check_sources)
+        self._on_each(self.machines, lambda machine: machine.run_function("check_sources"))
         bare = [machine for machine in self.machines if machine.lacks_basics]
         self._on_each([m for m in self.machines if m not in bare], Machine.upload)
         self._on_each(self.machines, self._refuse_obstacles)
@@ -359,7 +359,9 @@ class Enrolment:
                 if check.result == WARNING and check.check not in _TRANSIENT_CHECKS:
                     warnings.setdefault(f"{check.detail}; {check.fix}", []).append(machine.name)
             if not machine.node.is_current:
-                text = f"another build of {machine.node.version} runs there; see swarmlet upgrade"
+                text = (
+                    f"swarmlet {machine.node.version} runs from other files; see swarmlet upgrade"
+                )
                 warnings.setdefault(text, []).append(machine.name)
         for text, names in warnings.items():
             self.app.warn(f"{', '.join(names)}: {text}")

@@ -113,11 +113,7 @@ class Machine:
         """Whether the machine needs packages before it can be checked completely."""
         return not (self.system.python and self.system.has_ip)
 
-    def check_sources(self) -> None:
-        """Raise CliError if the machine lacks Python or an engine, and has no package of it."""
-        self._run_function("check_sources")
-
-    def _run_function(self, name: str) -> None:
+    def run_function(self, name: str) -> None:
         """Run a function of ``packages.sh``. Raises its error as CliError."""
         status, output = self.session.run_bash(_script(name), _STEP_WITHIN)
         if status:
@@ -132,7 +128,7 @@ class Machine:
         """
         if self.lacks_basics:
             self.report("installing Python and iproute2, which the checks need", done=False)
-            self._run_function("install_basics")
+            self.run_function("install_basics")
             self._inspect()
         version, digest, _ = bundle.read_build()
         folder = VERSIONS / f"{version}-{digest}-py{self.system.python_version}"

@@ -162,7 +162,7 @@ find_missing() {
   if [ $engine != no ]; then need_engine; elif [ $purpose = node ]; then need ip iproute2 iproute; fi
 }
 
-# Changes nothing but the lists of packages.
+# Fails if Python or an engine is missing, and has no package. Changes only the lists of packages.
 check_sources() {
   [ $system != redhat ] || need_docker
   find_python

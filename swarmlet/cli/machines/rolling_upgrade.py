@@ -1,4 +1,4 @@
-"""The steps of ``upgrade``: check all nodes, make a backup, restart one daemon after the other."""
+"""``upgrade``: check all nodes, make a backup, restart one daemon after the other."""
 
 import datetime as dt
 import os
@@ -9,10 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+import click
+
 from swarmlet import __version__
 from swarmlet.cli import contexts
-from swarmlet.cli.app import App
+from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import current_context
+from swarmlet.cli.common.options import FILE, NODE
 from swarmlet.cli.common.output import count_of, write_private_file
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.machines import saved_context
@@ -40,17 +43,44 @@ _UNCHANGED: Final = "No node was upgraded."
 CONTINUE: Final = "Repeat the command to continue."
 
 
-def upgrade_cluster(
+@click.command(
+    epilog=example(
+        "swarmlet upgrade",
+        "swarmlet upgrade --passphrase-file ~/passphrase --skip wrk-3 admin@192.0.2.7",
+    )
+)
+@click.option(
+    "--skip", multiple=True, type=NODE, metavar="NODE", help="Leave this node out; repeatable."
+)
+@click.option(
+    "--passphrase-file",
+    type=FILE,
+    metavar="FILE",
+    help="Seal the backup with the first line of FILE (default: a passphrase that swarmlet keeps).",
+)
+@click.option(
+    "--allow-older", is_flag=True, help="Also replace newer builds of the same version number."
+)
+@click.argument("machine", nargs=-1)
+@pass_app
+def upgrade(
     app: App,
-    destinations: Sequence[str],
+    machine: Sequence[str],
     skip: Sequence[str],
     passphrase_file: str | None,
     *,
     allow_older: bool,
 ) -> None:
-    """Upgrade all nodes but those in ``skip``. ``destinations`` are logins of some of them."""
+    """Upgrade all nodes to this client's version over ssh, one at a time, after a backup.
+
+    No container is touched. The command stops at the first node that is not well afterwards;
+    repeat it to continue. It also repairs nodes: missing packages or files, and a replaced Python.
+
+    Nodes are reached as setup and node add reached them, or else by their host names and addresses.
+    Name a MACHINE (USER@HOST) only for a node that is not found in these ways.
+    """
     passphrase = read_passphrase(passphrase_file, confirm=False) if passphrase_file else ""
-    was_repaired = _repair_silent_nodes(app, destinations, skip, allow_older=allow_older)
+    was_repaired = _repair_silent_nodes(app, machine, skip, allow_older=allow_older)
     skipped = {resolve_node(app, name)["ID"] for name in skip}
     within = _WELL_WITHIN if was_repaired else _UP_WITHIN
     nodes = wait_until_up(app, app.client.get, lambda node: node.id not in skipped, within)
@@ -58,7 +88,7 @@ def upgrade_cluster(
     finder = NodeFinder(app, nodes)
     with closing_all(finder.opened):
         try:
-            machines = finder.find(wanted, destinations)
+            machines = finder.find(wanted, machine)
             _check(app, machines, allow_older=allow_older)
             pending = [n for n in plan.upgrade_order(wanted) if not machines[n.id].node.is_current]
             for node in pending:
