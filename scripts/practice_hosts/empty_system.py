@@ -1,5 +1,6 @@
-"""Follows the tutorial on hosts that boot the system in a folder, for scripts/empty-systems."""
+"""Follows the tutorial on hosts that boot the systems in folders, for scripts/empty-systems."""
 
+import itertools
 import os
 import re
 import subprocess
@@ -14,7 +15,7 @@ from swarmlet.playground import empty_hosts
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 _CHECKOUT: Final = Path(__file__).parents[2]
-_SYSTEM: Final = sys.argv[1]
+_SYSTEMS: Final = dict(zip("abc", itertools.cycle(sys.argv[1:]), strict=False))
 
 #: What a new host must lack.
 _PROGRAMS: Final = "python3 ip dockerd docker nft iptables conntrack wg rsync restic haproxy lego"
@@ -23,12 +24,19 @@ _FIND: Final = f"command -v {_PROGRAMS} || true"
 #: The hosts share this machine's processors, which must not make a node look lost.
 _TOLERATE_LOAD: Final = "swarmlet update --suspect-after 20s --down-after 60s"
 
+#: After the tutorial, each host's proxy must serve the application.
+_VISIT: Final = (
+    'curl -q -fsS --noproxy "*" --cacert <(swarmlet certificate root) --resolve "$DOMAIN:443:{}" '
+    '"https://$DOMAIN" | grep Hello'
+)
+_TASKS: Final = "swarmlet stack ps guestbook"
+
 
 class _OtherSystem(Playground):
     """A playground whose hosts have no engine at first."""
 
     def _start_engine(self, name: str) -> None:
-        empty_hosts.boot(self.layout, self.record, self._find(name)[0], _SYSTEM)
+        empty_hosts.boot(self.layout, self.record, self._find(name)[0], _SYSTEMS[name])
 
     def _load_busybox(self, names: Sequence[str]) -> None:
         pass
@@ -42,7 +50,7 @@ def _run(commands: Sequence[str], environ: Mapping[str, str], folder: str) -> No
     )
     shell = ["bash", "-v", "-o", "pipefail", "-c", "\n".join(lines)]
     if subprocess.run(shell, env=environ, cwd=folder, check=False).returncode:
-        sys.exit(f"error: the tutorial fails on {_SYSTEM}")
+        sys.exit(f"error: the tutorial fails on {_SYSTEMS}")
 
 
 def main() -> None:
@@ -53,17 +61,19 @@ def main() -> None:
         _OtherSystem.up("empty-system", managers=3, workers=0, options=options) as playground,
         tempfile.TemporaryDirectory() as home,
     ):
-        if present := playground.run("a", "bash", "-c", _FIND).stdout:
-            sys.exit(f"error: {_SYSTEM} is not empty: {present}")
+        for host, system in _SYSTEMS.items():
+            if present := playground.run(host, "bash", "-c", _FIND).stdout:
+                sys.exit(f"error: {system} is not empty: {present}")
         Path(home, "examples").symlink_to(_CHECKOUT / "examples")
         environ = {"PATH": f"{Path(sys.executable).parent}:{playground.ssh_path()}", "HOME": home}
         own = {"XDG_CONFIG_HOME": home, "XDG_STATE_HOME": home}
         # pip may need its settings, to download the libraries for the hosts' Python.
         inherited = {k: v for k, v in os.environ.items() if not k.startswith("SWARMLET_")}
-        _run([setup], inherited | {"PATH": environ["PATH"]} | own, home)
+        _run([setup, _TOLERATE_LOAD], inherited | {"PATH": environ["PATH"]} | own, home)
         environ |= prepare(playground) | own
-        _run([_TOLERATE_LOAD, "swarmlet doctor --cluster", *others], environ, home)
-    print(f"The tutorial works on {_SYSTEM}.")
+        visits = [_VISIT.format(host.address) for host in playground.status()]
+        _run([*others, *visits, _TASKS], environ, home)
+    print(f"The tutorial works on {_SYSTEMS}.")
 
 
 main()

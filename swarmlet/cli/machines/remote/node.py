@@ -94,7 +94,8 @@ def _installed_build(prefix: Path) -> Build:
     for folder in (*prefix.glob("lib/python*/site-packages"), prefix.parent):
         if (folder / "swarmlet/__init__.py").exists():
             return read_build(folder / "swarmlet")
-    return Build(*prefix.name.split("-")[:2]) if prefix.parent == VERSIONS else Build()
+    name = re.fullmatch(r"(.+)-(\w+)-py[\d.]+", prefix.name)  # its files were deleted
+    return Build(name[1], name[2]) if name else Build()
 
 
 def _uses_systemd(daemon: daemon_process.DaemonProcess | None) -> bool:
