@@ -65,15 +65,15 @@ def main() -> None:
             if present := playground.run(host, "bash", "-c", _FIND).stdout:
                 sys.exit(f"error: {system} is not empty: {present}")
         Path(home, "examples").symlink_to(_CHECKOUT / "examples")
-        environ = {"PATH": f"{Path(sys.executable).parent}:{playground.ssh_path()}", "HOME": home}
+        environ = {k: v for k, v in os.environ.items() if not k.startswith(("SWARMLET", "DOCKER"))}
+        environ["PATH"] = f"{Path(sys.executable).parent}:{playground.ssh_path()}"
         own = {"XDG_CONFIG_HOME": home, "XDG_STATE_HOME": home}
-        # pip may need its settings, to download the libraries for the hosts' Python.
-        inherited = {k: v for k, v in os.environ.items() if not k.startswith("SWARMLET_")}
-        _run([setup, _TOLERATE_LOAD], inherited | {"PATH": environ["PATH"]} | own, home)
+        _run([setup, _TOLERATE_LOAD], environ | own, home)
         environ |= prepare(playground) | own
         visits = [_VISIT.format(host.address) for host in playground.status()]
         _run([*others, *visits, _TASKS], environ, home)
     print(f"The tutorial works on {_SYSTEMS}.")
 
 
-main()
+if __name__ == "__main__":
+    main()
