@@ -109,9 +109,7 @@ def _run(*words: str) -> None:
         raise FixFailed(f"{command}: {message}", advice=_BY_HAND)
 
 
-_BY_HAND: Final = (
-    "this machine may need another command: run that one, then run swarmlet doctor again"
-)
+_BY_HAND: Final = "do that by hand, as this machine needs it, then repeat the command"
 
 #: The repair for each check, by name. Each returns what it did, or raises FixFailed.
 FIXES: Final[Mapping[str, Callable[[], str]]] = {

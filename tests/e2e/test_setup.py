@@ -135,7 +135,7 @@ def test_setup_refuses_without_a_change_then_finishes_an_interrupted_run(make_la
         laptop.shell(host, "ln -sf /nowhere $(echo /opt/swarmlet-versions/*/bin/python)")
     laptop.shell("d", "systemctl stop swarmletd")
     assert "4 nodes run swarmlet" in laptop.run("-H", "ssh://a", "upgrade", "d")
-    assert laptop.on_all("swarmlet version | grep -c Server") == ["1\n"] * 4
+    assert laptop.on_all("swarmlet version | grep -c 'Server: swarmlet'") == ["1\n"] * 4
 
 
 def _release_archive(folder: Path) -> bytes:

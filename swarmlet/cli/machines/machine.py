@@ -235,10 +235,13 @@ class Machine:
     def refuse(self, problems: Sequence[HostCheckResult], verdict: str, why: str = "") -> None:
         """Raise CliError for the problems that doctor found, if there are any."""
         if problems:
+            fixes = "; ".join(problem.fix for problem in problems)
+            if not self.node.program:  # the machine has no such command yet
+                fixes = re.sub(r"sudo swarmlet doctor --fix \S+; ", "", fixes)
             raise CliError(
                 f"{self.name} {verdict}: {'; '.join(problem.detail for problem in problems)}",
                 why=why,
-                advice=f"on that machine: {'; '.join(problem.fix for problem in problems)}",
+                advice=f"on that machine: {fixes}",
             )
 
 

@@ -135,6 +135,15 @@ def test_repair_keeps_the_installed_version_if_that_works(cli, works):
     assert started == [("/old", False), ("own", False)][: 1 if works else 2]
 
 
+@pytest.mark.parametrize("program", ["", "/opt/swarmlet/bin/swarmlet"])
+def test_doctor_is_advised_only_where_swarmlet_is_installed(cli, program):
+    fix = "sudo swarmlet doctor --fix engine; see journalctl -u docker"
+    machine = _machine(cli, "a", NodeFacts(program=program))
+    with pytest.raises(CliError) as raised:
+        machine.refuse([HostCheckResult("engine", PROBLEM, "no answer", fix)], "cannot be a node")
+    assert raised.value.advice.endswith(fix if program else ": see journalctl -u docker")
+
+
 def test_upgrade_stops_at_the_first_node_that_is_not_well(cli, api):
     names = ("wrk-1", "wrk-2")
     api.on("GET /nodes", [swarm.node(name) for name in names])
