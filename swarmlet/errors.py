@@ -12,7 +12,7 @@ _E = TypeVar("_E", bound=Exception)
 #: other managers rely on what it acknowledged and on how it voted, and an older log has neither.
 JOIN_ANEW: Final = (
     "remove the manager from the cluster and join again: on another manager, run swarmlet node "
-    "demote NODE, and swarmlet node rm NODE once it is Down; then, on the machine itself, stop "
+    "rm NODE once it is Down; then, on the machine itself, stop "
     "swarmletd, remove its state directory (do not restore a copy of it), start swarmletd and "
     "join again; if there is no other manager, restore a backup with swarmlet system restore"
 )

@@ -7,7 +7,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
@@ -15,7 +15,13 @@ from typing import Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 import click
 
 from swarmlet.cli import contexts
-from swarmlet.cli.errors import NotConfirmed, PartialFailure, render_error, rewrite_docker_message
+from swarmlet.cli.errors import (
+    CliError,
+    NotConfirmed,
+    PartialFailure,
+    render_error,
+    rewrite_docker_message,
+)
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, Json
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
@@ -92,9 +98,23 @@ class App:
     def client_with_timeout(self, *, timeout: float) -> Client:
         """Create an API client with its own timeout in seconds."""
         first, *others = self.addresses
-        return Client(
+        client = Client(
             first, others, timeout=timeout, on_stale=self._warn_stale, on_error=self._warn_once
         )
+        client.on_switch = self._prefer
+        return client
+
+    def _prefer(self, address: DaemonAddress) -> None:
+        """Try a manager first from now on, also in the next commands with this context."""
+        self.addresses = tuple(dict.fromkeys((address, *self.addresses)))
+        with suppress(CliError):  # there is no saved context, or it cannot be written
+            store = contexts.open_context_store(os.environ)
+            store.prefer(self.context_selection().context, address)
+
+    def use_only(self, addresses: Iterable[DaemonAddress]) -> None:
+        """Send the next requests of this command to these daemons."""
+        self.close()
+        self.addresses, self._client = tuple(addresses), None
 
     def swarm_info(self) -> Json:
         """Fetch the ``Swarm`` section of ``/info``: the node's state and role in its cluster."""

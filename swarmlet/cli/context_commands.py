@@ -43,7 +43,7 @@ def create(app: App, name: str, host: tuple[str, ...], certs: str, description: 
     """Create a context: a name for a cluster.
 
     HOST is tcp://HOST:2376, ssh://USER@HOST or unix://PATH. If you name several managers, commands
-    use the first one that answers.
+    use the first one that answers, and the next command begins with that one.
     """
     folder = contexts.find_certs_dir(certs or app.connection_flags.certs, os.environ)
     addresses = [contexts.parse_host(url, folder) for url in host]

@@ -187,6 +187,12 @@ class ContextStore:
         with self._write_errors():
             _write(context.folder / _FILE, json.dumps(document).encode())
 
+    def prefer(self, name: str, address: DaemonAddress) -> None:
+        """Make one of a context's hosts its first."""
+        context = self.get(name)
+        hosts = sorted(context.hosts, key=lambda host: parse_host(host, context.folder) != address)
+        self.update(context._replace(hosts=tuple(hosts)))
+
     def remove(self, name: str) -> None:
         """Remove a context, even a damaged one. Raises NoSuchObject."""
         if name not in self.names():

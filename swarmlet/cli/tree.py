@@ -102,7 +102,7 @@ ROOT: Final[CommandTree] = {
                 "node.change:activate", "Let drained or paused nodes run new tasks again"
             ),
             "reboot": _entry("machines.reboot:reboot", "Reboot nodes over ssh, one at a time"),
-            "rm": _entry("node.change:rm", "Remove nodes that have left or are down"),
+            "rm": _entry("machines.removal:rm", "Remove nodes, or also swarmlet from a machine"),
         },
     ),
     "service": GroupEntry(

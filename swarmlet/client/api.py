@@ -81,8 +81,9 @@ class Client:
     """An API client for a daemon. Each call opens a connection, except over ssh.
 
     If the daemon at ``path`` does not answer, the ``others`` are tried, and the first that answers
-    becomes ``path``. ``on_stale`` is called with the reason when a response may be outdated (no
-    quorum), and ``on_error`` with a problem that the node has or that the request has caused.
+    becomes ``path``; ``on_switch`` is called with it. ``on_stale`` is called with the reason when a
+    response may be outdated (no quorum), and ``on_error`` with a problem that the node has or that
+    the request has caused.
     """
 
     def __init__(
@@ -99,6 +100,7 @@ class Client:
         self.timeout = timeout
         self.on_stale = on_stale
         self.on_error = on_error
+        self.on_switch: Callable[[DaemonAddress], None] | None = None
         self._node_id = ""
         self._idle: list[HTTPConnection] = []
 
@@ -278,6 +280,8 @@ class Client:
                 continue
             self.others = tuple(addresses)
             self.path = address
+            if failed and self.on_switch is not None:
+                self.on_switch(address)
             return connection
         if other := next((a for a, e in failed.items() if isinstance(e, ManagerGone)), None):
             self.path, self.others = other, ()

@@ -82,7 +82,7 @@ class _SshConnection(http.client.HTTPConnection):
             if not (reason := self._last_error()):
                 raise
             raise self._unreachable(reason) from exc
-        if self._needs_manager and response.getheader("Swarm") in {"active/worker", "inactive"}:
+        if self._needs_manager and response.getheader("Swarm") not in {None, "active/manager"}:
             raise ManagerGone(self._address)
 
     def _unreachable(self, reason: str) -> DaemonUnreachable:

@@ -137,7 +137,7 @@ class CertificateRefused(DaemonUnreachable):
 
 
 class ManagerGone(DaemonUnreachable):
-    """One of several addresses has a daemon that was demoted, or has left the cluster."""
+    """One of several addresses has a daemon that does not manage, such as a locked one."""
 
     def __init__(self, address: DaemonAddress) -> None:
         super().__init__(address, "it is not a manager")

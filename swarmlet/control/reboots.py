@@ -27,6 +27,8 @@ class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
     interrupted: list[str] = []
     waiting: list[str] = []
     warnings: list[str] = []
+    #: The replicated services that cannot leave the node, or only without their data.
+    staying: set[str] = set()
     held: dict[str, list[int]] = {}
     serving: dict[str, int] = {}
     #: The services with fewer members than before the node's drain, and those of them that can
@@ -56,6 +58,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         is_gradual = not volumes.groups_of(view, here[0])
         if service.id in result.held or not _can_leave(view, nodes, here[0]):
             gap = "until the node is back"
+            result.staying.update(task.service_name for task in here if task.slot)
             refused = (task for task in here if not gate.stop(task))
             result.waiting += (planned_work.waiting_line(t, gate.waits_for) for t in refused)
         elif is_gradual and policy.start_first:
@@ -85,6 +88,7 @@ def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
             homes = enumerate(service.scaling.data_nodes, start=1)
             if slots := [slot for slot, home in homes if home == node.id and slot not in awake]:
                 result.held.setdefault(service.id, []).extend(slots)
+                result.staying.add(service.spec.name)
                 if not awake:
                     result.interrupted.append(f"{service.spec.name}, which cannot wake meanwhile")
 

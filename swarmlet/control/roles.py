@@ -116,11 +116,13 @@ def check_removal(node: Node, *, force: bool) -> None:
     if effective_role(node) is Role.MANAGER:
         raise FailedPrecondition(
             f"{_PRECONDITION}node {node.id} is a cluster manager and is a member of the raft "
-            "cluster. It must be demoted to worker before removal"
+            "cluster. It must be demoted to worker before removal",
+            advice="swarmlet node rm demotes a manager once it is Down; to take out one that runs: "
+            f"swarmlet node rm --uninstall {node.display_name}",
         )
     if node.status.state is NodeState.READY and not force:
         raise FailedPrecondition(
             f"{_PRECONDITION}node {node.id} is not down and can't be removed",
-            advice="run swarmlet leave on the node, then wait until swarmlet node ls shows it "
-            "as Down; --force removes the node at once, and its containers stop",
+            advice=f"swarmlet node rm --uninstall {node.display_name} takes it out; or run "
+            "swarmlet leave on it first; --force removes it at once, and its containers stop",
         )

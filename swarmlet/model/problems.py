@@ -80,7 +80,7 @@ _NEW_KINDS: Final = {
     ProblemKind.QUORUM_AT_RISK: (
         _WARNING,
         "one more lost manager costs the quorum",
-        "if lost for good: swarmlet node demote NODE, and promote another node",
+        "if lost for good: swarmlet node add --replace NODE USER@HOST",
     ),
     ProblemKind.RESTART_NEEDED: (
         _WARNING,

@@ -126,10 +126,7 @@ class StateDir:
         leftovers = self._leftovers()
         if not leftovers:
             return
-        first = (
-            "on another manager, run swarmlet node demote NODE, and swarmlet node rm NODE once "
-            "it is Down; then, on this machine, "
-        )
+        first = "on another manager, run swarmlet node rm NODE once it is Down; then, on this one, "
         raise Damaged(
             f"{self.root} has files of a cluster member ({', '.join(leftovers)}), but not its "
             f"identity: {self.identity.node} is missing",

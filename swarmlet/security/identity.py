@@ -108,7 +108,7 @@ def _decrypt_key(pem: str, passwords: Sequence[str]) -> str:
 #: The advice for the errors of :func:`identity_errors`.
 _RESTORE: Final = (
     "restore only this file from a backup; or, if there are other managers, run swarmlet node "
-    "demote NODE and swarmlet node rm NODE on one of them, then stop swarmletd here, remove its "
+    "rm NODE on one of them, then stop swarmletd here, remove its "
     "state directory, start swarmletd and join again"
 )
 

@@ -23,6 +23,7 @@ class Machine:
             config=root / "etc" / "swarmletd.toml",
             state=root / "state",
             socket=root / "run" / "swarmlet.sock",
+            remote=(root / "swarmletd.log", root / "versions"),
         )
         self.api = FakeApi()
         self.api.on("HEAD /_ping", None)

@@ -1,12 +1,14 @@
 """``unlock`` and ``unlock-key``: for autolock, which encrypts a manager's keys on its disk."""
 
 import sys
+from contextlib import suppress
 
 import click
 
 from swarmlet.api.core.messages import LOCKED
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import CliError
+from swarmlet.client.dial import DaemonAddress, DaemonUnreachable
 from swarmlet.runtime import console
 
 
@@ -45,12 +47,25 @@ def unlock_key(app: App, *, rotate: bool, quiet: bool) -> None:
 @click.command(epilog=example("sudo swarmlet unlock", "sudo swarmlet unlock < key.txt"))
 @pass_app
 def unlock(app: App) -> None:
-    """Unlock this manager after a restart. Asks for the key, or reads it from a pipe."""
+    """Unlock this manager after a restart. Asks for the key, or reads it from a pipe.
+
+    Of a context's managers, it unlocks the first that is locked.
+    """
     app.explained.add(LOCKED)
-    locked = app.swarm_info().get("LocalNodeState") == "locked"
+    addresses = app.addresses
+    locked = any(_is_locked(app, address) for address in addresses)
+    if not locked:
+        app.use_only(addresses)
     key = _prompt_for_key() if locked else ""  # else the daemon explains the refusal
     app.client_with_timeout(timeout=60.0).post("/swarm/unlock", {"UnlockKey": key})
     app.note("This manager is unlocked.")
+
+
+def _is_locked(app: App, address: DaemonAddress) -> bool:
+    app.use_only([address])
+    with suppress(DaemonUnreachable):
+        return bool(app.swarm_info().get("LocalNodeState") == "locked")
+    return False
 
 
 def _prompt_for_key() -> str:

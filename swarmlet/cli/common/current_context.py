@@ -1,6 +1,7 @@
 """Finds the saved context that commands use, and keeps its hosts to the cluster's managers."""
 
 import os
+from collections.abc import Mapping
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
@@ -15,27 +16,29 @@ def selected_context(app: App) -> contexts.Context | None:
     return None if name == contexts.DEFAULT else store.get(name)
 
 
-def uses_ssh(context: contexts.Context) -> bool:
-    return all(isinstance(address, SshAddress) for address in context.addresses)
+def save_machines(
+    context: contexts.Context, machines: Mapping[str, str], roles: Mapping[str, bool]
+) -> None:
+    """Store the logins of nodes. ``roles`` says of some logins whether they lead to a manager.
+
+    Managers become hosts of a context that uses ssh. Others stop being hosts, unless none remains.
+    """
+    uses_ssh = all(isinstance(address, SshAddress) for address in context.addresses)
+    urls = dict.fromkeys((*context.hosts, *(roles if uses_ssh else ())))
+    hosts = tuple(url for url in urls if roles.get(url, True))
+    changed = context._replace(hosts=hosts or context.hosts, machines=machines)
+    if changed != context:
+        contexts.open_context_store(os.environ).update(changed)
 
 
 def record_role(app: App, node_id: str, role: str | None) -> None:
-    """Keep the hosts of the context in use to managers. ``role`` is None for a removed node.
-
-    Commands go to the first host that answers, even if it is a worker or in another cluster by now.
-    """
+    """Keep the hosts of the context in use to managers. ``role`` is None for a removed node."""
     try:
         context = selected_context(app)
-        if context is None or node_id not in context.machines:
-            return
-        others = {key: url for key, url in context.machines.items() if key != node_id}
-        unused = {context.machines[node_id]} - set(others.values())
-        hosts = tuple(url for url in context.hosts if url not in unused)
-        if role == "manager":
-            hosts = (*hosts, *unused) if uses_ssh(context) else context.hosts
-        changed = context._replace(
-            hosts=hosts or context.hosts, machines=context.machines if role else others
-        )
-        contexts.open_context_store(os.environ).update(changed)
+        if context and (url := context.machines.get(node_id)):
+            others = {key: other for key, other in context.machines.items() if key != node_id}
+            is_manager = role == "manager"
+            roles = {url: is_manager} if is_manager or url not in others.values() else {}
+            save_machines(context, context.machines if role else others, roles)
     except CliError as error:
         app.warn(f"the context was not updated: {error.message}")

@@ -6,12 +6,14 @@ from contextlib import closing, contextmanager, suppress
 from ipaddress import IPv4Interface
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from swarmlet import __version__
 from swarmlet.cli.app import App
 from swarmlet.cli.common import current_context
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, CliError, DidNotConverge
-from swarmlet.cli.machines import saved_context, ssh
+from swarmlet.cli.machines import removal, saved_context, ssh
 from swarmlet.cli.machines.core import network, plan
 from swarmlet.cli.machines.core.facts import DeviceAddress
 from swarmlet.cli.machines.machine import (
@@ -21,11 +23,14 @@ from swarmlet.cli.machines.machine import (
     parse_nodes,
     run_on_each,
 )
+from swarmlet.cli.node.change import edit_node, set_spec
+from swarmlet.cli.node.show import resolve_node
 from swarmlet.client.api import Client, Json
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import WARNING
 from swarmlet.model import encryption
 from swarmlet.model.paths import is_public
+from swarmlet.model.reboots import PROGRESS
 
 #: Seconds for a node that has joined to be ready and to pass its checks.
 _READY_WITHIN: Final = 60.0
@@ -97,25 +102,52 @@ def set_up_cluster(app: App, destinations: Sequence[str], options: ClusterOption
     app.note(f"Next: swarmlet {step}")
 
 
-def add_nodes(app: App, destinations: Sequence[str], *, as_managers: bool) -> None:
+def add_nodes(
+    app: App, destinations: Sequence[str], *, as_managers: bool, replaced: str | None, force: bool
+) -> None:
+    """Join machines, also removed ones. One machine may take the place of the node ``replaced``."""
+    read = app.client.get
     with _enrolling(app, destinations) as run:
-        nodes = parse_nodes(app.client.get("/nodes"))
-        _check_version(app, app.client.get)
+        nodes = parse_nodes(read("/nodes"))
+        _check_version(app, read)
         run.inspect()
-        run.check(app.client.get, nodes)
-        run.check_reach(app.client.get, nodes)
+        old = plan.find_replaced(replaced, run.machines[0].node, nodes) if replaced else None
+        run.find_removed(nodes)
+        run.check(read, [node for node in nodes if node != old])
+        run.check_reach(read, nodes)
+        if old:
+            removal.check_losses(app, old, force=force)
+        elif replaced:
+            app.note(f"There is no other node {replaced}, so none is removed.")
         run.install()
-        run.join(app.client.get, run.new if as_managers else [], {})
-        run.verify(app.client.get)
+        run.join(read, run.new if as_managers else [], {})
+        run.verify(read)
         if context := current_context.selected_context(app):
             saved_context.remember(context, run.machines)
-    nodes = parse_nodes(app.client.get("/nodes"))
-    managers = sum(bool(node.manager_address) for node in nodes)
-    app.note(
-        f"\nThe cluster has {count_of(len(nodes), 'node')}, with {count_of(managers, 'manager')}."
-    )
-    if managers < 3 <= len(nodes):
+        if old:
+            run.outcome = _INCOMPLETE
+            _take_place(app, run.machines[0], old, force=force)
+    nodes = parse_nodes(read("/nodes"))
+    app.note(f"\nWith {count_of(len(nodes), 'node')}, {plan.describe_quorum(nodes)}.")
+    if sum(bool(node.manager_address) for node in nodes) < 3 <= len(nodes):
         app.note("With three managers, one may fail: swarmlet node promote NODE")
+
+
+def _take_place(app: App, machine: Machine, old: plan.ClusterNode, *, force: bool) -> None:
+    """Give a new node the labels and the role of an old one, then remove the old one."""
+    former = resolve_node(app, old.id)["Spec"]
+    labels = {k: v for k, v in (former.get("Labels") or {}).items() if k != PROGRESS.name}
+
+    def inherit(spec: Json) -> bool:
+        spec["Labels"] = labels | (spec.get("Labels") or {})
+        return True
+
+    edit_node(app, machine.node.node_id, inherit)
+    if former["Role"] == "manager":
+        set_spec(app, machine.node.node_id, "Role", "manager")
+        set_spec(app, old.id, "Role", "worker")
+    removal.delete_node(app, old, force=force)
+    machine.report(f"has the role and the labels of {old.hostname}, which was removed")
 
 
 def _find_manager(machines: Sequence[Machine]) -> Machine:
@@ -245,6 +277,20 @@ class Enrolment:
             )
         machine.refuse(plan.obstacles(machine.node, has_packages=False), "cannot be a node")
 
+    def find_removed(self, nodes: Sequence[plan.ClusterNode]) -> None:
+        """Count machines as new that were removed from this cluster, whose managers they know."""
+        ids = {node.id for node in nodes}
+        for machine in self.machines:
+            if machine.node.is_member and machine.node.node_id not in ids:
+                managers = machine.call_api("GET", "/info")["Swarm"]["RemoteManagers"] or ()
+                if ids & {manager["NodeID"] for manager in managers}:
+                    self.app.warn(
+                        f"{machine.name} was removed from this cluster, and joins as a new node: "
+                        "its tasks, logs and pushed images are deleted, its volumes stay"
+                    )
+                    machine.node = replace(machine.node, is_member=False)
+                    self.new.append(machine)
+
     def check(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
         """Refuse machines that cannot join a cluster with these nodes, or with none yet."""
         if nodes:
@@ -292,6 +338,8 @@ class Enrolment:
         self._on_each(self.machines, lambda m: self._install(m) if m in self.new else m.complete())
 
     def _install(self, machine: Machine) -> None:
+        if machine.node.node_id:  # it was removed from this cluster
+            machine.call_api("POST", "/swarm/leave?force=1")
         failure = machine.install_packages()
         problems = plan.obstacles(machine.check(), has_packages=True)
         machine.refuse(problems, "cannot be a node", failure)

@@ -17,7 +17,7 @@ from swarmlet.cli.errors import CliError, PartialFailure, render_error
 from swarmlet.cli.machines import bundle, ssh
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts, parse_system_facts
 from swarmlet.cli.machines.core.plan import ClusterNode, is_newer
-from swarmlet.cli.machines.remote.versions import VERSIONS
+from swarmlet.cli.system.install import VERSIONS
 from swarmlet.client.api import Json
 from swarmlet.client.dial import SshAddress
 from swarmlet.errors import SwarmletError

@@ -23,7 +23,7 @@ from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run_on_each
 from swarmlet.cli.machines.rolling_upgrade import CONTINUE, PAUSE, wait_until_up
 from swarmlet.cli.machines.ssh import LoginFailed, last_line
-from swarmlet.cli.node.change import edit_node, wait_until_drained
+from swarmlet.cli.node.change import edit_node, node_report, wait_until_drained
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.errors import SwarmletError
@@ -62,7 +62,7 @@ class RollingReboot:
         self._wanted: list[ClusterNode] = []
         self._pending: list[ClusterNode] = []
         self._skipped: set[str] = set()
-        self._hostnames: list[str] = []
+        self._nodes: list[ClusterNode] = []
         self._unlock_key = ""
         #: What a stop at this moment leaves behind.
         self._state = ""
@@ -72,8 +72,7 @@ class RollingReboot:
         app = self._app
         named = {resolve_node(app, name)["ID"] for name in names}
         self._skipped = {resolve_node(app, name)["ID"] for name in skip}
-        nodes = parse_nodes(app.client.get("/nodes"))
-        self._hostnames = [node.hostname for node in nodes]
+        nodes = self._nodes = parse_nodes(app.client.get("/nodes"))
         chosen = (named or {node.id for node in nodes}) - self._skipped
         self._wanted = [node for node in nodes if node.id in chosen]
         self._pending = [node for node in self._wanted if not _is_done(node)]
@@ -193,8 +192,7 @@ class RollingReboot:
             self._state = drained
             machine.report("draining", done=False)
             self._record(node, turn, "drain")
-            name = node.id if self._hostnames.count(node.hostname) > 1 else node.hostname
-            wait_until_drained(self._app, name, self._limit)
+            wait_until_drained(self._app, plan.unique_name(node, self._nodes), self._limit)
             self._wait_for(node, machine, "Moving")
             if self._command:
                 machine.report(f"running {self._command}", done=False)
@@ -308,8 +306,7 @@ class RollingReboot:
         return self._unlock_key
 
     def _outlook(self, node: ClusterNode) -> Json:
-        path = f"/swarmlet/nodes/{quote_segment(node.id)}/reboot"
-        if (outlook := self._app.client.find(path)) is None:
+        if not (outlook := node_report(self._app, node.id, "reboot")):
             resolve_node(self._app, node.id)
             raise CliError("this manager is too old for that", advice="run swarmlet upgrade first")
         return outlook

@@ -33,14 +33,7 @@ def remember(context: contexts.Context, machines: Sequence[Machine]) -> None:
     """Store how nodes are reached. A context that uses ssh also gets the managers as hosts."""
     machines = [machine for machine in machines if "-J" not in machine.options]
     known = {**context.machines, **{machine.node.node_id: machine.url for machine in machines}}
-    hosts = context.hosts
-    if current_context.uses_ssh(context):
-        managers = [m.url for m in machines if m.node.is_manager]
-        workers = {m.url for m in machines if not m.node.is_manager}
-        hosts = tuple(dict.fromkeys(url for url in (*hosts, *managers) if url not in workers))
-    changed = context._replace(hosts=hosts or context.hosts, machines=known)
-    if changed != context:
-        contexts.open_context_store(os.environ).update(changed)
+    current_context.save_machines(context, known, {m.url: m.node.is_manager for m in machines})
 
 
 def save_and_use(app: App, name: str, machines: Sequence[Machine]) -> None:

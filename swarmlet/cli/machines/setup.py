@@ -5,6 +5,8 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import NODE
+from swarmlet.cli.errors import UsageError
 from swarmlet.cli.machines.enrolment import ClusterOptions, add_nodes, set_up_cluster
 from swarmlet.client.api import Json
 
@@ -52,16 +54,21 @@ def setup(app: App, /, machine: tuple[str, ...], **options: Json) -> None:
     set_up_cluster(app, machine, ClusterOptions(**options))
 
 
-@click.command(
-    epilog=example("swarmlet node add root@d", "swarmlet node add --manager root@e root@f")
-)
+@click.command(epilog=example("swarmlet node add root@d", "swarmlet node add --replace a root@e"))
 @click.option("--manager", is_flag=True, help="Join as managers, not as workers.")
+@click.option("--replace", type=NODE, help="Take the role and labels of a lost node; remove it.")
+@click.option("-f", "--force", is_flag=True, help="Also if the lost node has the only data.")
 @_MACHINES
 @pass_app
-def add(app: App, machine: tuple[str, ...], *, manager: bool) -> None:
+def add(
+    app: App, machine: tuple[str, ...], *, manager: bool, replace: str | None, force: bool
+) -> None:
     """Install this version on machines over ssh, and join them to the cluster.
 
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. All machines are
-    checked before any is changed. Repeat the command to finish an interrupted run.
+    checked before any is changed. A machine that was removed from this cluster joins as a new
+    node, and keeps its volumes. Repeat the command to finish an interrupted run.
     """
-    add_nodes(app, machine, as_managers=manager)
+    if replace == "" or (len(machine) > 1 if replace else force):
+        raise UsageError("--replace needs a node and takes one machine, and --force needs it")
+    add_nodes(app, machine, as_managers=manager, replaced=replace, force=force)

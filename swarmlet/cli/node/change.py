@@ -1,7 +1,7 @@
-"""``node update``, ``promote``, ``demote``, ``lead``, ``drain``, ``activate`` and ``rm``."""
+"""``node update``, ``promote``, ``demote``, ``lead``, ``drain`` and ``activate``."""
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Callable
+from typing import Final
 
 import click
 
@@ -12,7 +12,6 @@ from swarmlet.cli.common.labels import warn_of_ignored_labels
 from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
-from swarmlet.cli.common.removal import note_removal
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
@@ -60,48 +59,39 @@ def update(app: App, /, node: str, **given: Json) -> None:
     for label in given["label_add"]:
         if not label.partition("=")[0]:
             raise BadValue(f"--label-add {label!r}: a label is written KEY=VALUE")
+    added = {k: v for k, _, v in (label.partition("=") for label in given["label_add"])}
 
     def edit(spec: Json) -> bool:
-        _edit(spec, given)
+        kept = {k: v for k, v in (spec.get("Labels") or {}).items() if k not in given["label_rm"]}
+        spec["Labels"] = kept | added
+        spec["Availability"] = given["availability"] or spec["Availability"]
+        spec["Role"] = given["role"] or spec["Role"]
         return True
 
     if given["availability"] == "drain":
         _warn_of_drain(app, node)
     edit_node(app, node, edit)
-    warn_of_ignored_labels(app, [label.partition("=")[0] for label in given["label_add"]], "node")
+    warn_of_ignored_labels(app, list(added), "node")
     app.out(node)
 
 
-def _edit(spec: Json, options: Mapping[str, Any]) -> None:
-    labels = dict(spec.get("Labels") or {})
-    for key in options["label_rm"]:
-        labels.pop(key, None)
-    labels |= {k: v for k, _, v in (label.partition("=") for label in options["label_add"])}
-    spec["Labels"] = labels
-    if options["availability"]:
-        spec["Availability"] = options["availability"]
-    if options["role"]:
-        spec["Role"] = options["role"]
+def set_spec(app: App, name: str, key: str, value: str) -> bool:
+    """Set a node's ``Role`` or ``Availability``; returns whether it had another one."""
+    has_changed = False
 
-
-def _set(key: str, value: str) -> Callable[[Json], bool]:
     def edit(spec: Json) -> bool:
-        before, spec[key] = spec.get(key), value
-        return bool(before != value)
+        nonlocal has_changed
+        has_changed, spec[key] = spec.get(key) != value, value
+        return has_changed or key == "Role"  # the daemon then waits for an earlier change too
 
-    return edit
+    edit_node(app, name, edit)
+    return has_changed
 
 
 def _role(app: App, names: tuple[str, ...], role: str) -> None:
     def set_role(name: str) -> None:
-        changes: list[bool] = []
-
-        def edit(spec: Json) -> bool:
-            changes.append(_set("Role", role)(spec))
-            return True  # always send: the daemon then waits for an earlier role change too
-
-        edit_node(app, name, edit)
-        app.out(f"Node {name} {'is now' if changes[-1] else 'was already'} a {role}.")
+        has_changed = set_spec(app, name, "Role", role)
+        app.out(f"Node {name} {'is now' if has_changed else 'was already'} a {role}.")
 
     for_each_name(app, names, set_role)
 
@@ -142,7 +132,7 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
     def drain_node(name: str) -> None:
         _warn_of_drain(app, name, waits=wait)
-        edit_node(app, name, _set("Availability", "drain"))
+        set_spec(app, name, "Availability", "drain")
         if wait:
             wait_until_drained(app, name, limit)
         app.out(f"Node {name} is {'empty' if wait else 'draining'}.")
@@ -152,30 +142,9 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
 def wait_until_drained(app: App, name: str, limit: float | None) -> None:
     """Wait until a drained node runs no tasks, and others have its volumes and images."""
-    _wait_empty(app, name, limit)
-    _require_last_copies(app, name)
-    _wait_for_image_copies(app, name, limit)
-
-
-def drain_budgets(app: App, node_id: str) -> Json:
-    """Fetch the lines of what a drain is ``Waiting`` for, and its ``Warnings``."""
-    found = app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/budgets")
-    return found or {"Waiting": [], "Warnings": []}
-
-
-def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
-    budgets = drain_budgets(app, resolve_node(app, name)["ID"])
-    for line in budgets["Warnings"] + ([] if waits else budgets["Waiting"]):
-        app.warn(one_line(line))
-
-
-def volume_losses(app: App, node_id: str) -> list[Json]:
-    """Fetch the volumes whose data only this node has; none from an older manager."""
-    return list(app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/volume-losses") or ())
-
-
-def _require_last_copies(app: App, name: str) -> None:
-    for loss in volume_losses(app, resolve_node(app, name)["ID"]):
+    node_id = resolve_node(app, name)["ID"]
+    _wait_empty(app, name, node_id, limit)
+    for loss in node_report(app, node_id, "volume-losses"):
         if loss["LastCopyFailed"]:
             raise DidNotConverge(
                 f"{name} runs no tasks, but {loss['Message']}; "
@@ -183,14 +152,25 @@ def _require_last_copies(app: App, name: str) -> None:
                 advice=f"keep the disk of {name}: the tasks wait for it, and no copy takes over",
             )
         app.warn(f"{loss['Message']}; it stays there")
+    _wait_for_image_copies(app, name, node_id, limit)
 
 
-def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
+def node_report(app: App, node_id: str, topic: str) -> Json:
+    """Fetch ``/swarmlet/nodes/ID/TOPIC``. The answer of a manager that is too old is empty."""
+    return app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/{topic}") or {}
+
+
+def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
+    budgets = node_report(app, resolve_node(app, name)["ID"], "budgets")
+    for line in budgets.get("Warnings", []) + ([] if waits else budgets.get("Waiting", [])):
+        app.warn(line)
+
+
+def _wait_for_image_copies(app: App, name: str, node_id: str, limit: float | None) -> None:
     """Wait until the images stored on a drained node have been copied to active nodes."""
-    path = f"/swarmlet/nodes/{quote_segment(resolve_node(app, name)['ID'])}/image-copies"
     start = app.monotonic()
     with app.note_if_slow(f"{name}: copying its images to other nodes"):
-        while (progress := app.client.find(path) or {}).get("Pending"):
+        while (progress := node_report(app, node_id, "image-copies")).get("Pending"):
             if limit is not None and app.monotonic() - start > limit:
                 raise DidNotConverge(
                     f"{name} runs no tasks, but its images are still being copied",
@@ -205,62 +185,45 @@ def _wait_for_image_copies(app: App, name: str, limit: float | None) -> None:
         app.warn(progress["Problem"])
 
 
-def _wait_empty(app: App, name: str, limit: float | None) -> None:
-    node_id = resolve_node(app, name)["ID"]
-    shown: set[str] = set()
+def _wait_empty(app: App, name: str, node_id: str, limit: float | None) -> None:
+    moved: set[str] = set()
     held: list[str] = []
-    poller, left, last_up = polling.RetryingPoller(app, app.note), 1, app.monotonic()
+    start = last_up = app.monotonic()
+    before = 0
 
-    def require_up() -> None:
-        """Raise DidNotConverge if the node stays down, since its drain could never finish."""
-        nonlocal last_up
-        if resolve_node(app, node_id)["Status"]["State"] != "down":
+    def read() -> tuple[ApiNode, int, Json, Json]:
+        node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
+        count = sum(task.status.state in LIVE for task in node_tasks)
+        # The last changes of a volume are copied after its tasks have stopped.
+        moving = node_report(app, node_id, "moving-volumes")
+        waiting = node_report(app, node_id, "budgets").get("Waiting", []) if count else []
+        return decode(resolve_node(app, node_id), ApiNode), count or len(moving), moving, waiting
+
+    for node, left, moving, waiting in polling.poll(app, read):
+        for line in (line for line in (*moving, *waiting) if line not in {*moved, *held}):
+            app.note(one_line(line))
+        moved.update(moving)
+        held = waiting
+        if not left:
+            return
+        # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
+        if not moved and node_condition(node) is NodeCondition.SHUT_DOWN:
+            app.note(f"{name} has left the cluster or shut down")
+            return
+        if left != before:
+            app.note(f"{name}: {count_of(before := left, 'task')} still running")
+        if limit is not None and app.monotonic() - start > limit:
+            raise DidNotConverge(
+                "; ".join((f"{name} still runs {left} tasks", *map(one_line, held[:1]))),
+                advice=f"swarmlet node ps {name}",
+            )
+        if node.status.state != "down":
             last_up = app.monotonic()
-        elif app.monotonic() - last_up > polling.SILENCE:
+        elif limit is None and app.monotonic() - last_up > polling.SILENCE:
             raise DidNotConverge(
                 f"{name} is drained, but it is down and its tasks may still run there",
                 advice=f"start it again, or switch it off and run swarmlet node rm {name}",
             )
-
-    def live() -> int:
-        node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
-        count = sum(task.status.state in LIVE for task in node_tasks)
-        # The last changes of a volume are copied after its tasks have stopped.
-        moving = app.client.find(f"/swarmlet/nodes/{node_id}/moving-volumes") or ()
-        known = shown.union(held)
-        held[:] = drain_budgets(app, node_id)["Waiting"] if count else ()
-        for line in (line for line in (*moving, *held) if line not in known):
-            app.note(one_line(line))
-        shown.update(moving)
-        # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
-        if (
-            count
-            and not shown
-            and node_condition(decode(resolve_node(app, node_id), ApiNode))
-            is NodeCondition.SHUT_DOWN
-        ):
-            app.note(f"{name} has left the cluster or shut down")
-            return 0
-        if (count or moving) and limit is None:
-            require_up()
-        return count or len(moving)
-
-    def last_known() -> int:
-        nonlocal left
-        if (count := poller.poll(live)) is not None:
-            left = count
-        return left
-
-    polling.wait_until_gone(
-        app,
-        last_known,
-        describe=lambda remaining: f"{name}: {count_of(remaining, 'task')} still running",
-        late=lambda remaining: DidNotConverge(
-            "; ".join((f"{name} still runs {remaining} tasks", *map(one_line, held[:1]))),
-            advice=f"swarmlet node ps {name}",
-        ),
-        limit=limit,
-    )
 
 
 #: States of a task that has a container, or soon will.
@@ -274,29 +237,7 @@ def activate(app: App, node: tuple[str, ...]) -> None:
     """Let drained or paused nodes run new tasks again."""
 
     def activate_node(name: str) -> None:
-        edit_node(app, name, _set("Availability", "active"))
+        set_spec(app, name, "Availability", "active")
         app.out(f"Node {name} is active.")
 
     for_each_name(app, node, activate_node)
-
-
-@click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --force wrk-2"))
-@NODES
-@click.option("-f", "--force", is_flag=True, help="Also if it is not down, or has the only data.")
-@pass_app
-def rm(app: App, node: tuple[str, ...], *, force: bool) -> None:
-    """Remove nodes from the cluster that have left or are down."""
-
-    def remove(name: str) -> None:
-        found = decode(resolve_node(app, name), ApiNode)
-        losses = volume_losses(app, found.id) if force else []
-        answer = app.client.delete(f"/nodes/{quote_segment(found.id)}", {"force": str(int(force))})
-        for warning in (answer or {}).get("Warnings", ()):
-            app.warn(warning)
-        for loss in losses:
-            app.warn(f"{loss['Message']}; that data is no longer in the cluster")
-        app.out(name)
-        note_removal(app, "node", name, found.name, found.id)
-        current_context.record_role(app, found.id, None)
-
-    for_each_name(app, node, remove)

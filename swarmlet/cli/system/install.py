@@ -19,12 +19,25 @@ from swarmlet.cli.cluster.membership import FORMING
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
-from swarmlet.client.api import Client, DaemonUnreachable, SocketDenied
+from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit
 from swarmlet.runtime import systemd
 
 #: The file name that swarmlet's own symlinks point to. Other links are never touched.
 _PROGRAM: Final = "swarmlet"
+
+#: The programs that ``setup`` installs. Not below /opt/swarmlet, which may be a checkout.
+VERSIONS: Final = Path("/opt/swarmlet-versions")
+
+#: The second is for systems such as Red Hat's, where sudo's PATH lacks the first.
+LINKS: Final = (Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM))
+
+#: The files of a daemon without systemd, and of ``node reboot``.
+_LEFT_BY_SSH: Final = (
+    "/var/log/swarmletd.log",
+    "/var/log/swarmlet-reboot.log",
+    "/run/swarmlet-reboot.lock",
+)
 
 #: This directory exists only while systemd runs, so not while a disk image is prepared.
 _BOOTED: Final = Path("/run/systemd/system")
@@ -35,7 +48,7 @@ class InstallPaths(NamedTuple):
 
     One of the ``links`` points to the program. ``manual`` is the main man page, in the folder of
     the others. ``settings`` is the sysctl file of ``doctor --fix``. ``config`` is the daemon's
-    configuration file, which ``uninstall`` keeps.
+    configuration file, which ``uninstall`` keeps. ``remote`` is what commands leave over ssh.
     """
 
     unit: Path
@@ -46,6 +59,7 @@ class InstallPaths(NamedTuple):
     config: Path
     state: Path
     socket: Path
+    remote: tuple[Path, ...] = ()
 
     @property
     def member(self) -> Path:
@@ -57,7 +71,9 @@ class InstallPaths(NamedTuple):
         links = (link for link in self.links if is_swarmlet_link(link))
         files = (self.unit, self.manual, *self.completions.values(), self.settings)
         yield from links
-        yield from (path for path in (*files, self.state, self.socket) if path.exists())
+        yield from (
+            path for path in (*files, self.state, self.socket, *self.remote) if path.exists()
+        )
 
     def man_pages(self) -> Iterator[Path]:
         yield from self.manual.parent.glob(f"{self.manual.stem}.1")
@@ -75,8 +91,7 @@ def local_install_paths() -> InstallPaths:
     shared = Path("/usr/local/share")
     return InstallPaths(
         unit=systemd.FILE,
-        # The second is for systems such as Red Hat's, where sudo's PATH lacks the first.
-        links=(Path("/usr/local/bin", _PROGRAM), Path("/usr/bin", _PROGRAM)),
+        links=LINKS,
         manual=shared / "man/man1/swarmlet.1",
         completions={
             "bash": shared / "bash-completion/completions/swarmlet",
@@ -87,6 +102,7 @@ def local_install_paths() -> InstallPaths:
         config=config.DEFAULT_FILE,
         state=Path(settings.state_dir),
         socket=Path(settings.socket),
+        remote=(*map(Path, _LEFT_BY_SSH), VERSIONS),
     )
 
 
@@ -110,6 +126,21 @@ def systemctl(*words: str) -> None:
         return  # a unit without a service manager does nothing
     if done.returncode != 0:
         raise CliError(f"systemctl {' '.join(words)} failed", why=done.stderr.strip())
+
+
+def _node_id(paths: InstallPaths) -> str | None:
+    """Ask the daemon for its node ID, which is "" outside a cluster; None if it does not answer."""
+    try:
+        return Client(paths.socket).node_id()
+    except DaemonUnreachable:
+        return None
+
+
+def _refuse_other_daemon(paths: InstallPaths) -> None:
+    if _node_id(paths) is not None:
+        raise CliError(
+            "a daemon runs that systemd did not start", advice="stop it, then repeat the command"
+        )
 
 
 def require_local_host(app: App, command: str, socket: Path) -> None:
@@ -210,14 +241,8 @@ class Installer:
             pass
         else:
             return True
-        try:
-            Client(self._paths.socket).node_id()
-        except DaemonUnreachable:
-            return False
-        raise CliError(
-            "a daemon already runs that systemd did not start",
-            advice="stop it, then repeat the command",
-        )
+        _refuse_other_daemon(self._paths)
+        return False
 
     def _write_unit(self) -> None:
         config = self._paths.config
@@ -265,7 +290,7 @@ class Installer:
 
 # --- uninstall ----------------------------------------------------------------------------------
 # The daemon removes its kernel and engine objects when the node leaves its cluster. That leaves the
-# unit, a link and empty directories to remove. The program itself stays.
+# unit, a link and empty directories to remove, and the program if ``setup`` installed it.
 
 #: Seconds between pings of a daemon that was started only to leave its cluster.
 _POLL_INTERVAL: Final = 0.5
@@ -281,7 +306,8 @@ _START: Final = 60.0
 def uninstall(app: App, *, force: bool, yes: bool) -> None:
     """Remove swarmlet from this machine: its service, link, state and network settings.
 
-    The Docker Engine, its volumes and images, and containers outside the cluster stay.
+    A program that setup installed goes too. The Docker Engine, its volumes and images, and
+    containers outside the cluster stay. From another computer, use node rm --uninstall.
     """
     if os.geteuid() != 0:
         raise NotConfirmed("only root can remove swarmlet", advice="sudo swarmlet uninstall")
@@ -305,7 +331,8 @@ class Uninstaller:
         if not installed:
             self._app.note("There is nothing to remove on this machine.")
             return
-        member = self._is_member()
+        node_id = _node_id(paths)
+        member = paths.member.exists() if node_id is None else bool(node_id)
         if member and not force:
             raise NotConfirmed(
                 "this node is in a cluster",
@@ -322,18 +349,6 @@ class Uninstaller:
         if member:
             self._app.note("The managers still list the node: run swarmlet node rm on one of them.")
 
-    def _daemon(self) -> Client:
-        """Return a new API client; a reused one would return a stale, cached node ID."""
-        return Client(self._paths.socket, timeout=FORMING)
-
-    def _is_member(self) -> bool:
-        try:
-            return bool(self._daemon().node_id())
-        except SocketDenied:
-            raise
-        except DaemonUnreachable:
-            return self._paths.member.exists()
-
     def _print_plan(self, installed: list[str], *, member: bool) -> None:
         note = self._app.note
         note("This removes from this machine:\n")
@@ -343,29 +358,23 @@ class Uninstaller:
         for path in installed:
             note(f"    {path}")
         note("\nThe engine, volumes, images, other containers and /etc/swarmlet stay.")
-        note(f"The program stays in {sys.prefix}.\n")
+        if not Path(sys.prefix).is_relative_to(VERSIONS):
+            note(f"The program stays in {sys.prefix}.\n")
 
     def _leave(self) -> None:
         """Leave the cluster through the daemon, which undoes its kernel and engine changes."""
-        if not self._answers() and self._paths.unit.exists():
+        if _node_id(self._paths) is None and self._paths.unit.exists():
             self._manage("start", self._paths.unit.name)
             limit = self._app.monotonic() + _START
-            while not self._answers() and self._app.monotonic() < limit:
+            while _node_id(self._paths) is None and self._app.monotonic() < limit:
                 self._app.sleep(_POLL_INTERVAL)
-        if not self._answers():
+        if _node_id(self._paths) is None:
             raise CliError(
                 "the daemon does not run, but this node needs it to leave its cluster",
                 advice="start it (sudo swarmlet daemon) and repeat the command; if it does not "
                 f"start, remove {self._paths.state}, repeat the command, and reboot",
             )
-        self._daemon().post("/swarm/leave", query={"force": "1"})
-
-    def _answers(self) -> bool:
-        try:
-            self._daemon().node_id()
-        except DaemonUnreachable:
-            return False
-        return True
+        Client(self._paths.socket, timeout=FORMING).post("/swarm/leave", query={"force": "1"})
 
     def _stop(self) -> None:
         unit = self._paths.unit
@@ -373,11 +382,7 @@ class Uninstaller:
             self._manage("disable", "--now", unit.name)
             unit.unlink()
             self._manage("daemon-reload")
-        if self._answers():
-            raise CliError(
-                "a daemon still runs that systemd did not start",
-                advice="stop it, then repeat the command",
-            )
+        _refuse_other_daemon(self._paths)
 
     def _remove(self) -> None:
         paths = self._paths
@@ -386,8 +391,10 @@ class Uninstaller:
         for page in paths.man_pages():
             page.unlink()
         for path in paths.existing():
-            if path.is_dir():
+            if path == paths.state:
                 _remove_empty(path)
+            elif path.is_dir():
+                shutil.rmtree(path)
             else:
                 path.unlink()
         _remove_empty(paths.socket.parent)

@@ -259,6 +259,14 @@ async def await_hand_over(call: ApiCall) -> ApiResponse:
     return ApiResponse({"Pending": pending, "Problem": problem, "Failed": failed})
 
 
+async def list_losses(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/image-losses``: the pushed images that no other node has."""
+    node = lookup.find_node(view := await fresh_view(call), call.params["id"])
+    lost = image_holders.last_copies(view, node.id)
+    message = image_holders.describe_loss(view, node.id, lost)
+    return ApiResponse([{"Message": message}] if lost else [])
+
+
 async def remove_node(call: ApiCall) -> ApiResponse:
     """``DELETE /nodes/{id}``: the core route, but a forced removal first copies images away."""
     node = lookup.find_node(await fresh_view(call), call.params["id"])
@@ -283,6 +291,7 @@ async def _hand_over(call: ApiCall, node: Node) -> list[str]:
 ROUTES: Final = routes(
     ("GET", "/distribution/{name}/json", DEPLOY, inspect_distribution),
     ("GET", "/swarmlet/nodes/{id}/image-copies", ADMIN, await_hand_over),
+    ("GET", "/swarmlet/nodes/{id}/image-losses", ADMIN, list_losses),
     ("GET", "/swarmlet/images", VIEW, list_images),
     ("GET", "/swarmlet/images/usage", VIEW_ALL, get_usage),
     ("POST", "/swarmlet/images/login", ADMIN, get_login),

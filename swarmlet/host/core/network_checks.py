@@ -109,8 +109,6 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
         fix = f"allow tcp from {node.addr or node.name} to the managers' ports"
         return CheckResult(node.name, CONTROL, PROBLEM, detail, fix)
     lost = f"swarmlet node rm {reference}"
-    if node.manager:  # its removal is refused otherwise
-        lost = f"swarmlet node demote {reference} && {lost}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
     return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", _unlock(node) + fix)
 

@@ -310,7 +310,7 @@ def test_errors_of_ssh_and_of_the_remote_side_are_shown(anywhere, tmp_path, ssh,
     assert "there is no ssh on this machine" in _over_ssh(anywhere, tmp_path, "service", "ls").err
 
 
-@pytest.mark.parametrize("state", ["active/worker", "inactive"])
+@pytest.mark.parametrize("state", ["active/worker", "inactive", "locked", "error"])
 def test_a_context_passes_over_a_host_that_is_no_longer_a_manager(
     anywhere, lab, ssh, tmp_path, state
 ):
@@ -326,6 +326,24 @@ def test_a_context_passes_over_a_host_that_is_no_longer_a_manager(
             anywhere("--context", "with", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
         )
         assert "not a swarm manager" in anywhere("--context", "without", "service", "ls").err
+
+
+def test_a_context_begins_with_the_manager_that_answered_last(anywhere, lab, tmp_path):
+    hosts = [f"unix://{tmp_path}/{name}.sock" for name in ("down", "lab")]
+    anywhere("context", "create", "prod", *hosts)
+    assert anywhere("--context", "prod", "service", "ls").status == 0
+    assert json.loads(anywhere("context", "inspect", "prod").out)[0]["Hosts"] == hosts[::-1]
+
+
+def test_unlock_finds_the_locked_manager_of_a_context(anywhere, lab, tmp_path):
+    locked = FakeApi()
+    lab.on("GET /info", {"Swarm": {"LocalNodeState": "active"}})
+    locked.on("GET /info", {"Swarm": {"LocalNodeState": "locked"}})
+    locked.on("POST /swarm/unlock", None)
+    hosts = [f"unix://{tmp_path}/{name}.sock" for name in ("down", "lab", "locked")]
+    anywhere("context", "create", "prod", *hosts)
+    with serve(locked, tmp_path / "locked.sock"):
+        assert anywhere("--context", "prod", "unlock").status == 0
 
 
 def test_a_remote_user_who_may_not_open_the_socket_gets_the_host_with_sudo(anywhere, ssh, tmp_path):

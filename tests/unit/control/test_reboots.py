@@ -62,6 +62,8 @@ class Cluster(PlacementWorld):
 def test_the_plan_names_a_service_if_and_only_if_the_drain_interrupts_it(service, spare, gap):
     world = Cluster(service, spare=spare)
     assert world.outlook().interrupted == ([f"name-web, {gap}"] if gap else [])
+    is_bound = gap == "until the node is back" and service.spec.mode.replicated is not None
+    assert world.outlook().staying == ({"name-web"} if is_bound else set())
     world.begin()
     counts, do = [], world.do
     world.do = lambda *commands: (do(*commands), counts.append(len(world.places())))[0]

@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.host.core.checks import HostCheckResult
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.model.reboots import Reboot
@@ -93,12 +93,12 @@ def check_own_disks(machines: Mapping[str, SystemFacts]) -> None:
 def check_joinable(
     name: str, hostname: str, facts: NodeFacts, nodes: Sequence[ClusterNode]
 ) -> None:
-    """Refuse a machine of another cluster, and a new one with the host name of a node."""
+    """Refuse a machine that these nodes do not include, and a new one with a node's host name."""
     if facts.is_member and facts.node_id not in {node.id for node in nodes}:
         raise FailedPrecondition(
-            f"{name} is a node of another cluster",
-            advice=f"to take it out of that cluster, run sudo swarmlet leave on {name}; to add "
-            "machines to that cluster, use swarmlet node add",
+            f"{name} is a node of another cluster, or was removed from its cluster",
+            advice=f"to end its tasks and delete its state, run sudo swarmlet leave --force on "
+            f"{name}; to add machines to that cluster, use swarmlet node add",
         )
     twin = next((node for node in nodes if node.hostname == hostname), None)
     if twin and not facts.is_member:
@@ -106,8 +106,44 @@ def check_joinable(
             f"{name} has the host name {hostname}, like the node {twin.id}",
             advice=f"on {name}, run: sudo hostnamectl set-hostname NAME"
             if twin.is_ready
-            else f"if that node is gone, remove it: swarmlet node rm {twin.id}",
+            else f"if that node is gone: swarmlet node add --replace {twin.id} {name}",
         )
+
+
+def find_replaced(
+    name: str, successor: NodeFacts, nodes: Sequence[ClusterNode]
+) -> ClusterNode | None:
+    """Return the node that a machine replaces, or None if an earlier run has removed it."""
+    others = [node for node in nodes if node.id != successor.node_id]
+    found = [node for node in others if node.hostname == name]
+    found = found or [node for node in others if node.id.startswith(name)]
+    if not found and len(others) < len(nodes):
+        return None
+    if len(found) != 1:
+        raise NotFound(
+            f"{len(found) or 'no'} nodes have the name {name}",
+            advice="take the ID from swarmlet node ls; or leave out --replace",
+        )
+    if found[0].is_ready or (found[0].manager_address and found[0].is_reachable):
+        raise FailedPrecondition(
+            f"the node {name} is not down",
+            advice="if its machine is gone, wait until swarmlet node ls shows that; else add the "
+            f"new one without --replace, and run swarmlet node rm --uninstall {name}",
+        )
+    return found[0]
+
+
+def unique_name(node: ClusterNode, nodes: Sequence[ClusterNode]) -> str:
+    """Return a node's host name, or its ID if another node has that name too."""
+    return node.id if sum(n.hostname == node.hostname for n in nodes) > 1 else node.hostname
+
+
+def describe_quorum(nodes: Sequence[ClusterNode]) -> str:
+    """Say how many managers there are, and how many more of them may fail."""
+    managers = [node for node in nodes if node.manager_address]
+    spare = sum(node.is_reachable for node in managers) - len(managers) // 2 - 1
+    count = f"{len(managers)} managers" if len(managers) > 1 else "1 manager"
+    return f"the cluster has {count}, of which {spare if spare > 0 else 'none'} may fail"
 
 
 def obstacles(facts: NodeFacts, *, has_packages: bool) -> list[HostCheckResult]:
@@ -147,13 +183,13 @@ def upgrade_order(nodes: Sequence[ClusterNode]) -> list[ClusterNode]:
 
 
 def check_quorum_without(node: ClusterNode, nodes: Sequence[ClusterNode]) -> None:
-    """Refuse to restart a manager that the quorum needs because others are down."""
+    """Refuse to stop a manager that the quorum needs because others are down."""
     managers = [other for other in nodes if other.manager_address]
     down = [other.hostname for other in managers if not other.is_reachable]
     if node.manager_address and down and len(managers) - len(down) - 1 <= len(managers) // 2:
         raise FailedPrecondition(
-            f"the cluster would lose its quorum while {node.hostname} restarts, because these "
-            f"managers do not answer: {', '.join(down)}",
+            f"the cluster would lose its quorum without {node.hostname}, because these managers "
+            f"do not answer: {', '.join(down)}",
             advice="start them, or demote them: swarmlet node demote NODE",
         )
 

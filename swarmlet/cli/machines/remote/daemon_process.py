@@ -99,7 +99,7 @@ def start_detached(
         output = Path(f"/proc/{previous.pid}/fd/2").resolve()
         log = output if output.is_file() else LOG
         folder = Path(f"/proc/{previous.pid}/cwd").resolve()
-        _stop(previous.pid)
+        stop(previous.pid)
     with open(log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
         process = subprocess.Popen(  # noqa: S603 - the arguments of root's own daemon
             [program, "daemon", *arguments],
@@ -113,7 +113,7 @@ def start_detached(
     return process, log
 
 
-def _stop(pid: int) -> None:
+def stop(pid: int) -> None:
     os.kill(pid, signal.SIGTERM)
     deadline = time.monotonic() + _STOP_WITHIN
     while (daemon := find_daemon()) and daemon.pid == pid:

@@ -18,10 +18,16 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines.bundle import read_build
 from swarmlet.cli.machines.core.facts import Build, NodeFacts
 from swarmlet.cli.machines.remote import daemon_process
-from swarmlet.cli.machines.remote.versions import LINKS, VERSIONS
 from swarmlet.cli.machines.ssh import last_line
 from swarmlet.cli.system.doctor import check_this_machine
-from swarmlet.cli.system.install import is_swarmlet_link, systemctl
+from swarmlet.cli.system.install import (
+    LINKS,
+    VERSIONS,
+    Uninstaller,
+    is_swarmlet_link,
+    local_install_paths,
+    systemctl,
+)
 from swarmlet.client.api import Client, DaemonUnreachable, Json
 from swarmlet.config import DEFAULT_FILE
 from swarmlet.errors import SwarmletError
@@ -184,6 +190,16 @@ def find_start_error(log: str) -> str:
     """Return the daemon's last error in its log. A journal ends with lines of systemd instead."""
     errors = re.findall(r"\] fatal .*?\breason=(.*)|(?:^|\]: )(\w*[Ee]rror: .*)", log, re.MULTILINE)
     return "".join(errors[-1]).strip("'\"") if errors else last_line(log)
+
+
+def uninstall() -> None:
+    """Leave the cluster, and remove swarmlet with the files that this process runs."""
+    daemon = daemon_process.find_daemon()
+    if daemon and not _uses_systemd(daemon):
+        if check().is_member:
+            call_api("POST", "/swarm/leave?force=1", None)
+        daemon_process.stop(daemon.pid)
+    Uninstaller(App(), local_install_paths(), systemctl).run(force=True, assume_yes=True)
 
 
 def call_api(method: str, path: str, body: Json) -> Json:

@@ -5,14 +5,9 @@ import shutil
 import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
 
+from swarmlet.cli.system.install import LINKS, VERSIONS
 from swarmlet.runtime import systemd
-
-#: Not below /opt/swarmlet, which may be a checkout or a virtual environment.
-VERSIONS: Final = Path("/opt/swarmlet-versions")
-
-LINKS: Final = (Path("/usr/local/bin/swarmlet"), Path("/usr/bin/swarmlet"))
 
 
 def _is_used(folder: Path) -> bool:

@@ -11,6 +11,9 @@ def left(machine: Machine) -> list[str]:
 
 def test_uninstall_removes_everything_and_can_be_repeated(cli, machine):
     machine.install(member=False)
+    log, versions = machine.places.remote
+    log.touch()
+    (versions / "0.4.0/bin").mkdir(parents=True)
     result = cli("uninstall", "--yes")
     assert result.status == 0, result.err
     assert left(machine) == []

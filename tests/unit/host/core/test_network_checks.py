@@ -140,16 +140,10 @@ def test_the_fix_for_a_lost_node_uses_its_id_if_its_name_is_ambiguous():
     assert result.fix.endswith(f"swarmlet node rm {lost.id}")
 
 
-def test_the_fix_for_a_lost_manager_demotes_it_first():
-    lost = B._replace(up=False, manager=True)
-    [result] = problems(evaluate_network_checks([A, lost], {A.id: report()}, {}))
-    assert result.fix.endswith("is permanently lost: swarmlet node demote b && swarmlet node rm b")
-
-
 def test_removal_is_not_advised_for_a_node_whose_heartbeats_arrive():
     """The heartbeats may reach the leader only, or other nodes only."""
     for up, way in ((True, "b runs, because the leader"), (False, "allow tcp")):
-        node, silent = B._replace(up=up, heard=True, manager=True), {}
+        node, silent = B._replace(up=up, heard=True), {}
         if up:
             silent = {B.id: QueryFailure("b:2377 timed out", "")}
         [result] = problems(

@@ -1,0 +1,175 @@
+"""``node rm``: take a node out of the cluster, and with ``--uninstall`` swarmlet off its machine.
+
+The node's record goes last, so that a repeated command finds the work of an interrupted one.
+"""
+
+from contextlib import nullcontext, suppress
+from typing import Final
+
+import click
+
+from swarmlet.cli.app import App, example, for_each_name, pass_app
+from swarmlet.cli.common import current_context
+from swarmlet.cli.common.options import YES
+from swarmlet.cli.common.removal import note_removal
+from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
+from swarmlet.cli.machines.core import plan
+from swarmlet.cli.machines.core.plan import ClusterNode
+from swarmlet.cli.machines.discovery import NodeFinder
+from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes
+from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.cli.node.change import NODES, node_report, set_spec, wait_until_drained
+from swarmlet.cli.node.show import resolve_node
+from swarmlet.client.api import quote_segment
+from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.runtime.plain_text import one_line
+
+_FORCE: Final = "--force goes on without that data, which stays on the machine's disk"
+
+
+@click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
+@NODES
+@click.option("-f", "--force", is_flag=True, help="Also if it is not down, or has the only data.")
+@click.option("--uninstall", is_flag=True, help="Drain it, and remove swarmlet from it over ssh.")
+@click.option("--login", metavar="USER@HOST", help="Its login, if --uninstall does not find it.")
+@YES
+@pass_app
+def rm(
+    app: App, /, node: tuple[str, ...], login: str | None, *, force: bool, **flags: bool
+) -> None:
+    """Remove nodes that have left or are down, also managers.
+
+    --uninstall takes out a node that runs. Its tasks and data move to other nodes, and its machine
+    keeps only the engine with its volumes and images. Repeat it to finish an interrupted run.
+    """
+    if len(node) > 1 if flags["uninstall"] else login:
+        raise UsageError("--uninstall takes one node, and --login needs it")
+
+    def remove(name: str) -> None:
+        document = resolve_node(app, name)
+        [found] = parse_nodes([document])
+        if flags["uninstall"]:
+            _take_out(app, found, login, force=force, yes=flags["yes"])
+        elif document["Spec"]["Role"] == "manager" and document["Status"]["State"] == "down":
+            check_losses(app, found, force=force)
+            set_spec(app, found.id, "Role", "worker")
+            app.note(f"Now {plan.describe_quorum(parse_nodes(app.client.get('/nodes')))}.")
+        elif force:
+            check_losses(app, found, force=True)
+        delete_node(app, found, force=force or flags["uninstall"])
+        app.out(name)
+        note_removal(app, "node", name, found.hostname or found.id, found.id)
+
+    for_each_name(app, node, remove)
+
+
+def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
+    answer = app.client.delete(f"/nodes/{quote_segment(node.id)}", {"force": str(int(force))})
+    for warning in (answer or {}).get("Warnings", ()):
+        app.warn(warning)
+    current_context.record_role(app, node.id, None)
+
+
+def _losses(app: App, node: ClusterNode, *, images: bool = True) -> list[str]:
+    """Fetch a line for each volume and for the images that only this node has."""
+    topics = ("volume-losses", "image-losses") if images else ("volume-losses",)
+    return [loss["Message"] for topic in topics for loss in node_report(app, node.id, topic)]
+
+
+def check_losses(app: App, node: ClusterNode, *, force: bool) -> None:
+    """Raise FailedPrecondition if only this node has some data; with ``force``, warn of it."""
+    # A node that runs hands its images over during a forced removal.
+    losses = _losses(app, node, images=not (force and node.is_ready))
+    if losses and not force:
+        remedy = "swarmlet volume move VOLUME NODE takes a volume along"
+        if not node.is_ready:
+            remedy = "start it again, or use a copy or a backup as swarmlet status says"
+        raise FailedPrecondition("; ".join(losses), advice=f"{remedy}; {_FORCE}")
+    for loss in losses:
+        app.warn(f"{loss}; that data leaves the cluster with it")
+
+
+def _take_out(app: App, node: ClusterNode, login: str | None, *, force: bool, yes: bool) -> None:
+    """Drain and demote a node, and uninstall swarmlet from its machine."""
+    nodes = parse_nodes(app.client.get("/nodes"))
+    name = plan.unique_name(node, nodes)
+    finder = NodeFinder(app, nodes)
+    outcome = "Nothing was changed."
+    with closing_all(finder.opened):
+        try:
+            _check_managers(app, node, nodes)
+            _show_stakes(app, node, nodes, force=force)
+            machine = _log_in(finder, node, login)
+            app.confirm(f"This removes swarmlet from {machine.name}.", assume_yes=yes)
+            if node.is_ready:
+                outcome = f"Repeat the command, or keep the node: swarmlet node activate {name}"
+                set_spec(app, node.id, "Availability", "drain")
+                with suppress(DidNotConverge) if force else nullcontext():
+                    wait_until_drained(app, name, None)
+                check_losses(app, node, force=force)
+            outcome = "Repeat the command to continue."
+            set_spec(app, node.id, "Role", "worker")
+            machine.request("uninstall")
+        except SwarmletError as error:
+            error.outcome = outcome
+            raise
+        machine.report("swarmlet was removed")
+
+
+def _check_managers(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> None:
+    """Refuse a manager that the cluster needs, and send the next requests to another one."""
+    others = [n.hostname for n in nodes if n.manager_address and n.id != node.id]
+    if not others:
+        raise FailedPrecondition(
+            f"{node.hostname} is the only manager",
+            advice="first run swarmlet node promote NODE; to delete the whole cluster, run sudo "
+            f"swarmlet uninstall --force on {node.hostname}",
+        )
+    if node.is_reachable:
+        plan.check_quorum_without(node, nodes)
+    if app.client.node_id() == node.id:
+        if len(app.addresses) == 1:
+            raise CliError(
+                f"this command reaches the cluster only through {node.hostname}",
+                advice=f"use another manager: swarmlet -H ssh://USER@{others[0]} node rm …",
+            )
+        app.use_only([address for address in app.addresses if address != app.path])
+
+
+def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force: bool) -> None:
+    """Print what the removal does to data and services. Refuse to strand a service."""
+    lines: list[str] = []
+    if not node.is_ready:
+        check_losses(app, node, force=force)
+    elif outlook := node_report(app, node.id, "reboot"):
+        if (staying := sorted(outlook["Staying"])) and not force:
+            raise FailedPrecondition(
+                f"data or constraints keep {', '.join(staying)} on {node.hostname}",
+                advice="let volumes follow with swarmlet service update --volume-policy move "
+                f"SERVICE, or change the constraints; {_FORCE}",
+            )
+        lines += (f"{loss}, until the drain has copied it" for loss in _losses(app, node))
+        lines += (f"{name} stops, or starts without its data" for name in staying)
+        gaps = (text for text in outlook["Interrupted"] if not text.endswith("the node is back"))
+        lines += (*(f"interrupts {text}" for text in gaps), *outlook["Waiting"])
+        lines += outlook["Warnings"]
+    if node.manager_address:
+        lines.append(f"without it, {plan.describe_quorum([n for n in nodes if n != node])}")
+    lines.append("the engine, its images, volumes and their copies, and /etc/swarmlet stay there")
+    for line in lines:
+        app.note(one_line(f"{node.hostname}: {line}"))
+
+
+def _log_in(finder: NodeFinder, node: ClusterNode, login: str | None) -> Machine:
+    try:
+        machine = finder.find([node], [login] if login else [])[node.id]
+    except LoginFailed as error:
+        error.advice = "name its login with --login; if the machine is gone, leave out --uninstall"
+        raise
+    machine.upload()
+    if machine.node.node_id not in {"", node.id}:
+        raise CliError(
+            f"{machine.name} is not the node {node.id}, though it has its host name",
+            advice="name the node's login with --login, or leave out --uninstall",
+        )
+    return machine

@@ -1,0 +1,244 @@
+"""Replacing, taking out and taking back a machine, with a cluster and machines that are fakes."""
+
+from unittest.mock import Mock
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.cli.machines.core.facts import NodeFacts
+from swarmlet.cli.machines.enrolment import Enrolment
+from swarmlet.cli.machines.machine import Machine
+from swarmlet.cli.machines.ssh import LoginFailed
+
+from tests.fakes import swarm
+
+LOSS = [{"Message": "only it has the data", "LastCopyFailed": ""}]
+UNINSTALL = ("node", "rm", "--uninstall", "--yes")
+REPLACE = ("node", "add", "--replace", "mgr-3", "root@new")
+
+
+def ident(name):
+    return swarm.node(name)["ID"]
+
+
+class World:
+    """Three managers and a worker. ``steps`` are the changes; the one in ``failing`` fails once."""
+
+    def __init__(self, api):
+        self.api, self.nodes, self.steps, self.failing = api, {}, [], ""
+        self.facts, self.hostnames, self.known_managers = {}, {}, []
+        for name in ("mgr-1", "mgr-2", "mgr-3", "wrk-1"):
+            self.add(name)
+        api.on("GET /nodes", lambda _: list(self.nodes.values()))
+        api.on("GET /swarm", {"JoinTokens": {"Worker": "w", "Manager": "m"}})
+        api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": "0.1.0"}]})
+
+    def add(self, name):
+        self.nodes[name] = swarm.node(name, leader=name == "mgr-1")
+        self.facts[name] = NodeFacts(node_id=ident(name), is_member=True)
+        for reference in (name, ident(name)):
+            self.api.on(f"GET /nodes/{reference}", lambda _: self.nodes[name])
+        self.api.on(f"POST /nodes/{ident(name)}/update", lambda r: self._update(name, r.body))
+        self.api.on(f"DELETE /nodes/{ident(name)}", lambda _: self._delete(name))
+        self.report(
+            name, "reboot", {"Staying": [], "Interrupted": [], "Waiting": [], "Warnings": []}
+        )
+
+    def report(self, name, topic, answer):
+        self.api.on(f"GET /swarmlet/nodes/{ident(name)}/{topic}", answer)
+
+    def kill(self, name):
+        self.nodes[name]["Status"]["State"] = "down"
+        self.nodes[name]["ManagerStatus"]["Reachability"] = "unreachable"
+
+    def _step(self, step):
+        if step == self.failing:
+            self.failing = ""
+            return False
+        self.steps.append(step)
+        return True
+
+    def _update(self, name, spec):
+        node = self.nodes[name]
+        for key in ("Availability", "Role", "Labels"):
+            step = f"{name} {'labels' if key == 'Labels' else spec[key]}"
+            if spec[key] != node["Spec"][key] and not self._step(step):
+                return 500, {"message": "interrupted"}
+        node["Spec"] = spec
+        if spec["Role"] == "worker":
+            node.pop("ManagerStatus", None)
+        else:
+            node.setdefault("ManagerStatus", swarm.node("mgr")["ManagerStatus"])
+        return None
+
+    def _delete(self, name):
+        if "ManagerStatus" in self.nodes[name] or not self._step(f"{name} deleted"):
+            return 400, {"message": "refused"}
+        del self.nodes[name]
+        return None
+
+    def connect(self, machine):
+        name = machine.name.removeprefix("root@")
+        if name not in {*self.facts, "new"}:
+            raise LoginFailed("no route")
+        machine._session = Mock(uses_sudo=False, run_bash=Mock(return_value=(0, "")))
+        machine.system = machine.system._replace(hostname=self.hostnames.get(name, name))
+
+    def check(self, machine):
+        machine.node = self.facts.get(machine.name.removeprefix("root@"), NodeFacts())
+        return machine.node
+
+    def request(self, machine, operation, path="", **_):
+        name = machine.name.removeprefix("root@")
+        if path == "/info":
+            return {"Swarm": {"RemoteManagers": [{"NodeID": i} for i in self.known_managers]}}
+        if operation == "uninstall" or path:
+            if not self._step(f"{name} {path or operation}"):
+                raise LoginFailed("interrupted")
+            self.facts[name] = NodeFacts()
+        if path == "/swarm/join":
+            self.add(name)
+        return None
+
+
+def _as_method(function):
+    def method(machine, *args, **options):
+        return function(machine, *args, **options)
+
+    return method
+
+
+@pytest.fixture
+def world(api, monkeypatch):
+    world = World(api)
+    fakes = {"connect": world.connect, "request": world.request}
+    for name, fake in (fakes | {"check": world.check, "upload": world.check}).items():
+        monkeypatch.setattr(Machine, name, _as_method(fake))
+    monkeypatch.setattr(Machine, "install_packages", Mock(return_value=""))
+    monkeypatch.setattr(Machine, "lacks_basics", False)
+    monkeypatch.setattr(Enrolment, "_print_warnings", Mock())
+    return world
+
+
+def test_rm_demotes_a_manager_only_if_it_is_down(cli, world):
+    assert cli("node", "rm", "--force", "mgr-3").status
+    assert world.steps == []
+    world.kill("mgr-3")
+    result = cli("node", "rm", "mgr-3")
+    assert (result.status, world.steps) == (0, ["mgr-3 worker", "mgr-3 deleted"])
+    assert "2 managers, of which none may fail" in result.err
+
+
+@pytest.mark.parametrize("topic", ["volume-losses", "image-losses"])
+@pytest.mark.parametrize("words", [("node", "rm", "mgr-3"), (*UNINSTALL, "mgr-3"), REPLACE])
+def test_a_lost_node_with_the_only_data_needs_force(cli, world, words, topic):
+    world.kill("mgr-3")
+    world.report("mgr-3", topic, LOSS)
+    refused = cli(*words)
+    assert (bool(refused.status), world.steps) == (True, [])
+    assert "only it has the data" in refused.err
+    forced = cli(*words, "--force")
+    assert (forced.status, world.steps[-1]) == (0, "mgr-3 deleted")
+    assert forced.err.count("warning: only it has the data") == 1
+
+
+def test_forced_removal_does_not_warn_of_images_that_the_node_hands_over(cli, world):
+    world.report("wrk-1", "image-losses", LOSS)
+    assert cli("node", "rm", "--force", "wrk-1") == (0, "wrk-1\n", "")
+
+
+REPLACEMENT = ["new /swarm/join", "new labels", "new manager", "mgr-3 worker", "mgr-3 deleted"]
+
+
+@pytest.mark.parametrize("failing", ["", *REPLACEMENT])
+def test_replacement_takes_role_and_labels_also_after_an_interruption(cli, world, failing):
+    world.kill("mgr-3")
+    world.nodes["mgr-3"]["Spec"]["Labels"] = {"zone": "c"}
+    world.hostnames["new"], world.failing = "mgr-3", failing
+    assert bool(cli(*REPLACE).status) == bool(failing)
+    assert "3 managers, of which 1 may fail" in cli(*REPLACE).err
+    assert world.steps == REPLACEMENT
+    assert world.nodes["new"]["Spec"]["Labels"] == {"zone": "c"}
+
+
+@pytest.mark.parametrize(
+    ("words", "message"),
+    [
+        (["--replace=wrk-1", "root@new"], "the node wrk-1 is not down"),
+        (["--replace=nope", "root@new"], "no nodes have the name nope"),
+        (["--replace=id-mgr", "root@new"], "3 nodes have the name"),
+        (["--replace=mgr-3", "root@new", "root@other"], "takes one machine"),
+        (["--replace=", "root@new"], "needs a node"),
+        (["--force", "root@new"], "--force needs it"),
+    ],
+)
+def test_wrong_replacement_changes_nothing(cli, world, words, message):
+    assert message in cli("node", "add", *words).err
+    assert world.steps == []
+
+
+@pytest.mark.parametrize("known", ["mgr-2", "stranger"])
+def test_only_a_machine_of_this_cluster_is_taken_back(cli, world, known):
+    del world.nodes["wrk-1"]
+    world.known_managers = [ident(known)]
+    result = cli("node", "add", "root@wrk-1")
+    if known == "stranger":
+        assert ("another cluster" in result.err, world.steps) == (True, [])
+    else:
+        assert "was removed from this cluster" in result.err
+        assert world.steps == ["wrk-1 /swarm/leave?force=1", "wrk-1 /swarm/join"]
+
+
+TAKING_OUT = ["mgr-3 drain", "mgr-3 worker", "mgr-3 uninstall", "mgr-3 deleted"]
+
+
+@pytest.mark.parametrize("failing", ["", *TAKING_OUT])
+def test_uninstall_goes_on_after_an_interruption(cli, world, failing):
+    world.failing = failing
+    if failing:
+        assert cli(*UNINSTALL, "mgr-3").status
+    assert cli(*UNINSTALL, "mgr-3").out == "mgr-3\n"
+    assert list(dict.fromkeys(world.steps)) == TAKING_OUT
+
+
+def test_uninstall_shows_the_stakes_and_asks(cli, world):
+    world.report("mgr-3", "volume-losses", LOSS)
+    result = cli("node", "rm", "--uninstall", "mgr-3")
+    assert (result.status, world.steps) == (7, [])
+    for text in ("only it has the data", "2 managers, of which none", "volumes and their copies"):
+        assert text in result.err
+
+
+def test_uninstall_keeps_a_node_whose_data_the_drain_did_not_copy(cli, world):
+    world.report("mgr-3", "volume-losses", LOSS)
+    assert "swarmlet node activate mgr-3" in cli(*UNINSTALL, "mgr-3").err
+    assert world.steps == ["mgr-3 drain"]
+
+
+def _strand(world):
+    world.report("mgr-3", "reboot", {"Staying": ["db"]})
+
+
+def _keep_one_manager(world):
+    del world.nodes["mgr-2"], world.nodes["mgr-3"]
+
+
+def _rejoin(world):
+    world.facts["mgr-3"] = replace(world.facts["mgr-3"], node_id="another")
+
+
+@pytest.mark.parametrize(
+    ("prepare", "name", "message"),
+    [
+        (_strand, "mgr-3", "keep db on mgr-3"),
+        (_keep_one_manager, "mgr-1", "is the only manager"),
+        (lambda world: world.kill("mgr-2"), "mgr-3", "would lose its quorum"),
+        (lambda world: None, "mgr-1", "only through mgr-1"),
+        (_rejoin, "mgr-3", "is not the node"),
+        (lambda world: world.facts.clear(), "mgr-3", "leave out --uninstall"),
+    ],
+)
+def test_refused_uninstall_changes_nothing(cli, world, prepare, name, message):
+    prepare(world)
+    result = cli(*UNINSTALL, name)
+    assert (message in result.err, world.steps) == (True, [])
+    assert "Nothing was changed." in result.err
