@@ -64,6 +64,7 @@ class LogServer(NodePart):
         origins = [
             *(log_origin(container.task) for container in self._keeper.containers.values()),
             *(record.origin for record in archive.logs.values()),
+            *(part.origin for part in self.requests.parts.values()),
             *(gap.origin for gap in archive.gaps),
         ]
         found = []

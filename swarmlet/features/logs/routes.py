@@ -12,8 +12,8 @@ from swarmlet.api.routes.events import parse_time
 from swarmlet.errors import InvalidInput
 from swarmlet.features.logs.cluster_log import ClusterLog, LogBatch, LoggedTask
 from swarmlet.features.logs.core.notices import LogNotice, slot_name
-from swarmlet.features.logs.selection import LogSelection, select_logs, select_requests
-from swarmlet.model.logs.lines import BEGINNING, END, LogEntry, LogFilter, log_time
+from swarmlet.features.logs.selection import LogSelection, routed_services, select_logs
+from swarmlet.model.logs.lines import BEGINNING, END, REQUESTS, LogEntry, LogFilter, log_time
 from swarmlet.model.quantities import quote_input
 from swarmlet.runtime.pacing import run_step
 from swarmlet.state.lookup import node_name
@@ -99,7 +99,9 @@ async def read_requests(call: ApiCall) -> ApiResponse:
     names = list(filter(None, call.query.get("service", "").split(",")))
     if len(names) > MAX_NAMES:
         raise InvalidInput(f"name at most {MAX_NAMES} services or host names")
-    return _respond(call, select_requests(await fresh_view(call), names), _parse_filter(call.query))
+    lines, view = _parse_filter(call.query), await fresh_view(call)
+    services = [s for name in names or [""] for s in routed_services(view, name) or [name] if s]
+    return _respond(call, await select_logs(call, view, services=services, kind=REQUESTS), lines)
 
 
 def _respond(call: ApiCall, selection: LogSelection, lines: LogFilter) -> ApiResponse:

@@ -71,14 +71,12 @@ def may_read(call: ApiCall, origin: LogOrigin) -> bool:
     )
 
 
-def select_requests(view: StoreView, references: Sequence[str]) -> LogSelection:
-    """The requests of the services with these names or host names, or of all. Raises NotFound."""
-    ids = set() if references else set(view.routes)
-    for reference in references:
-        host = reference.lower()
-        routes = view.routes.of_host(host) or view.routes.of_host(f"*.{host.partition('.')[2]}")
-        ids |= {ident for ident, _ in routes.values()} or {find_service(view, reference).id}
-    return LogSelection(LogSelector(service_ids=frozenset(ident + REQUESTS for ident in ids)))
+def routed_services(view: StoreView, reference: str) -> list[str]:
+    """The names of the services with routes for a host name, or for any if that is empty."""
+    host = reference.lower()
+    routes = view.routes.of_host(host) or view.routes.of_host(f"*.{host.partition('.')[2]}")
+    ids = [ident for ident, _ in routes.values()] if host else view.routes
+    return [service.spec.name for service in map(view.service, ids) if service]
 
 
 async def select_logs(
@@ -88,9 +86,11 @@ async def select_logs(
     services: Sequence[str] = (),
     stacks: Sequence[str] = (),
     tasks: Sequence[str] = (),
+    kind: str = "",
 ) -> LogSelection:
     """Resolve references. A service's name also selects earlier services with that name.
 
+    With the ``kind`` REQUESTS, the services' requests are selected in place of their tasks.
     Raises NotFound if neither the state nor a node has anything for one of them.
     """
     caller = call.caller
@@ -104,7 +104,9 @@ async def select_logs(
             names |= {reference} & {service.spec.name}
         except NotFound:
             names.add(reference)
-            unlisted[f"service {reference}"] = replace(base, service_names=frozenset({reference}))
+            unlisted[f"service {reference}"] = replace(
+                base, service_names=frozenset({reference + kind})
+            )
     for stack in stacks:
         members = _stack_services(view, stack)
         service_ids |= {service.id for service in members}
@@ -122,8 +124,8 @@ async def select_logs(
     only_listed = not (services or stacks or unlisted)
     selector = replace(
         base,
-        service_ids=frozenset(service_ids),
-        service_names=frozenset(names),
+        service_ids=frozenset(ident + kind for ident in service_ids),
+        service_names=frozenset(name + kind for name in names),
         stacks=frozenset(stacks),
         tasks=tuple(task_references),
         task_services={task.id: task.service_id for task in listed_tasks if task.container_id},

@@ -71,3 +71,19 @@ async def test_requests_outlast_the_daemon_and_an_absent_node_is_named(api, node
     assert "node n2 does not answer" in Log((await ask(api, "GET", PATH)).body).notices[0]
     await nodes.start_daemon(nodes.two)
     assert await texts(api) == [1]
+
+
+async def test_name_also_selects_the_requests_of_a_removed_service_for_who_sees_all(api, nodes):  # noqa: F811
+    first = await routed(api, "shop")
+    name = (await ask(api, "GET", f"/services/{first}")).json["Spec"]["Name"]
+    nodes.one.server.requests.add(first, name, START, "request 1")
+    await ask(api, "DELETE", f"/services/{first}")
+    assert await texts(api, f"service={name}") == [1]
+    assert await texts(api, f"service={name}", VIEWER) == 404
+    assert await texts(api) == []
+    second = await routed(api, "shop")
+    nodes.two.server.requests.add(second, name, START + 1000, "request 2")
+    for query in (f"service={name}", "service=shop.test", ""):
+        assert (await texts(api, query), await texts(api, query, VIEWER)) == ([1, 2], [2])
+    assert await texts(api, f"service={second}") == [2]
+    assert (await read(api, f"service={name}")).texts == []
