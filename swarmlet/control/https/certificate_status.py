@@ -5,7 +5,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from swarmlet.control.https import certificate_orders
+from swarmlet.model.https.acme_settings import DNS, AcmeSettings
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate, is_acme
+from swarmlet.model.https.names import is_wildcard_host
 from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.store import StoreView
@@ -51,7 +53,7 @@ def certificate_status(view: StoreView, host: str) -> CertificateStatus:
     row = view.certificates.get(host)
     if row is None:
         return CertificateStatus(CertificateState.PENDING, "the leader has not made it yet")
-    status = CertificateStatus(*_state(view, row), row.source)
+    status = CertificateStatus(*_state(view, host, row), row.source)
     if (served := row.served) is None:
         return status
     return status._replace(
@@ -62,10 +64,13 @@ def certificate_status(view: StoreView, host: str) -> CertificateStatus:
     )
 
 
-def _state(view: StoreView, row: HostCertificate) -> tuple[CertificateState, str]:
+def _state(view: StoreView, host: str, row: HostCertificate) -> tuple[CertificateState, str]:
     if not row.source:
         return CertificateState.UNUSED, f"no route since {format_time(row.unused_since)}"
-    problem = "; ".join(filter(None, (row.warning, _failure(view, row))))
+    needs_dns = is_wildcard_host(host) and is_acme(row.source)
+    lacks_dns = needs_dns and not AcmeSettings.of(view.cluster_labels, "").dns_of(host)
+    failure = f"{DNS.flag} lacks its domain" if lacks_dns else _failure(view, row)
+    problem = "; ".join(filter(None, (row.warning, failure)))
     if row.is_expired:
         return CertificateState.FAILED, problem
     if row.served is not None and row.served.source == row.source:

@@ -95,12 +95,14 @@ async def test_revoked_credential_is_a_warning_until_a_new_secret_is_named(dns, 
     assert dns.status(WILDCARD).state == "ready"
 
 
-async def test_wildcard_keeps_its_certificate_without_the_setting(dns, autojump_clock):
+async def test_wildcard_keeps_its_certificate_without_the_setting_and_warns(dns, autojump_clock):
     await dns.route(WILDCARD)
     await trio.sleep(100)
-    await dns.configure(dns="")
+    await dns.configure(dns="example.net=desec:dns")
     await trio.sleep(100)
-    assert dns.status(WILDCARD).issuer == "Memory CA"
+    status = dns.status(WILDCARD)
+    assert (status.issuer, status.state) == ("Memory CA", "warning")
+    assert status.message == "--acme-dns lacks its domain"
 
 
 async def test_leader_checks_the_secret_again_before_each_run(dns, autojump_clock):
