@@ -311,7 +311,7 @@ class DataPlanner:
                 self._refuse(subject, f"it is shared storage or a device; provide it on {where}")
             elif is_used and kind == "data":
                 self._refuse(subject, f"{where} has other content; move that away, or {keep}")
-            elif kind != "empty":
+            elif kind != "empty" and not is_same:
                 text = f"that of {self._names([old])} is not copied: {where} has its own"
                 self.findings.append(differs(subject, text))
 
