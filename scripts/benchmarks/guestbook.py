@@ -18,9 +18,10 @@ DOMAIN: Final = "guestbook.test"
 class Guestbook:
     """The application with its PostgreSQL, HTTPS route and volume copies."""
 
-    def __init__(self, playground: Playground) -> None:
+    def __init__(self, playground: Playground, stack_file: Path = STACK_FILE) -> None:
         """Load the images on all hosts, and create the secrets."""
         self._playground = playground
+        self._stack_file = stack_file
         archive = playground.layout.data_dir / "image.tar"
         for image in (images.python_image, images.postgres_image):
             archive.write_bytes(image())
@@ -42,7 +43,7 @@ class Guestbook:
             self._playground.run(
                 *(host, "env", *variables, f"POSTGRES_IMAGE={self._postgres}", sys.executable),
                 *("-m", "swarmlet", "stack", "deploy", "--build", "--resolve-image=never"),
-                *("-c", str(STACK_FILE), "-c", str(override), "guestbook"),
+                *("-c", str(self._stack_file), "-c", str(override), "guestbook"),
             )
         except subprocess.CalledProcessError as exc:
             raise SwarmletError(f"version {version} was not deployed: {exc.stderr}") from None

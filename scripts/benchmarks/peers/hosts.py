@@ -1,9 +1,8 @@
-"""The hosts that all systems run on in turn, and what their engines and kernels report."""
+"""The hosts that one system runs on, and what their engines and kernels report."""
 
 import http.client
 import json
 import os
-import shutil
 import socket
 import threading
 import time
@@ -21,8 +20,8 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 LABEL: Final = "bench"
 
 #: Names of the processes that every system needs for its containers.
-_ENGINE: Final = ("dockerd", "containerd")
-_SHIM: Final = "containerd-shim"
+ENGINE_PROGRAMS: Final = ("dockerd", "containerd", "podman")
+SHIM_PROGRAMS: Final = ("containerd-shim", "conmon", "docker-proxy")
 
 
 class Container(NamedTuple):
@@ -32,54 +31,42 @@ class Container(NamedTuple):
     label: str
 
 
-class Usage(NamedTuple):
-    """The proportional set size and the processor time of some processes."""
-
-    megabytes: float
-    seconds: float
-
-
 class Hosts:
     """Three managers and two workers with engines, and without a default route."""
 
     def __init__(self, playground: Playground) -> None:
         self.playground = playground
-        self._used = False
         self._running: dict[str, Container] = {}
         self._changed = threading.Condition()
 
     @classmethod
     @contextmanager
-    def up(cls) -> Iterator["Hosts"]:
+    def up(cls, suffix: str, engine: str) -> Iterator["Hosts"]:
         """Run the hosts for the length of a ``with`` block."""
         with Playground.up(
-            f"bench-{os.getpid()}",
+            f"bench-{os.getpid()}-{suffix}",
             managers=len(MANAGERS),
             workers=len(WORKERS),
-            options=PlaygroundOptions(init=False, daemon=None),
+            options=PlaygroundOptions(init=False, daemon=None, engine=engine),
         ) as playground:
-            yield cls(playground)
-
-    @contextmanager
-    def booted(self) -> Iterator[None]:
-        """Boot the hosts with empty disks, and cut their power after the ``with`` block."""
-        layout = self.playground.layout
-        try:
-            if self._used:
-                for host in HOSTS:
-                    shutil.rmtree(layout.host(host).data_dir)
-                self.playground.start(*HOSTS)
-                self.playground.load_image(layout.run_dir / "busybox.tar", HOSTS)
-            self._used = True
-            self._running = {}
+            hosts = cls(playground)
             for host in HOSTS:
-                # No system can then reach an update server or a cloud's metadata address.
-                machine.run(["ip", "-n", layout.host(host).netns, "route", "del", "default"])
-                events = self._open_events(host)
-                threading.Thread(target=self._follow, args=(host, events), daemon=True).start()
-            yield
-        finally:
-            self.playground.kill(*HOSTS)
+                hosts._adopt(host)
+            yield hosts
+
+    def _adopt(self, host: str) -> None:
+        # No system can then reach an update server or a cloud's metadata address.
+        netns = self.playground.layout.host(host).netns
+        machine.run(["ip", "-n", netns, "route", "del", "default"])
+        events = self._open_events(host)
+        threading.Thread(target=self._follow, args=(host, events), daemon=True).start()
+
+    def boot(self, host: str) -> None:
+        """Start a host whose power was cut."""
+        with self._changed:
+            self._running = {key: c for key, c in self._running.items() if c.host != host}
+        self.playground.start(host)
+        self._adopt(host)
 
     def address(self, host: str) -> str:
         """Return a host's IPv4 address."""
@@ -139,25 +126,35 @@ class Hosts:
 
     # -- processes -------------------------------------------------------------------------------
 
-    def usage(self) -> tuple[Usage, Usage]:
-        """Return the usage of the system's own processes, and that of the engines."""
-        own, engines = [Usage(0, 0)], [Usage(0, 0)]
+    def processes(self, host: str) -> dict[int, str]:
+        """Return the names of a host's processes outside containers, by their ids."""
+        names, outside = {}, Path("/proc/self/ns/pid").readlink()
+        for pid in cgroups.list_pids(self.playground.layout.host(host).cgroup):
+            with suppress(OSError):  # the process has ended
+                if Path(f"/proc/{pid}/ns/pid").readlink() == outside:
+                    names[pid] = Path(f"/proc/{pid}/comm").read_text().strip()
+        return names
+
+    def own_processes(self, host: str) -> list[int]:
+        """Return the ids of the cluster manager's processes on a host."""
+        others = ENGINE_PROGRAMS + SHIM_PROGRAMS
+        return [pid for pid, name in self.processes(host).items() if name not in others]
+
+    def processor_seconds(self) -> tuple[float, float]:
+        """Return the processor time of the system's own processes, and that of the engines."""
+        own = engines = 0.0
         for host in HOSTS:
-            for pid in cgroups.list_pids(self.playground.layout.host(host).processes_cgroup):
-                with suppress(OSError):  # the process has ended
-                    name = Path(f"/proc/{pid}/comm").read_text().strip()
-                    if not name.startswith(_SHIM):
-                        (engines if name in _ENGINE else own).append(_usage(pid))
-        return _total(own), _total(engines)
+            for pid, name in self.processes(host).items():
+                if name in ENGINE_PROGRAMS:
+                    engines += _processor_seconds(pid)
+                elif name not in SHIM_PROGRAMS:
+                    own += _processor_seconds(pid)
+        return own, engines
 
 
-def _usage(pid: int) -> Usage:
-    """Read a process's usage; its processor time includes that of its ended children."""
-    rollup = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    kibibytes = sum(int(line.split()[1]) for line in rollup if line.startswith("Pss:"))
-    fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
-    return Usage(kibibytes * 1024 / 1e6, sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK"))
-
-
-def _total(usages: list[Usage]) -> Usage:
-    return Usage(*map(sum, zip(*usages, strict=True)))
+def _processor_seconds(pid: int) -> float:
+    """A process's processor time, with that of its ended children; 0 if it has ended."""
+    with suppress(OSError):
+        fields = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+        return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
+    return 0.0

@@ -1,5 +1,6 @@
 """What the comparison needs of a cluster manager, and the two with Docker's API."""
 
+import shutil
 import subprocess
 import sys
 from abc import ABC, abstractmethod
@@ -7,26 +8,35 @@ from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import ClassVar
+from typing import ClassVar, Final
 
 import msgspec
 from scripts.benchmarks.calls import Calls
 from scripts.benchmarks.lab import HOSTS, MANAGERS, Json, spec, until
 from scripts.benchmarks.peers.hosts import LABEL, Hosts
 from scripts.benchmarks.peers.table import SWARM, SWARMLET
+from swarmlet.errors import FailedPrecondition
 from swarmlet.playground import provision
-from swarmlet.playground.playground import Playground
+
+#: A web server whose page is the container's host name.
+_SERVER: Final = "mkdir /www; hostname >/www/index.html; exec httpd -f -h /www"
 
 
 class System(ABC):
     """A cluster manager with its default settings. Managers run containers too."""
 
     name: ClassVar[str]
+    #: The program that its hosts run as their engine.
+    engine: ClassVar[str] = "dockerd"
     #: The API path that lists services.
     list_path: ClassVar[str]
 
     def __init__(self, hosts: Hosts) -> None:
         self.hosts = hosts
+
+    @classmethod  # noqa: B027 - most systems need none
+    def require_programs(cls) -> None:
+        """Raise FailedPrecondition if this machine lacks a program that the hosts need."""
 
     @abstractmethod
     def cluster(self) -> AbstractContextManager[None]:
@@ -47,6 +57,11 @@ class System(ABC):
     @abstractmethod
     def create(self, host: str, name: str, replicas: int) -> None:
         """Create a service, spread over the hosts. Its containers are labelled ``NAME-1``."""
+
+    def create_servers(self, host: str, name: str, replicas: int, **_fields: Json) -> None:
+        """Run a service in the system's own overlay network. By default it has none."""
+        self.create(host, name, replicas)
+        self.hosts.wait_running(replicas, lambda container: container.label == f"{name}-1")
 
     @abstractmethod
     def update(self, host: str, name: str, replicas: int) -> None:
@@ -125,6 +140,15 @@ class DockerSwarm(System):
     def create(self, host: str, name: str, replicas: int) -> None:
         self.api(host).send("POST", "/services/create", _service(name, replicas, 1))
 
+    def create_servers(self, host: str, name: str, replicas: int, **fields: Json) -> None:
+        """Run web servers in an overlay network. ``fields`` are added to the service's spec."""
+        self.api(host).send("POST", "/networks/create", {"Name": name, "Driver": "overlay"})
+        service = _service(name, replicas, 1) | fields
+        service["TaskTemplate"]["Networks"] = [{"Target": name}]
+        service["TaskTemplate"]["ContainerSpec"]["Command"] = ["sh", "-c", _SERVER]
+        self.api(host).send("POST", "/services/create", service)
+        self.hosts.wait_running(replicas, lambda container: container.label == f"{name}-1")
+
     def update(self, host: str, name: str, replicas: int) -> None:
         index = self.api(host).get(f"/services/{name}")["Version"]["Index"]
         path = f"/services/{name}/update?version={index}"
@@ -158,8 +182,8 @@ class Swarmlet(DockerSwarm):
     @contextmanager
     def cluster(self) -> Iterator[None]:
         playground = self.hosts.playground
-        record = msgspec.structs.replace(playground.record, daemon=provision.DAEMON)
-        Playground(playground.layout, record).start_daemon(*HOSTS)
+        playground.record = msgspec.structs.replace(playground.record, daemon=provision.DAEMON)
+        playground.start_daemon(*HOSTS)
         with super().cluster():
             yield
 
@@ -168,3 +192,20 @@ class Swarmlet(DockerSwarm):
 
     def version(self) -> str:
         return subprocess.check_output([self._PROGRAM, "--version"], text=True).split()[-1]
+
+
+class SwarmletOnPodman(Swarmlet):
+    """This checkout, with Podman as the engine of each host."""
+
+    name = "swarmlet on Podman"
+    engine = str(Path(__file__).resolve().parents[3] / "tests/e2e/podman_engine")
+
+    @classmethod
+    def require_programs(cls) -> None:
+        if not shutil.which("podman"):
+            raise FailedPrecondition(
+                "Podman is not installed", advice="put podman 5.4 or newer on the PATH"
+            )
+
+    def version(self) -> str:
+        return subprocess.check_output(["podman", "--version"], text=True).split()[-1]

@@ -1,10 +1,10 @@
-"""The lines of the comparison, their targets, and their Markdown table. Pure."""
+"""The lines of the comparison, and their Markdown table. Pure."""
 
 import statistics
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from scripts.benchmarks.figures import Target, at_least, at_most, number
+from scripts.benchmarks.figures import number
 
 SWARMLET: Final = "swarmlet"
 SWARM: Final = "Docker Swarm"
@@ -18,8 +18,8 @@ _COLUMNS: Final = (SWARMLET, SWARM, NOMAD, ENGINES)
 BEGIN: Final = "<!-- scripts/bench peers: begin -->"
 END: Final = "<!-- scripts/bench peers: end -->"
 
-#: The medians, by system and quantity.
-Medians = Mapping[tuple[str, str], float]
+#: The measured values, by system and quantity.
+Values = Mapping[tuple[str, str], Sequence[float]]
 
 
 class Sample(NamedTuple):
@@ -30,110 +30,85 @@ class Sample(NamedTuple):
     value: float
 
 
-class Ratio(NamedTuple):
-    """swarmlet's median divided by the lowest median of other systems."""
-
-    systems: tuple[str, ...]
-    target: Target | None = None
-    #: The quantity of the other systems, if it is not the line's own.
-    quantity: str = ""
-    #: The name of the divisor, if it is not that of its system.
-    title: str = ""
-
-
 class Line(NamedTuple):
-    """A row of the table. Its target is met if that of any of its ratios is."""
+    """A row of the table. Its ratio divides swarmlet's median by the best one of ``rivals``."""
 
     quantity: str
     title: str
     unit: str
-    ratios: tuple[Ratio, ...]
+    rivals: tuple[str, ...] = (SWARM, NOMAD)
+    #: The quantity of the rivals, if it is not the line's own.
+    against: str = ""
 
-
-def _nomad(target: Target | None = None) -> tuple[Ratio, ...]:
-    return (Ratio((NOMAD,), target),)
-
-
-def _best(target: Target | None = None) -> tuple[Ratio, ...]:
-    return (Ratio((SWARM, NOMAD), target),)
-
-
-def _port(least: float) -> tuple[Ratio, ...]:
-    return (Ratio((ENGINES,), at_least(least), "port-local"),)
-
-
-_START: Final = (*_best(at_most(0.95)), Ratio((ENGINES,), at_most(1.05)))
-_SWARM_LEADER: Final = (Ratio((SWARM,), at_most(1), "list-leader", "Swarm's leader"),)
 
 #: The lines of each step, in the order of the table.
 LINES: Final = {
-    "lost-leader": [
-        Line("lost-leader", "leader lost → a write is accepted", "s", _best(at_most(0.23)))
-    ],
-    "lost-worker": [
-        Line("lost-worker", "worker lost → its tasks run elsewhere", "s", _best(at_most(0.22)))
-    ],
-    "update": [Line("update", "update of 10 replicas, one at a time", "s", _best(at_most(0.4)))],
-    "start-10": [Line("start-10", "start of 10 replicas", "s", _START)],
-    "start-50": [Line("start-50", "start of 50 replicas", "s", _START)],
-    "writes": [Line("writes", "writes of 16 clients", "/s", _nomad())],
+    "lost-leader": [Line("lost-leader", "leader lost → a write is accepted", "s")],
+    "lost-worker": [Line("lost-worker", "worker lost → its tasks run elsewhere", "s")],
+    "lost-replica": [Line("gap", "a client's longest gap when a replica's node is lost", "s")],
+    "deploy": [Line("deploy", "a changed line → the new version answers", "s", (ENGINES,))],
+    "update": [Line("update", "update of 10 replicas, one at a time", "s")],
+    "start-10": [Line("start-10", "start of 10 replicas", "s")],
+    "start-50": [Line("start-50", "start of 50 replicas", "s")],
+    "writes": [Line("writes", "writes of 16 clients", "/s")],
     "list": [
-        Line("list-leader", "list of 50 services at the leader", "ms", _best()),
-        Line("list-follower", "the same at a follower", "ms", _SWARM_LEADER),
+        Line("list-leader", "list of 50 services at the leader", "ms"),
+        Line("list-follower", "the same at a follower", "ms"),
     ],
-    "command": [Line("command", "the command that lists services", "ms", _nomad())],
+    "command": [Line("command", "the command that lists services", "ms")],
+    "memory": [
+        Line("memory", "memory of five nodes with a network and a route, without engines", "MB"),
+        Line("memory-shared", "the same on one machine, which loads each program once", "MB"),
+        Line("node", "memory of a whole node with ten tasks, under Docker", "MB"),
+        Line("node-podman", "the same under Podman", "MB", against="node"),
+    ],
     "idle": [
-        Line("memory", "memory of five idle nodes, 50 tasks", "MB", _nomad()),
-        Line("memory-all", "the same with the engines", "MB", _best()),
-        Line("processor", "their share of a core", "%", _nomad(at_most(0.25))),
-        Line("processor-all", "the same with the engines", "%", _best()),
+        Line("processor", "share of a core of five idle nodes, 50 tasks", "%"),
+        Line("processor-all", "the same with the engines", "%"),
     ],
     "ports": [
-        Line("port-local", "requests through a published port", "/s", _port(1)),
-        Line("port-remote", "the same to a task on another node", "/s", _port(0.65)),
+        Line("port-local", "requests through a published port", "/s", (ENGINES,)),
+        Line("port-remote", "the same to a task on another node", "/s", (ENGINES,), "port-local"),
     ],
 }
 
 
-def medians(samples: Iterable[Sample]) -> Medians:
-    """Return the median of each system's quantities."""
+def by_quantity(samples: Iterable[Sample]) -> Values:
     values: dict[tuple[str, str], list[float]] = {}
     for sample in samples:
         values.setdefault((sample.system, sample.quantity), []).append(sample.value)
-    return {key: statistics.median(measured) for key, measured in values.items()}
+    return values
 
 
-def table(found: Medians, steps: Collection[str]) -> str:
+def table(found: Values, steps: Collection[str]) -> str:
     """Format the lines of these steps as a Markdown table."""
-    rows = [["", *_COLUMNS, "ratio", "target", ""]]
+    rows = [["", *_COLUMNS, "ratio"]]
     rows += [_row(line, found) for step in LINES if step in steps for line in LINES[step]]
     widths = [max(3, *map(len, column)) for column in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
     return "\n".join(f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows)
 
 
-def _row(line: Line, found: Medians) -> list[str]:
-    values = [found.get((system, line.quantity)) for system in _COLUMNS]
-    cells = ["" if value is None else f"{number(value)} {line.unit}" for value in values]
-    ratios, targets = [], []
-    verdicts: list[bool | None] = []
-    for ratio in line.ratios:
-        keys = [(system, ratio.quantity or line.quantity) for system in ratio.systems]
-        others = {key[0]: found[key] for key in keys if found.get(key)}
-        if values[0] is None or not others:
-            verdicts.append(None)
-            continue
-        best = min(others, key=others.__getitem__)
-        value = round(values[0] / others[best], 2)
-        ratios.append(f"{value:.2f} × {ratio.title or best}")
-        if ratio.target:
-            targets.append(str(ratio.target))
-            met = ratio.target.met([value])
-            # The missing peer might have been the better one.
-            verdicts.append(None if met and len(others) < len(keys) else met)
-    verdict = "met" if any(verdicts) else "incomplete" if None in verdicts else "missed"
-    has_target = any(ratio.target for ratio in line.ratios)
-    return [line.title, *cells, ", ".join(ratios), " or ".join(targets), verdict * has_target]
+def _row(line: Line, found: Values) -> list[str]:
+    cells = [_cell(found.get((system, line.quantity), ()), line.unit) for system in _COLUMNS]
+    return [line.title, *cells, _ratio(line, found)]
+
+
+def _cell(values: Sequence[float], unit: str) -> str:
+    """The median, and the range if the values differ."""
+    if not values:
+        return ""
+    low, high = number(min(values)), number(max(values))
+    return f"{number(statistics.median(values))} {unit}" + f" ({low}–{high})" * (low != high)
+
+
+def _ratio(line: Line, found: Values) -> str:
+    keys = ((system, line.against or line.quantity) for system in line.rivals)
+    rivals = {key[0]: statistics.median(found[key]) for key in keys if key in found}
+    if not rivals or (SWARMLET, line.quantity) not in found:
+        return ""
+    best = (max if line.unit == "/s" else min)(rivals, key=rivals.__getitem__)
+    return f"{statistics.median(found[SWARMLET, line.quantity]) / rivals[best]:.2f} × {best}"
 
 
 def replace_table(page: str, text: str) -> str:

@@ -1,50 +1,53 @@
 """The comparison with Docker Swarm and Nomad: its table, its turns and Nomad's configuration."""
 
+import os
 import subprocess
 import sys
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-from scripts.benchmarks.peers import table
+from scripts.benchmarks.peers import memory, table
 from scripts.benchmarks.peers.__main__ import Comparison
+from scripts.benchmarks.peers.hosts import Hosts
 from scripts.benchmarks.peers.nomad import agent_config
-from scripts.benchmarks.peers.steps import STEPS, Step
-from scripts.benchmarks.peers.table import ENGINES, NOMAD, SWARM, SWARMLET, Sample
+from scripts.benchmarks.peers.steps import STEPS, CannotRunHere, Step
+from scripts.benchmarks.peers.table import NOMAD, SWARM, SWARMLET, Sample
 
 ROOT = Path(__file__).parents[3]
 
 
 def last_row(step, *samples):
-    text = table.table(table.medians(Sample(*sample) for sample in samples), [step])
+    text = table.table(table.by_quantity(Sample(*sample) for sample in samples), [step])
     return [cell.strip() for cell in text.splitlines()[-1].split("|")[2:-1]]
 
 
-def test_ratio_divides_medians_and_names_the_faster_peer():
+def test_a_row_has_medians_with_ranges_and_the_ratio_to_the_faster_peer():
     ours = [(SWARMLET, "update", value) for value in (3, 4, 50)]
     row = last_row("update", *ours, (SWARM, "update", 20), (NOMAD, "update", 10))
-    assert row == ["4 s", "20 s", "10 s", "", "0.40 × Nomad", "≤ 0.4", "met"]
+    assert row == ["4 s (3–50)", "20 s", "10 s", "", "0.40 × Nomad"]
 
 
-@pytest.mark.parametrize(
-    ("peer", "engines", "verdict"), [(11, 9, "met"), (10, 9.6, "met"), (10, 9, "missed")]
-)
-def test_start_target_is_met_against_the_peers_or_the_bare_engines(peer, engines, verdict):
-    times = {SWARMLET: 10, SWARM: 20, NOMAD: peer, ENGINES: engines}
-    assert (
-        last_row("start-10", *((name, "start-10", t) for name, t in times.items()))[-1] == verdict
-    )
+def test_the_better_rate_is_the_higher_one():
+    rates = (SWARMLET, "writes", 6), (SWARM, "writes", 2), (NOMAD, "writes", 4)
+    assert last_row("writes", *rates)[-1] == "1.50 × Nomad"
 
 
-def test_target_against_the_faster_peer_is_not_met_while_a_peer_is_missing():
-    assert last_row("update", (SWARMLET, "update", 1), (SWARM, "update", 20))[-1] == "incomplete"
-    assert last_row("update", (SWARM, "update", 20))[-1] == "incomplete"
+def test_a_line_without_a_peer_has_no_ratio():
+    assert last_row("lost-replica", (SWARMLET, "gap", 2)) == ["2 s", "", "", "", ""]
 
 
-def test_follower_is_compared_with_the_leader_of_docker_swarm():
-    samples = (SWARMLET, "list-follower", 3), (SWARM, "list-leader", 2), (SWARM, "list-follower", 9)
-    assert last_row("list", *samples)[-3:] == ["1.50 × Swarm's leader", "≤ 1", "missed"]
+def test_podman_is_compared_with_the_peers_under_docker():
+    sizes = (SWARMLET, "node-podman", 100), (SWARM, "node", 200)
+    assert last_row("memory", *sizes)[-1] == "0.50 × Docker Swarm"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_memory_that_processes_share_counts_once():
+    data = b"x" * 50_000_000
+    alone = memory.megabytes([os.getpid()])
+    assert len(data) / 1e6 < alone
+    assert memory.megabytes([os.getpid(), os.getpid()]) < alone + len(data) / 1e6
 
 
 def test_every_step_has_lines_in_the_table():
@@ -56,29 +59,58 @@ def test_new_table_replaces_only_the_text_between_the_markers():
     assert table.replace_table(page, "new") == page.replace("old", "new")
 
 
-def test_turn_continues_on_a_new_cluster_after_a_failed_step(monkeypatch):
-    def failing(system, trials):
-        yield Sample(system.name, "update", 1)
-        raise ConnectionError("refused")
+@pytest.fixture
+def clusters(monkeypatch):
+    """The starts and ends of playgrounds, which are not made."""
+    events = []
 
-    monkeypatch.setitem(STEPS, "update", Step(failing, 2))
-    monkeypatch.setitem(STEPS, "writes", Step(lambda s, _: [Sample(s.name, "writes", 2)], 1))
-    clusters = []
+    @contextmanager
+    def up(_suffix, engine):
+        events.append(f"{engine} up")
+        yield None
+        events.append(f"{engine} down")
 
-    class Peer:
-        name = "peer"
-        cluster = nullcontext
-        wait_healthy = version = str
+    monkeypatch.setattr(Hosts, "up", up)
+    return events
 
-        def __init__(self, hosts):
-            clusters.append(hosts)
 
+def a_peer(name):
+    methods = dict.fromkeys(("require_programs", "wait_healthy", "version"), str)
+    fields = {"name": name, "engine": name, "cluster": nullcontext, "__init__": lambda *_: None}
+    return type(name, (), methods | fields)
+
+
+def counting(system, trials):
+    return ([Sample(system.name, "writes", trial)] for trial in range(trials))
+
+
+def test_systems_take_turns_trial_by_trial_in_changing_order(monkeypatch, clusters):
+    kinds = a_peer("a"), a_peer("b")
+    monkeypatch.setitem(STEPS, "writes", Step(counting, 3, kinds))
     comparison = Comparison(None)
-    comparison.turn(Peer, SimpleNamespace(booted=nullcontext), ["update", "writes"])
+    comparison.run(["writes"], kinds)
+    assert "".join(sample.system for sample in comparison.samples) == "abbaab"
+    assert sorted(clusters) == ["a down", "a up", "b down", "b up"]
 
-    assert comparison.samples == [("peer", "update", 1), ("peer", "writes", 2)]
-    assert comparison.failures == ["peer, update: refused"]
-    assert len(clusters) == 2
+
+@pytest.mark.parametrize(
+    ("error", "failures", "formed"),
+    [(ConnectionError("refused"), ["a, update: refused"], 2), (CannotRunHere("no IPVS"), [], 1)],
+)
+def test_a_run_continues_after_a_step_that_fails(monkeypatch, clusters, error, failures, formed):
+    def failing(system, trials):
+        yield [Sample(system.name, "update", 1)]
+        raise error
+
+    kinds = (a_peer("a"),)
+    monkeypatch.setitem(STEPS, "update", Step(failing, 2, kinds))
+    monkeypatch.setitem(STEPS, "writes", Step(counting, 1, kinds))
+    comparison = Comparison(None)
+    comparison.run(["update", "writes"], kinds)
+    assert comparison.samples == [("a", "update", 1), ("a", "writes", 0)]
+    assert comparison.failures == failures
+    assert ("no IPVS" in comparison.report(["update"])) == (not failures)
+    assert clusters == ["a up", "a down"] * formed
 
 
 def test_nomad_is_configured_to_contact_only_the_other_hosts():
