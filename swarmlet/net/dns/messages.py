@@ -1,16 +1,25 @@
 """DNS queries and responses as bytes (RFC 1035, 6891). Pure.
 
-Of a query, only the header, the question and the fixed fields of EDNS are read. The data of its
-records is skipped, and no compression pointer is followed.
+dnspython parses each query, which is untrusted input, and builds a template of the response. The
+address records, sixteen bytes each, are inserted here. So one template serves all responses to a
+query, each with its own order and truncation.
 """
 
-import enum
 import socket
 import struct
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
-from swarmlet.net.plan.dns_names import PTR, A, DnsAnswer, DnsAnswerKind, random_sample
+import dns.exception
+import dns.flags
+import dns.message
+import dns.name
+import dns.opcode
+import dns.rcode
+import dns.rdataclass
+import dns.rdatatype
+import msgspec
+
+from swarmlet.net.plan.dns_names import DnsAnswer, DnsAnswerKind, random_sample
 from swarmlet.runtime.clock import Rng
 
 HEADER: Final = 12
@@ -23,139 +32,108 @@ TCP_LARGEST: Final = 65_535
 
 #: A query has a name of at most 255 bytes, and some options.
 MAX_QUERY: Final = 4_096
-_MAX_NAME: Final = 255
-_MAX_LABEL: Final = 63
 
-#: A length from this value on begins a compression pointer. The second points at the question.
-_POINTER: Final = 0xC0
-_NAME_POINTER: Final = bytes([_POINTER, HEADER])
+#: A compression pointer to the name in the question section.
+_NAME_POINTER: Final = struct.pack("!H", 0xC000 | HEADER)
 
-#: What follows the name of a question: type and class. Of a record: also TTL and data length.
-_QUESTION: Final = struct.Struct("!HH")
-_RECORD: Final = struct.Struct("!HHIH")
-
-#: Bits of the header's flags.
-_RESPONSE: Final = 0x8000
-_OPCODE: Final = 0x7800
-_AUTHORITATIVE: Final = 0x0400
 _TRUNCATED: Final = 0x0200
-_RECURSION_DESIRED: Final = 0x0100
-_RECURSION_AVAILABLE: Final = 0x0080
 
-_INTERNET: Final = 1
-_OPT: Final = 41
-_TRANSFERS: Final = frozenset({251, 252})  # IXFR, AXFR
+#: Bytes of the type and the class of a question, behind its name.
+_TYPE_AND_CLASS: Final = 4
 
-
-class DnsCode(enum.IntEnum):
-    NOERROR = 0
-    FORMERR = 1
-    SERVFAIL = 2
-    NXDOMAIN = 3
-    NOTIMP = 4
-    REFUSED = 5
-    BADVERS = 16
-
+_TRANSFERS: Final = frozenset({dns.rdatatype.AXFR, dns.rdatatype.IXFR})
 
 #: After one of these response codes, the next upstream server is tried.
-_NO_ANSWER: Final = frozenset({DnsCode.FORMERR, DnsCode.SERVFAIL, DnsCode.NOTIMP, DnsCode.REFUSED})
+_NO_ANSWER: Final = frozenset({1, 2, 4, 5})  # FORMERR, SERVFAIL, NOTIMP, REFUSED
 
 
-class DnsQuery(NamedTuple):
-    """A parsed query. ``end`` is that of its questions; ``udp_size`` limits a response over UDP."""
+class DnsQuery:
+    """A parsed DNS query. ``refusal`` is the response code if it is invalid, otherwise 0."""
 
-    wire: bytes
-    end: int
-    name: str
-    rtype: int
-    #: Queries of other classes are forwarded.
-    is_internet_class: bool
-    has_edns: bool
-    udp_size: int
-    #: The response code if the query is invalid.
-    refusal: DnsCode
+    __slots__ = ("end", "message", "name", "refusal", "rtype")
+
+    def __init__(self, message: dns.message.Message) -> None:
+        self.message = message
+        self.refusal = _refusal(message)
+        self.name, self.rtype, self.end = "", 0, HEADER
+        if message.question:
+            question = message.question[0]
+            self.name = question.name.to_text(omit_final_dot=True)
+            self.rtype = int(question.rdtype)
+            self.end += len(question.name.to_wire() or b"") + _TYPE_AND_CLASS
+
+    @property
+    def is_internet_class(self) -> bool:
+        """Whether the query has class IN. Other classes are forwarded."""
+        return self.message.question[0].rdclass == dns.rdataclass.IN
+
+    @property
+    def udp_size(self) -> int:
+        """The size limit for a response over UDP."""
+        if self.message.edns < 0:
+            return UDP_SMALL
+        return min(max(self.message.payload, UDP_SMALL), UDP_LARGE)
 
 
 def parse_query(wire: bytes) -> DnsQuery | None:
     """Parse a query; None for garbage or a response, since answering that might start a loop."""
+    if len(wire) > MAX_QUERY:
+        return None
     try:
-        return _parse_query(wire) if len(wire) <= MAX_QUERY else None
-    except (IndexError, ValueError, struct.error):
+        message = dns.message.from_wire(wire)
+    except (dns.exception.DNSException, ValueError):
         return None
+    return None if message.flags & dns.flags.QR else DnsQuery(message)
 
 
-def _parse_query(wire: bytes) -> DnsQuery | None:
-    flags, questions, *records = struct.unpack_from("!5H", wire, 2)
-    name, rtype, rclass, position, size, version = "", 0, 0, HEADER, UDP_SMALL, None
-    for _ in range(questions):
-        name, position = _read_name(wire, position)
-        rtype, rclass = _QUESTION.unpack_from(wire, position)
-        position += _QUESTION.size
-    end = position
-    for _ in range(sum(records)):
-        _, position = _read_name(wire, position)
-        kind, payload, ttl, length = _RECORD.unpack_from(wire, position)
-        position += _RECORD.size + length
-        if kind == _OPT:  # its class and TTL have other meanings
-            size, version = min(max(payload, UDP_SMALL), UDP_LARGE), ttl >> 16 & 0xFF
-    if flags & _RESPONSE or position != len(wire) or (questions == 1 and not name):
-        return None
-    checks = (
-        (flags & _OPCODE, DnsCode.NOTIMP),
-        (questions != 1, DnsCode.FORMERR),
-        (version, DnsCode.BADVERS),
-        (rtype in _TRANSFERS, DnsCode.REFUSED),
-    )
-    refusal = next((rcode for is_wrong, rcode in checks if is_wrong), DnsCode.NOERROR)
-    return DnsQuery(wire, end, name, rtype, rclass == _INTERNET, version is not None, size, refusal)
+class ResponseTemplate(msgspec.Struct, frozen=True, gc=False):
+    """A response without its id. Its records have equal length, and are shuffled on each use."""
+
+    flags: int
+    question: bytes
+    records: tuple[bytes, ...]
+    tail: bytes
+    limit: int
+
+    def render(self, ident: bytes, rng: Rng) -> bytes:
+        """Encode the response. If the records do not all fit, it is marked as truncated.
+
+        It keeps as many as fit, for clients that never retry over TCP (musl before 1.2.4).
+        """
+        flags, records = self.flags, self.records
+        if len(records) > 1:
+            bytes_left = self.limit - HEADER - len(self.question) - len(self.tail)
+            fit = bytes_left // len(records[0])
+            if fit < len(records):
+                flags |= _TRUNCATED
+            records = tuple(random_sample(records, fit, rng))
+        extra = 1 if self.tail else 0
+        counts = struct.pack("!HHHHH", flags, 1, len(records), 0, extra)
+        return b"".join((ident, counts, self.question, *records, self.tail))
 
 
-def _read_name(wire: bytes, start: int) -> tuple[str, int]:
-    """A name without its final dot, and its end. The root is "."; a compressed name is ""."""
-    labels, position = list[bytes](), start
-    while length := wire[position]:
-        if length >= _POINTER:
-            return "", position + len(_NAME_POINTER)
-        position += 1 + length
-        if length > _MAX_LABEL or position - start >= _MAX_NAME:
-            raise ValueError("too long")
-        labels.append(wire[position - length : position].replace(b".", b"\\046"))
-    return b".".join(labels).decode("ascii", "backslashreplace") or ".", position + 1
-
-
-def response(query: DnsQuery, answer: DnsAnswer, limit: int, rng: Rng) -> bytes:
-    """Encode the answer to a query. If its addresses do not all fit, it is marked as truncated.
-
-    It keeps as many as fit, for clients that never retry over TCP (musl before 1.2.4).
-    """
-    if answer.kind is DnsAnswerKind.CLOSED:  # as Docker does
-        return encode(query, DnsCode.SERVFAIL)
+def response_template(question: DnsQuery, answer: DnsAnswer, limit: int) -> ResponseTemplate:
+    """Build the response template for a query that is not forwarded."""
+    reply = _reply(question)
+    reply.flags |= dns.flags.AA
+    rcode = dns.rcode.NOERROR
     if answer.kind is DnsAnswerKind.ABSENT:
-        return encode(query, DnsCode.NXDOMAIN, _AUTHORITATIVE)
-    if answer.kind is DnsAnswerKind.POINTER:
-        return encode(query, DnsCode.NOERROR, _AUTHORITATIVE, _pointer_records(answer))
-    head = _NAME_POINTER + _RECORD.pack(A, _INTERNET, answer.ttl, 4)
-    fit = (limit - len(encode(query, DnsCode.NOERROR))) // (len(head) + 4)
-    records = [head + socket.inet_aton(a) for a in random_sample(answer.addresses, fit, rng)]
-    flags = _AUTHORITATIVE | (_TRUNCATED if fit < len(answer.addresses) else 0)
-    return encode(query, DnsCode.NOERROR, flags, records)
+        rcode = dns.rcode.NXDOMAIN
+    elif answer.kind is DnsAnswerKind.CLOSED:  # as Docker does
+        reply.flags &= ~dns.flags.AA
+        rcode = dns.rcode.SERVFAIL
+    reply.set_rcode(rcode)
+    wire = reply.to_wire()
+    flags = int.from_bytes(wire[2:4], "big")
+    return ResponseTemplate(
+        flags, wire[HEADER : question.end], _records(answer), wire[question.end :], limit
+    )
 
 
-def _pointer_records(answer: DnsAnswer) -> list[bytes]:
-    labels = answer.name.encode().split(b".")
-    if len(answer.name) + 2 > _MAX_NAME or not all(0 < len(one) <= _MAX_LABEL for one in labels):
-        return []  # a network's name may be invalid in DNS
-    name = b"".join(bytes([len(label)]) + label for label in (*labels, b""))
-    return [_NAME_POINTER + _RECORD.pack(PTR, _INTERNET, answer.ttl, len(name)) + name]
-
-
-def encode(query: DnsQuery, rcode: DnsCode, flags: int = 0, records: Sequence[bytes] = ()) -> bytes:
-    """A response with the query's id and questions. EDNS carries the high bits of ``rcode``."""
-    ident, asked, questions = struct.unpack_from("!3H", query.wire)
-    flags |= _RESPONSE | _RECURSION_AVAILABLE | asked & (_OPCODE | _RECURSION_DESIRED) | rcode & 0xF
-    header = struct.pack("!6H", ident, flags, questions, len(records), 0, query.has_edns)
-    edns = b"\0" + _RECORD.pack(_OPT, UDP_LARGE, rcode >> 4 << 24, 0) if query.has_edns else b""
-    return b"".join((header, query.wire[HEADER : query.end], *records, edns))
+def error_response(question: DnsQuery, rcode: int) -> bytes:
+    reply = _reply(question)
+    reply.set_rcode(dns.rcode.Rcode(rcode))
+    return reply.to_wire()
 
 
 def is_response_to(question: bytes, end: int, wire: bytes) -> bool:
@@ -173,3 +151,34 @@ def is_response_to(question: bytes, end: int, wire: bytes) -> bool:
 def is_server_failure(wire: bytes) -> bool:
     """Whether a response reports a server error, so that the next server should be tried."""
     return wire[3] & 0x0F in _NO_ANSWER
+
+
+def _reply(question: DnsQuery) -> dns.message.Message:
+    return dns.message.make_response(
+        question.message, recursion_available=True, our_payload=UDP_LARGE
+    )
+
+
+def _records(answer: DnsAnswer) -> tuple[bytes, ...]:
+    if answer.kind is DnsAnswerKind.ADDRESSES:
+        head = _NAME_POINTER + struct.pack("!HHIH", 1, 1, answer.ttl, 4)
+        return tuple(head + socket.inet_aton(address) for address in answer.addresses)
+    if answer.kind is DnsAnswerKind.POINTER:
+        try:
+            name = dns.name.from_text(answer.name, origin=dns.name.root).to_wire() or b""
+        except (dns.exception.DNSException, ValueError):
+            return ()  # a network's name may be invalid in DNS
+        return (_NAME_POINTER + struct.pack("!HHIH", 12, 1, answer.ttl, len(name)) + name,)
+    return ()
+
+
+def _refusal(message: dns.message.Message) -> int:
+    if message.opcode() != dns.opcode.QUERY:
+        return dns.rcode.NOTIMP
+    if len(message.question) != 1:
+        return dns.rcode.FORMERR
+    if message.edns > 0:
+        return dns.rcode.BADVERS
+    if message.question[0].rdtype in _TRANSFERS:  # zone transfers are not supported
+        return dns.rcode.REFUSED
+    return dns.rcode.NOERROR

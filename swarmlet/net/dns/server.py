@@ -12,12 +12,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
+import dns.rcode
 import trio
 
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.dns import messages, upstreams
 from swarmlet.net.dns.files import NameTable
-from swarmlet.net.dns.messages import DnsCode, DnsQuery
+from swarmlet.net.dns.messages import DnsQuery, ResponseTemplate
 from swarmlet.net.plan.dns_names import DnsAnswerKind, DnsClient, DnsIndex
 from swarmlet.runtime.clock import Rng
 from swarmlet.runtime.wakeup import Wakeup
@@ -38,6 +39,12 @@ SEND_TIMEOUT: Final = 5.0
 
 #: Queries to read from one socket before other tasks may run.
 BATCH: Final = 32
+
+#: Response templates that are cached until the table changes: a few megabytes at most.
+MAX_TEMPLATES: Final = 4_096
+
+#: Longer queries have options that differ each time (cookies), so they are not cached.
+MAX_CACHED_QUERY: Final = 128
 
 #: Seconds before a failed bind is retried.
 BIND_RETRY: Final = 2.0
@@ -61,6 +68,7 @@ class DnsServer:
         self._rng = rng
         self._table = NameTable(tables=ForwardingTables())
         self._index = DnsIndex(self._table.tables)
+        self._templates: dict[tuple[str, bool, bytes], ResponseTemplate] = {}
         self._changed = Wakeup()
         self._listeners: dict[tuple[str, int], trio.CancelScope] = {}
         self._forwards = _QueryLimiter(MAX_FORWARDED, MAX_FORWARDED_PER_CLIENT)
@@ -69,6 +77,7 @@ class DnsServer:
     def set_table(self, table: NameTable) -> None:
         self._index = DnsIndex(table.tables, table.nameservers)
         self._table = table
+        self._templates.clear()
         self._changed.set()
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -141,7 +150,7 @@ class DnsServer:
                     if forwards is not None and self._forwards.try_acquire(peer[0]):
                         forwards.start_soon(self._forward_udp, sock, peer, answer)
                         continue
-                    answer = messages.encode(answer.question, DnsCode.SERVFAIL)
+                    answer = messages.error_response(answer.question, dns.rcode.SERVFAIL)
                 _send(sock, answer, peer)
 
     async def _forward_udp(
@@ -187,7 +196,7 @@ class DnsServer:
 
     async def _forward_for(self, forward: "_ForwardedQuery", host: str) -> bytes:
         if not self._forwards.try_acquire(host):
-            return messages.encode(forward.question, DnsCode.SERVFAIL)
+            return messages.error_response(forward.question, dns.rcode.SERVFAIL)
         try:
             return await self._forward(forward, tcp=True)
         finally:
@@ -197,31 +206,41 @@ class DnsServer:
 
     def _decide(self, wire: bytes, host: str, *, tcp: bool) -> "bytes | _ForwardedQuery":
         """The response to a query, or the query to forward; b"" if the input is to be ignored."""
+        key = (host, tcp, wire[2:])
+        template = self._templates.get(key)
+        if template is not None:
+            return template.render(wire[:2], self._rng)
         question = messages.parse_query(wire)
         if question is None:
             return b""
         client = self._index.find_client(host)
         if client is None:  # clients outside our networks are refused
-            return messages.encode(question, DnsCode.REFUSED)
+            return messages.error_response(question, dns.rcode.REFUSED)
         refusal = question.refusal
         if client.closed and not question.is_internet_class:  # internal networks never forward
-            refusal = refusal or DnsCode.REFUSED
+            refusal = refusal or dns.rcode.REFUSED
         if refusal:
-            return messages.encode(question, refusal)
+            return messages.error_response(question, refusal)
         answer = self._index.lookup(client, question.name, question.rtype)
         if answer.kind is DnsAnswerKind.FOREIGN or not question.is_internet_class:
-            return _ForwardedQuery(question, client)
+            return _ForwardedQuery(wire, question, client)
         limit = messages.TCP_LARGEST if tcp else question.udp_size
-        return messages.response(question, answer, limit, self._rng)
+        template = messages.response_template(question, answer, limit)
+        if len(wire) <= MAX_CACHED_QUERY:
+            if len(self._templates) >= MAX_TEMPLATES:
+                self._templates.clear()
+            self._templates[key] = template
+        return template.render(wire[:2], self._rng)
 
     async def _forward(self, forward: "_ForwardedQuery", *, tcp: bool) -> bytes:
         servers = self._upstreams.choose(forward.client.nameservers, self._table.listen)
         question = forward.question
-        answer = await self._upstreams.query(question.wire, question.end, servers, tcp=tcp)
-        return answer or messages.encode(question, DnsCode.SERVFAIL)
+        answer = await self._upstreams.query(forward.wire, question.end, servers, tcp=tcp)
+        return answer or messages.error_response(question, dns.rcode.SERVFAIL)
 
 
 class _ForwardedQuery(NamedTuple):
+    wire: bytes
     question: DnsQuery
     client: DnsClient
 

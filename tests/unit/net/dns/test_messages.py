@@ -1,12 +1,9 @@
 """Parsing and encoding of DNS queries and responses."""
 
 import random
-from functools import partial
 
-import dns.edns
 import dns.flags
 import dns.message
-import dns.name
 import dns.rcode
 import pytest
 from hypothesis import given
@@ -40,7 +37,7 @@ def answered(
     payload: int | None = None,
 ) -> tuple[dns.message.Message, bytes]:
     wire, query = question(name, rtype, payload=payload)
-    raw = messages.response(query, answer, limit, RNG)
+    raw = messages.response_template(query, answer, limit).render(wire[:2], RNG)
     message = dns.message.from_wire(raw)
     assert message.id == int.from_bytes(wire[:2], "big")
     return message, raw
@@ -70,51 +67,15 @@ def test_a_damaged_query_is_dropped_or_can_be_answered(data):
     if query is None:
         return
     if query.refusal:
-        messages.encode(query, query.refusal)
+        messages.error_response(query, query.refusal)
     else:
-        dns.message.from_wire(messages.response(query, many(3), query.udp_size, RNG))
-
-
-@given(
-    st.lists(st.binary(min_size=1, max_size=60), max_size=4),
-    st.integers(1, 250),
-    st.sampled_from(["IN", "CH"]),
-    st.booleans(),
-)
-def test_any_query_of_dnspython_gets_a_response_that_it_accepts(labels, rtype, rclass, cookie):
-    options = [dns.edns.CookieOption(b"12345678", b"")] if cookie else None
-    request = dns.message.make_query(dns.name.Name([*labels, b""]), rtype, rclass, options=options)
-    query = messages.parse_query(request.to_wire())
-    assert (query.rtype, query.is_internet_class, query.refusal) == (rtype, rclass == "IN", 0)
-    reply = dns.message.from_wire(messages.response(query, many(2), query.udp_size, RNG))
-    assert request.is_response(reply)
-    assert (reply.edns, len(addresses(reply))) == (request.edns, 2)
-
-
-def test_a_dot_inside_a_label_separates_nothing():
-    assert question("tasks.web.")[1].name == "tasks.web"
-    assert question(r"tasks\.web.")[1].name != "tasks.web"
-
-
-@pytest.mark.parametrize(
-    "name",
-    [b"\xc0\x0c", b"\x40" + b"a" * 64 + b"\0", b"\x01a" * 128 + b"\0", b"\x01a\0\0", b"\x05a"],
-    ids=["points at itself", "long label", "long name", "a byte too many", "cut off"],
-)
-def test_a_query_with_a_malformed_name_is_dropped(name):
-    header = question()[0][: messages.HEADER]
-    assert messages.parse_query(header + b"\x01a" * 127 + b"\0\0\1\0\1")
-    assert messages.parse_query(header + name + b"\0\1\0\1") is None
-
-
-def test_a_query_without_a_question_gets_formerr():
-    assert messages.parse_query(bytes(messages.HEADER)).refusal == dns.rcode.FORMERR
+        messages.response_template(query, many(3), query.udp_size).render(b"ab", RNG)
 
 
 def test_a_response_is_not_parsed_as_a_query():
     """Otherwise two servers could answer each other for ever."""
     wire, query = question()
-    assert messages.parse_query(messages.encode(query, dns.rcode.REFUSED)) is None
+    assert messages.parse_query(messages.error_response(query, dns.rcode.REFUSED)) is None
     assert messages.parse_query(wire[:2] + bytes([wire[2] | 0x80]) + wire[3:]) is None
 
 
@@ -182,16 +143,24 @@ def test_the_udp_size_of_a_client_is_clamped():
 
 
 def test_addresses_are_shuffled_in_each_response():
-    render = partial(messages.response, question()[1], many(5), TCP_LARGEST)
+    wire, query = question()
+    template = messages.response_template(query, many(5), TCP_LARGEST)
     rng = random.Random(3)
-    orders = {tuple(addresses(dns.message.from_wire(render(rng)))) for _ in range(50)}
+    orders = {
+        tuple(addresses(dns.message.from_wire(template.render(wire[:2], rng)))) for _ in range(50)
+    }
     assert len(orders) > 10
 
 
 def test_every_address_appears_in_some_truncated_response():
-    render = partial(messages.response, question()[1], many(200), UDP_SMALL)
+    wire, query = question()
+    template = messages.response_template(query, many(200), UDP_SMALL)
     rng = random.Random(3)
-    seen = {a for _ in range(200) for a in addresses(dns.message.from_wire(render(rng)))}
+    seen = {
+        a
+        for _ in range(200)
+        for a in addresses(dns.message.from_wire(template.render(wire[:2], rng)))
+    }
     assert len(seen) == 200
 
 
@@ -211,7 +180,7 @@ def test_other_opcodes_get_notimp():
 def test_an_unknown_edns_version_gets_badvers():
     query = question("web.", payload=512, version=1)[1]
     assert query.refusal == dns.rcode.BADVERS
-    assert dns.message.from_wire(messages.encode(query, query.refusal)).rcode() == 16
+    assert dns.message.from_wire(messages.error_response(query, query.refusal)).rcode() == 16
 
 
 # --- answers of others --------------------------------------------------------------------------

@@ -80,6 +80,11 @@ async def test_service_is_answered_over_udp_and_tcp(lab):
     assert lab.host.queries == []
 
 
+async def test_a_repeated_query_is_answered_from_the_cache(lab):
+    for _ in range(3):
+        assert addresses(await ask_udp(query("web."), lab.port)) == [VIP]
+
+
 async def test_an_aaaa_query_for_a_known_name_gets_an_empty_answer(lab):
     answer = await ask_udp(query("web.", "AAAA"), lab.port)
     assert (answer.rcode(), answer.answer) == (dns.rcode.NOERROR, [])
