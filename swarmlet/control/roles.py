@@ -103,7 +103,7 @@ def role_change_pending(name: str, role: Role, seconds: float) -> Unavailable:
     """The error for a promotion or demotion that was accepted, and is not complete."""
     cause, undo = "the other managers must have a quorum without it", "promote"
     if role is Role.MANAGER:
-        cause = f"do what swarmlet status says of {name}, or open its port (2377/tcp) both ways"
+        cause = f"see swarmlet status, or open the port of {name} (2377/tcp by default) both ways"
         undo = "demote"
     return Unavailable(
         f"node {name} has not become a {role} within {seconds:g} s; the cluster keeps trying",
