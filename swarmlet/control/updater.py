@@ -377,8 +377,7 @@ def _rollback_command(view: StoreView, service: Service, message: str) -> PutSer
     """The command that restores the previous spec and discards the failed one."""
     assert service.update_status is not None
     began = service.update_status.started_at
-    earlier = with_previous_spec(service, began).spec
-    spec = replace(earlier, labels=with_guards_of(earlier, service.spec))
+    spec = with_guards_of(with_previous_spec(service, began).spec, service.spec)
     if refusal := _route_refusal(view, service, replace(service, spec=spec)):
         # The failed version must not stay because another service has taken an old name.
         spec = replace(spec, labels=with_routes_of(spec.labels, service.spec.labels))

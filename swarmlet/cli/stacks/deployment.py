@@ -246,8 +246,8 @@ class RecordedDeployment:
             _extend(error, f"taking it back failed too: {failure}", self._history_advice)
             return
         plan = rollback.request(app, stack, target, dry_run=True)
-        for warning in plan["Warnings"]:
-            app.warn(warning)
+        for warning in plan["Warnings"]:  # of a rollback by hand, which would remove guards
+            app.warn(warning.replace("is no longer guarded", "stays guarded"))
         steps = plan["Steps"]
         result = f"{stack} is back at version {target}" if target else "its services were removed"
         rest = (

@@ -19,7 +19,13 @@ from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.https.routes import RouteRecord, has_routes, published_proxy_port, route_secrets
+from swarmlet.model.https.routes import (
+    RouteRecord,
+    has_routes,
+    published_proxy_port,
+    route_secrets,
+    with_guards_of,
+)
 from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule
@@ -123,7 +129,7 @@ def plan(
 
     Specs whose own update never ended are skipped: tasks of a still earlier spec serve there, and
     must not be replaced by tasks that fail. Only a user who names the version that wrote such a
-    spec gets it; an ``automatic`` rollback never does.
+    spec gets it; an ``automatic`` rollback never does, and it keeps the guards of routes.
     """
     changes: dict[str, list[tuple[Deployment, ServiceChange]]] = {}
     for deployment in history:
@@ -137,7 +143,10 @@ def plan(
         is_named = not automatic and first and writes[first - 1][0].number == target
         while not is_named and first and _never_worked(*writes[first - 1], writes[first][1]):
             first -= 1
-        steps.append(_step(view, stack, name, writes[first][1], writes[-1][1]))
+        step = _step(view, stack, name, writes[first][1], writes[-1][1])
+        if automatic and step.restored and step.service:
+            step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
+        steps.append(step)
     return steps
 
 
@@ -161,9 +170,14 @@ def _step(
     if service is None:
         return Step(name, Action.CREATE, None, initial_spec(spec), first.registry_auth)
     spec = keep_replicas(service.spec, _with_adjustments(spec, decode_spec(last.after), service))
-    is_done = spec == service.spec and not service.is_paused
     auth = login_for(service, spec, first.registry_auth)
-    return Step(name, Action.KEEP if is_done else Action.UPDATE, service, spec, auth)
+    return _with_spec(Step(name, Action.UPDATE, service, registry_auth=auth), spec)
+
+
+def _with_spec(step: Step, spec: ServiceSpec) -> Step:
+    """The step to this spec. It does nothing if the service has that already."""
+    is_done = step.service and spec == step.service.spec and not step.service.is_paused
+    return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
 
 
 def stays_sidecar(step: Step) -> bool:
@@ -264,16 +278,12 @@ def _with_present_networks(
 
 def confined(view: StoreView, steps: Sequence[Step], *, by_deployer: bool) -> list[Step]:
     """The steps with the restrictions that each spec gets in the stack of a deployer."""
-
-    def confine(step: Step) -> Step:
-        if step.restored is None:
-            return step
-        service = step.service
-        spec = admission.confine(view, step.restored, service, by_deployer=by_deployer)
-        is_done = service and spec == service.spec and not service.is_paused
-        return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
-
-    return list(map(confine, steps))
+    return [
+        _with_spec(s, admission.confine(view, s.restored, s.service, by_deployer=by_deployer))
+        if s.restored
+        else s
+        for s in steps
+    ]
 
 
 # --- obstacles ----------------------------------------------------------------------------------

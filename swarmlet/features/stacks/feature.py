@@ -12,6 +12,7 @@ from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import DEPLOY, VIEW, routes
+from swarmlet.control.https.route_notes import write_warnings
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
@@ -303,6 +304,7 @@ def _warnings(
             yield from _image_warnings(view, spec)
             if step.service is not None:
                 yield from changed_volume_warnings(step.service.spec, spec)
+                yield from write_warnings(view, spec, step.service.spec)
             elif has_local_data(spec.task_template, spec.labels) and not is_managed(spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
 

@@ -304,8 +304,8 @@ def _route_for(routes: Iterable[RouteRecord], host: str, path: str) -> RouteReco
     return max(fitting, key=lambda route: (host in route.hosts, len(route.path)), default=None)
 
 
-def with_guards_of(spec: "ServiceSpec", source: "ServiceSpec") -> dict[str, str]:
-    """The labels of a spec whose routes also keep out whom those of ``source`` keep out."""
+def with_guards_of(spec: "ServiceSpec", source: "ServiceSpec") -> "ServiceSpec":
+    """A spec whose routes also keep out whom those of ``source`` keep out."""
     labels, numbers = dict(spec.labels), {r: n for n, r in numbered_routes(spec).items()}
     for host, path, own, other in route_pairs(spec, source):
         if other.guards.items() <= own.guards.items():
@@ -317,7 +317,7 @@ def with_guards_of(spec: "ServiceSpec", source: "ServiceSpec") -> dict[str, str]
             added.pop(REDIRECT_FROM.name, "")
             number = max(1, *labels_by_route(labels)) + 1
         labels |= numbered(added, number)
-    return labels
+    return msgspec.structs.replace(spec, labels=labels)
 
 
 def changed_ports(old: "ServiceSpec", new: "ServiceSpec") -> list[tuple[int, int]]:
@@ -449,16 +449,15 @@ def _problems_between_routes(routes: Mapping[int, RouteRecord]) -> Iterator[tupl
 def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     routes = labels_by_route(spec.labels)
     for number, labels in routes.items():
-        if STRIP_PATH.read(labels) and not PATH.read(labels):
-            yield label_name(STRIP_PATH, number), "has no effect: the route has no path"
-        for label, reason in (
-            (options.PASSWORD, "the route has no TLS, so passwords are sent in the clear"),
-            (options.HSTS, "has no effect: the route has no TLS"),
+        is_plain, is_grpc = TLS.read(labels) == TLS_OFF, PROTOCOL.read(labels) == "h2c"
+        for label, applies, reason in (
+            (STRIP_PATH, not PATH.read(labels), "has no effect: the route has no path"),
+            (options.PASSWORD, is_plain, "the route has no TLS, so passwords travel in the clear"),
+            (options.HSTS, is_plain, "has no effect: the route has no TLS"),
+            (options.MAX_BODY, is_grpc, "refuses all gRPC calls, which announce no size"),
         ):
-            if TLS.read(labels) == TLS_OFF and label.read(labels):
+            if applies and label.read(labels):
                 yield label_name(label, number), reason
-        if options.MAX_BODY.read(labels) and PROTOCOL.read(labels) == "h2c":
-            yield label_name(options.MAX_BODY, number), "refuses all gRPC calls, which have no size"
     if CANARY_HEADER.name in spec.labels and not routes:
         yield CANARY_HEADER.name, "has no effect: the service has no route"
 

@@ -122,6 +122,15 @@ async def test_failed_migration_rolls_back_the_rest_of_an_atomic_deployment(clus
     assert cluster.world.images()["shop_web"] == cluster.world.images()["shop_worker"] == "app:1"
 
 
+async def test_atomic_deployment_that_is_taken_back_names_the_guards_that_stay(cluster):
+    route = "swarmlet.http.hosts: a.test, swarmlet.http.port: '80'"
+    assert (await cluster.deploy(labels=route)).status == 0
+    guarded = f"{route}, swarmlet.http.allow: '::1'"
+    failed = await cluster.deploy("--atomic", labels=guarded, worker="bad")
+    assert "warning: a.test stays guarded by swarmlet.http.allow" in failed.err
+    assert "a.test is no longer guarded" in (await cluster.run("rollback", "--to=2", "shop")).err
+
+
 async def test_slow_dependency_is_not_mistaken_for_a_disconnected_client(cluster):
     failed = await cluster.deploy("--atomic", "--timeout=2m", migrate="endless", worker="app:2")
     assert "shop_migrate did not converge within 120 s" in error_of(failed)

@@ -133,3 +133,21 @@ def test_rollback_returns_from_routes_to_a_proxy_that_publishes_port_80_and_fort
     assert (world.states()[-1], owners(world)) == ("succeeded", {})
     world.roll_back_stack(2)
     assert (world.states()[-1], owners(world)) == ("succeeded", {"a.test": "web"})
+
+
+@pytest.mark.parametrize("failing", ["web", "other"])
+@pytest.mark.parametrize("guard", [{"allow": "::1"}, {"maintenance": "true"}])
+def test_failed_atomic_deployment_leaves_its_guards_in_place(world, failing, guard):
+    world.deploy(serving("web", "a.test"), member("other"))
+    images = {"web": "app:2", "other": "app:2", failing: "bad"}
+    web = serving("web", "a.test", images["web"], **guard)
+    world.deploy(web, member("other", images["other"]), atomic=True)
+    assert (world.states()[-1], set(world.images().values())) == ("succeeded", {"app:1"})
+    assert world.store.routes.of("web") == declared_routes(web.spec)
+
+
+def test_rollback_by_hand_removes_a_guard(world):
+    world.deploy(serving("web", "a.test"))
+    world.deploy(serving("web", "a.test", allow="::1"))
+    world.roll_back_stack()
+    assert not world.store.routes.of("web")[0].guards
