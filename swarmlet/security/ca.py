@@ -301,10 +301,11 @@ def subject_of_pem(cert_pem: str) -> CertificateSubject:
 
 
 def validity(cert_pem: str) -> tuple[Instant, Instant]:
-    """The start and the end of a certificate's validity. Raises ValueError."""
+    """The start and the end of a certificate's validity, from 1970 to 2262. Raises ValueError."""
     cert = _load_certificate(cert_pem)
-    start, end = cert.not_valid_before_utc, cert.not_valid_after_utc
-    return Instant(int(start.timestamp()) * SECOND), Instant(int(end.timestamp()) * SECOND)
+    dates = cert.not_valid_before_utc, cert.not_valid_after_utc
+    start, end = (min(max(int(date.timestamp()), 0), 2**63 // SECOND) for date in dates)
+    return Instant(start * SECOND), Instant(end * SECOND)
 
 
 def is_provisional(cert_pem: str) -> bool:

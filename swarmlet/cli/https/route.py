@@ -112,7 +112,7 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "ExpiresAt": certificate.expires_at if certificate else "",
         "PointsTo": dns.summary if dns else "",
         "Addresses": ", ".join(dns.addresses) if dns else "",
-        "Guards": "" if route.redirect_to else ", ".join(route.guards),
+        "Guards": ", ".join(route.guards),
         "Problems": "; ".join((*titles, *_problems(route))),
     }
 

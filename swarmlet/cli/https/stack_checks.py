@@ -124,16 +124,13 @@ def _name_conflicts(
     for host in route.names:
         for other, taken in owners.get(host, ()):
             subject = f"the route {host}{route.path} of {name}"
+            # The versions that secrets will have in the cluster are not known yet.
+            are_secrets = taken.tls.startswith(TLS_SECRET) and route.tls.startswith(TLS_SECRET)
             if taken.path == route.path:
                 yield _Conflict(name, other, f"{subject} is taken by {other}", is_port=False)
-            elif taken.tls != route.tls and not _are_secrets(taken.tls, route.tls):
+            elif taken.tls != route.tls and not are_secrets:
                 message = f"{subject} needs tls {taken.tls}, like {host}{taken.path} of {other}"
                 yield _Conflict(name, other, message, is_port=False)
-
-
-def _are_secrets(*modes: str) -> bool:
-    """Whether all TLS settings name secrets, whose versions in the cluster are not known yet."""
-    return all(mode.startswith(TLS_SECRET) for mode in modes)
 
 
 # --- certificates ---------------------------------------------------------------------------------

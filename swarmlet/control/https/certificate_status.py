@@ -42,12 +42,6 @@ class CertificateStatus(NamedTuple):
     #: 0 if the cluster does not renew the certificate.
     renew_at: Instant = Instant(0)
 
-    @property
-    def summary(self) -> str:
-        if self.state is CertificateState.READY:
-            return f"from {self.issuer}, valid until {format_time(self.expires_at)}"
-        return self.message
-
 
 def certificate_status(view: StoreView, host: str) -> CertificateStatus:
     row = view.certificates.get(host)

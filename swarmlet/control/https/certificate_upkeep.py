@@ -134,8 +134,6 @@ def _event(old: HostCertificate, new: HostCertificate) -> tuple[str, bool]:
     served = new.served
     is_new = served and (old.served is None or old.served.fingerprint != served.fingerprint)
     if served and is_new and served.source == new.source:
-        return (
-            f"certificate from {served.issuer}, valid until {format_time(served.not_after)}",
-            False,
-        )
+        end = format_time(served.not_after)
+        return f"certificate from {served.issuer}, valid until {end}", False
     return "", False

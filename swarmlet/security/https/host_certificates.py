@@ -4,7 +4,6 @@ This CA is not that of the nodes, so a browser that trusts it trusts no node's c
 """
 
 import base64
-import datetime as dt
 import hashlib
 import json
 from typing import Final
@@ -16,7 +15,7 @@ from cryptography.x509 import oid
 
 from swarmlet.model.https.certificates import DAY, CertificateIssuers, IssuedCertificate
 from swarmlet.model.objects import Cluster, RootCa
-from swarmlet.runtime.clock import SECOND, Instant, Nanos
+from swarmlet.runtime.clock import Instant, Nanos
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.security import ca
 
@@ -99,14 +98,15 @@ def renewal_id(chain: str) -> str:
 def describe(source: str, key: str, chain: str) -> IssuedCertificate:
     """A key and its chain, with the issuer, the fingerprint and the dates of the certificate."""
     leaf = x509.load_pem_x509_certificate(chain.encode())
+    start, end = ca.validity(chain)
     return IssuedCertificate(
         source=source,
         key=key,
         chain=chain,
         issuer=_issuer_name(leaf),
         fingerprint=leaf.fingerprint(hashes.SHA256()).hex(),
-        not_before=_instant(leaf.not_valid_before_utc),
-        not_after=_instant(leaf.not_valid_after_utc),
+        not_before=start,
+        not_after=end,
     )
 
 
@@ -117,8 +117,3 @@ def _issuer_name(certificate: x509.Certificate) -> str:
         for attribute in certificate.issuer.get_attributes_for_oid(kind)
     )
     return one_line(" ".join(parts))[:100] or "an unnamed CA"
-
-
-def _instant(time: dt.datetime) -> Instant:
-    """A certificate's date, limited to the years 1970 to 2262 that an instant can hold."""
-    return Instant(min(max(int(time.timestamp()), 0), 2**63 // SECOND) * SECOND)

@@ -7,7 +7,6 @@ certificates change by a reload. Whatever fails leads to a reload, which sets th
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -350,7 +349,7 @@ class ProxyController:
     async def _load(self, probes: PortProbes) -> None:
         layout, is_reload = self._wanted, self.haproxy.running is not None
         if self._next_load == -math.inf:
-            with suppress(trio.TooSlowError), trio.fail_after(FIRST_PROBES):
+            with trio.move_on_after(FIRST_PROBES):
                 while probes.is_probing():  # noqa: ASYNC110 - a short wait, once
                     await trio.sleep(FIRST_PROBES / 30)
         states = {

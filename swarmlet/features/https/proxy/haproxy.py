@@ -15,7 +15,7 @@ import shutil
 import signal
 import socket
 import subprocess
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from io import FileIO
 from pathlib import Path
@@ -83,11 +83,6 @@ def this_host() -> ProxyHost:
     with suppress(OSError), socket.socket(socket.AF_INET6):
         return ProxyHost(uid, gid, connections, has_ipv6=True)
     return ProxyHost(uid, gid, connections, has_ipv6=False)
-
-
-def _batches(commands: Sequence[str]) -> Iterator[str]:
-    for start in range(0, len(commands), _COMMANDS_PER_LINE):
-        yield ";".join(commands[start : start + _COMMANDS_PER_LINE])
 
 
 class HaProxy:
@@ -201,22 +196,21 @@ class HaProxy:
         """Whether the process loaded last still answers, and nobody has replaced it."""
         return self.running is not None and await self.find() == self.running
 
-    async def ask(self, command: str) -> str:
-        """Send a command to the running process and return its answer. Raises ProxyFailed."""
-        if self.running is None:
-            raise ProxyFailed("HAProxy does not run")
-        return await self._exchange(self.running.control, command)
+    async def ask(self, *commands: str) -> str:
+        """Send commands to the running process and return all answers. Raises ProxyFailed."""
+        answers = []
+        for start in range(0, len(commands), _COMMANDS_PER_LINE):
+            if self.running is None:
+                raise ProxyFailed("HAProxy does not run")
+            line = ";".join(commands[start : start + _COMMANDS_PER_LINE])
+            answers.append(await self._exchange(self.running.control, line))
+        return "".join(answers)
 
     async def change(self, commands: Sequence[str]) -> None:
         """Run ``set`` commands in their order. Raises ProxyFailed if one is refused."""
-        for batch in _batches(commands):
-            for line in (await self.ask(batch)).splitlines():
-                if line and not line.startswith(_CONFIRMATIONS):
-                    raise ProxyFailed(f"HAProxy refused a change: {line}")
-
-    async def query(self, commands: Sequence[str]) -> str:
-        """Run ``show`` commands, and return all their answers. Raises ProxyFailed."""
-        return "".join([await self.ask(batch) for batch in _batches(commands)])
+        for line in (await self.ask(*commands)).splitlines():
+            if line and not line.startswith(_CONFIRMATIONS):
+                raise ProxyFailed(f"HAProxy refused a change: {line}")
 
     def _control_path(self, control: str) -> AbstractContextManager[str]:
         return short_socket_path(fallback.locate(self.directory / control))

@@ -110,7 +110,7 @@ class RequestReader:
             servers = {f"show stat {backend} 6 -1" for backend, _ in before.tasks}
             table, info = None, ["show info"] * bool(before.logged)
             with suppress(ProxyFailed), trio.move_on_after(READ_TIMEOUT):
-                table = await self._haproxy.query([*info, "show stat -1 2 -1", *sorted(servers)])
+                table = await self._haproxy.ask(*info, "show stat -1 2 -1", *sorted(servers))
             self._names = names = self._current_names()
             if table and names and names.pid == before.pid:
                 self._note_dropped(table, names)

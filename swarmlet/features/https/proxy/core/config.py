@@ -7,19 +7,13 @@ and values are written in hexadecimal. :mod:`.plan` has checked the characters o
 import hashlib
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.features.https.proxy.core import access, options
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
 from swarmlet.features.https.proxy.core.plan import CANARIES, REDIRECT, WAITING, PlannedRoute
-from swarmlet.features.https.proxy.core.slots import (
-    SHARES_MAP,
-    RouteState,
-    ServerSlot,
-    server_name,
-    sticky_map,
-)
+from swarmlet.features.https.proxy.core.slots import SHARES_MAP, RouteState, server_name, sticky_map
 from swarmlet.model.https.options import HTTP2, LOG, STICKY_COOKIE
 from swarmlet.model.https.routes import PROTOCOL
 from swarmlet.net.plan.balancing import SLOTS
@@ -291,8 +285,7 @@ def _routing_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
     yield "set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower"
     yield "set-var(txn.path) path"
     yield f"set-var(txn.route) var(txn.host),{prefix}(hosts.map)"
-    records = [route.record for route in layout.routes]
-    if any(host.startswith("*.") for r in records for host in r.names):
+    if any(host.startswith("*.") for route in layout.routes for host in route.record.names):
         domain = "var(txn.host),field(2,.,0)"
         yield f"set-var(txn.route) {domain},{prefix}(wildcards.map) unless {found}"
     if thumbprint := layout.certificates.thumbprint:
@@ -337,6 +330,7 @@ def _backends(route: PlannedRoute, state: RouteState) -> Iterator[str]:
     sample = "" if LOG.read(record.labels) else sample
     # Tasks have certificates that they signed themselves, so these are not checked.
     tls = " ssl verify none sni var(txn.host)" * (PROTOCOL.read(record.labels) == "https")
+    protocol = " proto h2" if record.h2c else tls
     yield from options.rate_table(route)
     for name, slots in state.backends.items():
         yield f"backend {name}"
@@ -354,7 +348,9 @@ def _backends(route: PlannedRoute, state: RouteState) -> Iterator[str]:
             yield f"  http-request set-header x-forwarded-prefix %[path,bytes(0,{length})]"
             yield f"  http-request set-path /%[path,field({record.path.count('/') + 2},/,0)]"
         yield from _waiting_rules(route) if name.endswith(WAITING) else _task_rules(route, name)
-        yield from _servers(slots, f"{record.port}{' proto h2' * record.h2c}{tls}")
+        for index, (_, address, weight) in enumerate(slots):
+            use = f"weight {weight}" if weight else "disabled"
+            yield f"  server {server_name(index)} {address}:{record.port}{protocol} {use}"
     if record.redirect_from:
         scheme = "http" if record.plain else "https"
         yield f"backend {route.name}{REDIRECT}"
@@ -377,9 +373,3 @@ def _waiting_rules(route: PlannedRoute) -> Iterator[str]:
     yield f"  timeout connect {_WAIT_STEP}ms"
     yield f"  retries {(WAKE_WAIT if route.on_demand else TASK_WAIT) * 1000 // _WAIT_STEP}"
     yield "  option http-server-close"
-
-
-def _servers(slots: Sequence[ServerSlot], ending: str) -> Iterator[str]:
-    for index, slot in enumerate(slots):
-        state = f"weight {slot.weight}" if slot.weight else "disabled"
-        yield f"  server {server_name(index)} {slot.address}:{ending} {state}"

@@ -103,7 +103,9 @@ class RouteSurvey:
                     service_id=service.id,
                     port=route.port,
                     redirect_to=route.url(route.hosts[0]) if is_redirect else "",
-                    guards=tuple(name.removeprefix(PREFIX) for name in route.guards),
+                    guards=()
+                    if is_redirect
+                    else tuple(g.removeprefix(PREFIX) for g in route.guards),
                     ready_tasks=len(tasks) - deaf,
                     asleep=is_asleep(service.spec),
                     serving_nodes=tuple(serving),
@@ -178,8 +180,8 @@ def service_notes(
     """
     subjects = defaultdict[tuple[str, str], dict[str, None]](dict)
     for route in routes:
-        target = f" redirects to {route.redirect_to}" if route.redirect_to else ""
-        target = target or f" goes to port {route.port} of the tasks"
+        target = f" goes to port {route.port} of the tasks"
+        target = f" redirects to {route.redirect_to}" if route.redirect_to else target
         served = f", on {name_some(route.serving_nodes)}" if route.serving_nodes else ""
         served += f"; guarded by {', '.join(route.guards)}" * bool(route.guards)
         subjects["route", target + served][route.url] = None
