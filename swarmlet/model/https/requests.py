@@ -31,7 +31,7 @@ def format_latency(milliseconds: int) -> str:
 
 def route_name(route: RouteRecord) -> str:
     """A route's first host name with its path, such as ``shop.example.com/api``."""
-    return route.hosts[0] + route.path if route.hosts else "(login)"
+    return route.hosts[0] + route.path
 
 
 class RequestCounts(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -14,7 +14,6 @@ from swarmlet.features.https.proxy.core.request_meter import ProxyNames, Request
 from swarmlet.features.https.proxy.core.slots import RouteState, server_name
 from swarmlet.features.https.proxy.haproxy import HaProxy, ProxyFailed
 from swarmlet.model.https.options import LOG, MAINTENANCE
-from swarmlet.model.https.requests import route_name
 from swarmlet.rpc.core.messages import RequestReport
 from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
@@ -42,7 +41,7 @@ def proxy_names(
     tasks: dict[tuple[str, str], str] = {}
     for route in routes:
         names = (route.name, route.name + CANARIES, route.name + WAITING)
-        by_backend |= dict.fromkeys(names, (route.service_id, route_name(route.record)))
+        by_backend |= dict.fromkeys(names, (route.service_id, route.title))
         for backend in names[:2] if route.service_id in releasing else ():
             slots = states[route.name].backends.get(backend, ())
             tasks |= {(backend, server_name(i)): slot.task_id for i, slot in enumerate(slots)}

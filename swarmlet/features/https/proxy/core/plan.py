@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables, ServiceRecord, TaskRecord
 from swarmlet.model.https import options
+from swarmlet.model.https.requests import route_name
 from swarmlet.model.https.routes import (
     PREFIX,
     PROTOCOL,
@@ -50,6 +51,8 @@ class PlannedRoute(NamedTuple):
     service_id: str
     record: RouteRecord
     vip: str
+    #: The name under which its requests are counted.
+    title: str
     sticky: bool = False
     on_demand: bool = False
     has_canaries: bool = False
@@ -102,13 +105,11 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
         return ()
     routed = sorted((s for s in tables.services.values() if s.routes), key=lambda s: s.id)
     names = guarded_names(record for service in routed for record in service.routes)
-    routes = [route for service in routed for route in _routes_of(tables, service, names)]
-    by_service = defaultdict[str, list[PlannedRoute]](list)
-    for route in routes:
-        by_service[tables.services[route.service_id].name].append(route)
+    planned = [(service.name, list(_routes_of(tables, service, names))) for service in routed]
+    by_service, routes = dict(planned), [route for _, group in planned for route in group]
     logins: dict[str, PlannedRoute] = {}
     for index, route in enumerate(routes):
-        if (login := options.LOGIN.read(route.record.labels)) and by_service[login.service]:
+        if (login := options.LOGIN.read(route.record.labels)) and by_service.get(login.service):
             asked = _login_route(by_service[login.service], login.port)
             logins[asked.name], routes[index] = asked, route._replace(login=asked.name)
     return (*routes, *logins.values())
@@ -146,6 +147,7 @@ def _routes_of(
                 service_id=service.id,
                 record=record,
                 vip=vip,
+                title=route_name(record),
                 sticky=service.sticky,
                 on_demand=service.on_demand,
                 has_canaries=bool(service.release),

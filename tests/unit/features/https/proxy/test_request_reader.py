@@ -78,6 +78,7 @@ async def test_release_of_a_login_service_gets_its_share_of_the_questions_and_is
             [(c.errors, c.timed) for r in rig.reports[-1:] for c in r.tasks.values()] == [(1, 1)]
         )
     )
+    assert rig.reports[-1].routes["sso"]["sso.test"].counts.errors == 1
 
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
