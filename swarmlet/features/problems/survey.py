@@ -175,9 +175,9 @@ class NodeSurvey:
         await run_steps(map(check, [service.id for service in view.services()]))
 
     def _check_requests(self, view: StoreView, service: Service, loads: RouteLoads | None) -> None:
-        """Judge the last minute, if a task has served through it and no route was closed."""
+        """Judge the last minute, if a task has served through it and a route was open."""
         ident = ProblemKind.ROUTE_FAILING.id_for(service.spec.name)
-        is_open = view.routes.of(service.id) and not MAINTENANCE.read(service.spec.labels)
+        is_open = any(not MAINTENANCE.read(route.labels) for route in view.routes.of(service.id))
         if not is_open or not any(task.serves for task in view.active_tasks(service.id)):
             self._unserved_at[ident] = trio.current_time()
         if ident in self._unserved_at:

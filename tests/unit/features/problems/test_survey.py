@@ -21,7 +21,7 @@ from swarmlet.rpc.legacy import LISTENERS
 from swarmlet.state.commands import AddReceiver, DeleteNode, ReportProblems
 
 from tests.fakes.nodes import feature_context
-from tests.fakes.routes import routed, routing_world
+from tests.fakes.routes import route_labels, routed, routing_world
 from tests.fakes.world import World, a_network, a_node, a_service
 
 
@@ -131,6 +131,11 @@ async def test_errors_from_the_time_without_a_task_are_no_problem_of_the_route(a
     world.service(replace(service, spec=replace(service.spec, labels=labels)))
     world.pass_time(60)
     assert not await is_listed()
+    service, labels = world.store.service("web"), labels | route_labels("api.test", number=2)
+    world.service(replace(service, spec=replace(service.spec, labels=labels)))
+    loads.services["web"] = {"api.test": failing}
+    world.pass_time(60)
+    assert [await is_listed() for _ in range(3)][-1]
 
 
 async def test_a_taken_port_is_listed_until_its_node_reports_it_free(autojump_clock):
