@@ -11,10 +11,9 @@ _E = TypeVar("_E", bound=Exception)
 #: What to do about a manager that lost entries of its log. A copy of its files is no help: the
 #: other managers rely on what it acknowledged and on how it voted, and an older log has neither.
 JOIN_ANEW: Final = (
-    "remove the manager from the cluster and join again: on another manager, run swarmlet node "
-    "rm NODE once it is Down; then, on the machine itself, stop "
-    "swarmletd, remove its state directory (do not restore a copy of it), start swarmletd and "
-    "join again; if there is no other manager, restore a backup with swarmlet system restore"
+    "stop swarmletd, remove its state directory (do not restore a copy of it), and join again: "
+    "swarmlet node add --replace NODE USER@HOST; if there is no other manager, restore a backup "
+    "with swarmlet system restore"
 )
 
 #: What to do about a manager that has stopped because its log and the cluster's do not fit.

@@ -212,7 +212,7 @@ class App:
         if assume_yes:
             return
         if not isinstance(self.path, Path):  # a context is easily forgotten
-            question = f"{question}  This applies to {self.path}."
+            question = f"{question}  The command goes to {self.path}."
         if not sys.stdin.isatty() or not self.is_terminal(err=True):
             raise NotConfirmed(
                 question, why="there is no terminal to confirm it", advice="add --yes"

@@ -136,6 +136,23 @@ def test_setup_refuses_without_a_change_then_finishes_an_interrupted_run(make_la
     laptop.shell("d", "systemctl stop swarmletd")
     assert "4 nodes run swarmlet" in laptop.run("-H", "ssh://a", "upgrade", "d")
     assert laptop.on_all("swarmlet version | grep -c 'Server: swarmlet'") == ["1\n"] * 4
+    _replace_and_clean(laptop)
+
+
+def _replace_and_clean(laptop: Laptop) -> None:
+    """The worker is taken out, and then replaces a lost manager. That one returns, locked."""
+    traces = "ls -d /opt/* /usr/local/bin/* /var/lib/swarmlet; nft list tables | grep swarmlet; :"
+    laptop.run("node", "rm", "--uninstall", "--yes", "d")
+    assert laptop.shell("d", traces) == ""
+    laptop.run("update", "--autolock=true", "--suspect-after=5s", "--down-after=10s")
+    eventually(lambda: "on:" in laptop.shell("c", "swarmlet doctor --only autolock"), "c has a key")
+    laptop.playground.kill("c")
+    eventually(lambda: "Down" in laptop.run("-H", "ssh://a", "node", "ls"), "c is down")
+    laptop.run("node", "add", "--replace", "c", "d")
+    assert laptop.roles() == {"a": True, "b": True, "d": True}
+    laptop.playground.start("c")
+    laptop.run("node", "rm", "--uninstall", "--yes", "root@c")
+    assert laptop.shell("c", traces) == ""
 
 
 def _release_archive(folder: Path) -> bytes:

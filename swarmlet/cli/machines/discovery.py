@@ -36,7 +36,7 @@ class NodeFinder:
         self, wanted: Sequence[ClusterNode], destinations: Sequence[str]
     ) -> dict[str, Machine]:
         """Return a connected machine for each wanted node, by node ID. Raises CliError."""
-        named = [self._open(ssh.parse_destination(text)) for text in destinations]
+        named = [self.open(ssh.parse_destination(text)) for text in destinations]
         connect_all(self._app, named)
         for machine in named:
             if not self._assign(machine):
@@ -50,7 +50,7 @@ class NodeFinder:
         self._logins = [*(machine.address for machine in named), *known.values()]
         skipped = {self._saved.get(node.id) for node in self._nodes if node not in wanted}
         unused = skipped - set(saved)  # a login to a machine that is off takes 30 s to fail
-        machines = [self._open(address) for address in known.values() if str(address) not in unused]
+        machines = [self.open(address) for address in known.values() if str(address) not in unused]
         failed = dict(try_each(machines, Machine.connect))
         for machine in machines:
             if machine in failed or not self._assign(machine):
@@ -65,7 +65,7 @@ class NodeFinder:
         raise_all(self._app, list(failures.values()))
         return {node.id: self._found[node.id] for node in wanted}
 
-    def _open(self, address: SshAddress, options: Sequence[str] = ()) -> Machine:
+    def open(self, address: SshAddress, options: Sequence[str] = ()) -> Machine:
         machine = Machine(self._app, address, options)
         self.opened.append(machine)
         return machine
@@ -118,7 +118,7 @@ class NodeFinder:
                 with suppress(BadValue):  # a node chooses its own host name
                     address = ssh.parse_destination(f"{user}{host}")._replace(port=port)
                     if address.destination == f"{user}{host}":
-                        yield self._open(address, [*options, "-o", "ConnectTimeout=5"])
+                        yield self.open(address, [*options, "-o", "ConnectTimeout=5"])
 
 
 def _has_address(machine: Machine, node: ClusterNode) -> bool:

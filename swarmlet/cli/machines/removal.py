@@ -3,6 +3,7 @@
 The node's record goes last, so that a repeated command finds the work of an interrupted one.
 """
 
+from collections import defaultdict
 from contextlib import nullcontext, suppress
 from typing import Final
 
@@ -16,51 +17,52 @@ from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
 from swarmlet.cli.machines.core import plan
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
-from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes
-from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.cli.machines.machine import Machine, closing_all, connect_all, parse_nodes
+from swarmlet.cli.machines.ssh import parse_destination
 from swarmlet.cli.node.change import NODES, node_report, set_spec, wait_until_drained
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.ids import ENGINE_ID
 from swarmlet.runtime.plain_text import one_line
 
 _FORCE: Final = "--force goes on without that data, which stays on the machine's disk"
+_FATE: Final = "tasks, logs and pushed images go; the engine with its images and volumes stays"
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
 @NODES
 @click.option("-f", "--force", is_flag=True, help="Also if it is not down, or has the only data.")
 @click.option("--uninstall", is_flag=True, help="Drain it, and remove swarmlet from it over ssh.")
-@click.option("--login", metavar="USER@HOST", help="Its login, if --uninstall does not find it.")
 @YES
 @pass_app
-def rm(
-    app: App, /, node: tuple[str, ...], login: str | None, *, force: bool, **flags: bool
-) -> None:
+def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bool) -> None:
     """Remove nodes that have left or are down, also managers.
 
     --uninstall takes out a node that runs. Its tasks and data move to other nodes, and its machine
     keeps only the engine with its volumes and images. Repeat it to finish an interrupted run.
+    With USER@HOST in place of NODE, it also cleans a machine that was removed earlier.
     """
-    if len(node) > 1 if flags["uninstall"] else login:
-        raise UsageError("--uninstall takes one node, and --login needs it")
+    if uninstall and len(node) > 1:
+        raise UsageError("--uninstall takes one node")
 
     def remove(name: str) -> None:
         document = resolve_node(app, name)
         [found] = parse_nodes([document])
-        if flags["uninstall"]:
-            _take_out(app, found, login, force=force, yes=flags["yes"])
-        elif document["Spec"]["Role"] == "manager" and document["Status"]["State"] == "down":
+        if document["Spec"]["Role"] == "manager" and document["Status"]["State"] == "down":
             check_losses(app, found, force=force)
             set_spec(app, found.id, "Role", "worker")
             app.note(f"Now {plan.describe_quorum(parse_nodes(app.client.get('/nodes')))}.")
         elif force:
             check_losses(app, found, force=True)
-        delete_node(app, found, force=force or flags["uninstall"])
+        delete_node(app, found, force=force)
         app.out(name)
         note_removal(app, "node", name, found.hostname or found.id, found.id)
 
-    for_each_name(app, node, remove)
+    if uninstall:
+        _take_out(app, node[0], force=force, yes=yes)
+    else:
+        for_each_name(app, node, remove)
 
 
 def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
@@ -89,31 +91,38 @@ def check_losses(app: App, node: ClusterNode, *, force: bool) -> None:
         app.warn(f"{loss}; that data leaves the cluster with it")
 
 
-def _take_out(app: App, node: ClusterNode, login: str | None, *, force: bool, yes: bool) -> None:
-    """Drain and demote a node, and uninstall swarmlet from its machine."""
+def _take_out(app: App, reference: str, *, force: bool, yes: bool) -> None:
+    """Uninstall swarmlet from a machine. If it is a node, drain, demote and remove that."""
     nodes = parse_nodes(app.client.get("/nodes"))
-    name = plan.unique_name(node, nodes)
     finder = NodeFinder(app, nodes)
     outcome = "Nothing was changed."
     with closing_all(finder.opened):
         try:
-            _check_managers(app, node, nodes)
-            _show_stakes(app, node, nodes, force=force)
-            machine = _log_in(finder, node, login)
+            machine, node = _log_in(app, finder, reference, nodes)
+            if node:
+                _check_managers(app, node, nodes)
+                _show_stakes(app, node, nodes, force=force)
+            app.note(f"{machine.name}: {_FATE}")
             app.confirm(f"This removes swarmlet from {machine.name}.", assume_yes=yes)
-            if node.is_ready:
+            if node and node.is_ready:
+                name = plan.unique_name(node, nodes)
                 outcome = f"Repeat the command, or keep the node: swarmlet node activate {name}"
                 set_spec(app, node.id, "Availability", "drain")
                 with suppress(DidNotConverge) if force else nullcontext():
                     wait_until_drained(app, name, None)
                 check_losses(app, node, force=force)
             outcome = "Repeat the command to continue."
-            set_spec(app, node.id, "Role", "worker")
+            if node:
+                set_spec(app, node.id, "Role", "worker")
+            machine.repair(allow_older=True)  # only a daemon can undo its changes to the machine
             machine.request("uninstall")
+            machine.report("swarmlet was removed")
+            if node:
+                delete_node(app, node, force=True)
         except SwarmletError as error:
             error.outcome = outcome
             raise
-        machine.report("swarmlet was removed")
+    app.out(reference)
 
 
 def _check_managers(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> None:
@@ -141,7 +150,8 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
     lines: list[str] = []
     if not node.is_ready:
         check_losses(app, node, force=force)
-    elif outlook := node_report(app, node.id, "reboot"):
+    else:
+        outlook = defaultdict[str, list[str]](list, node_report(app, node.id, "reboot"))
         if (staying := sorted(outlook["Staying"])) and not force:
             raise FailedPrecondition(
                 f"data or constraints keep {', '.join(staying)} on {node.hostname}",
@@ -153,23 +163,43 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
         gaps = (text for text in outlook["Interrupted"] if not text.endswith("the node is back"))
         lines += (*(f"interrupts {text}" for text in gaps), *outlook["Waiting"])
         lines += outlook["Warnings"]
+        volumes = (app.client.find("/swarmlet/volumes") or {}).get("Volumes", ())
+        own = (v for v in volumes if v["NodeID"] == node.id and v["Role"] != "primary")
+        if names := [f"{v['Name']} ({v['Role']})" for v in own if not ENGINE_ID.match(v["Name"])]:
+            lines.append(f"these volumes leave the cluster with it: {', '.join(names)}")
     if node.manager_address:
         lines.append(f"without it, {plan.describe_quorum([n for n in nodes if n != node])}")
-    lines.append("the engine, its images, volumes and their copies, and /etc/swarmlet stay there")
     for line in lines:
         app.note(one_line(f"{node.hostname}: {line}"))
 
 
-def _log_in(finder: NodeFinder, node: ClusterNode, login: str | None) -> Machine:
+def _log_in(
+    app: App, finder: NodeFinder, reference: str, nodes: list[ClusterNode]
+) -> tuple[Machine, ClusterNode | None]:
+    """Return the machine of a node or a login, and its node, unless that was removed earlier."""
+    if "@" in reference or reference.startswith("ssh://"):
+        machine = finder.open(parse_destination(reference))
+        connect_all(app, [machine])
+        machine.upload()
+        facts = machine.node
+        if not facts.has_state:  # an interrupted run may have left the node's record
+            down = (n for n in nodes if n.hostname == machine.system.hostname and not n.is_ready)
+            return machine, next(down, None)
+        own = next((n for n in nodes if n.id == facts.node_id), None)
+        if not own and not plan.was_removed(facts, nodes):
+            raise plan.foreign_node(machine.name)
+        return machine, own
+    way = "name the machine by its login: swarmlet node rm --uninstall USER@HOST"
     try:
-        machine = finder.find([node], [login] if login else [])[node.id]
-    except LoginFailed as error:
-        error.advice = "name its login with --login; if the machine is gone, leave out --uninstall"
+        [node] = parse_nodes([resolve_node(app, reference)])
+        machine = finder.find([node], [])[node.id]
+    except SwarmletError as error:
+        error.advice = f"{way}; if the machine is gone, leave out --uninstall"
         raise
     machine.upload()
     if machine.node.node_id not in {"", node.id}:
         raise CliError(
             f"{machine.name} is not the node {node.id}, though it has its host name",
-            advice="name the node's login with --login, or leave out --uninstall",
+            advice=f"{way}; or leave out --uninstall",
         )
-    return machine
+    return machine, node

@@ -125,6 +125,7 @@ def _repair_silent_nodes(
             return False
         urls = [url for node_id, url in logins.items() if node_id in down - skipped]
     except DaemonUnreachable:
+        down = set()
         urls = [*logins.values(), *(str(a) for a in app.addresses if isinstance(a, SshAddress))]
     addresses = {login_name(a): a for a in map(parse_destination, (*urls, *destinations))}
     machines = [Machine(app, address) for address in addresses.values()]
@@ -138,6 +139,12 @@ def _repair_silent_nodes(
 
     with closing_all(machines):
         run_on_each(app, machines, repair)
+        for machine in machines:
+            if machine.node.is_locked and machine.node.node_id in down:
+                key = app.client.get("/swarm/unlockkey")["UnlockKey"]
+                machine.call_api("POST", "/swarm/unlock", {"UnlockKey": key})
+                machine.was_repaired = True
+                machine.report("unlocked")
     return any(machine.was_repaired for machine in machines)
 
 
@@ -157,6 +164,14 @@ def wait_until_up(
                 advice=f"start them, or leave them out: --skip {' --skip '.join(down)}",
             )
         app.sleep(PAUSE)
+
+
+def require_up(read: Callable[[str], Json], node: ClusterNode) -> None:
+    if not any(n.id == node.id and n.is_up for n in parse_nodes(read("/nodes"))):
+        raise DidNotConverge(
+            f"the managers do not list {node.hostname} as ready",
+            advice="run sudo swarmlet doctor there",
+        )
 
 
 def _check(app: App, machines: Mapping[str, Machine], *, allow_older: bool = False) -> None:
@@ -329,8 +344,4 @@ class RollingUpgrade:
                 f"{machine.name} does not run the new version",
                 advice="check what starts its daemon: systemctl cat swarmletd",
             )
-        if not any(n.id == node.id and n.is_up for n in parse_nodes(self._get("/nodes"))):
-            raise DidNotConverge(
-                f"the managers do not list {node.hostname} as ready",
-                advice="read its log there: journalctl -u swarmletd",
-            )
+        require_up(self._get, node)

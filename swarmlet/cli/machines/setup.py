@@ -1,16 +1,59 @@
-"""``setup`` and ``node add``: install swarmlet on machines over ssh, and make them nodes."""
+"""``setup`` and ``node add``: check all machines, install, join, check again."""
 
-from typing import Final
+import secrets
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
+from ipaddress import IPv4Interface
+from typing import Final, NamedTuple
 
 import click
+from msgspec.structs import replace
 
+from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import current_context
 from swarmlet.cli.common.options import NODE
-from swarmlet.cli.errors import UsageError
-from swarmlet.cli.machines.enrolment import ClusterOptions, add_nodes, set_up_cluster
-from swarmlet.client.api import Json
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.errors import BadValue, CliError, DidNotConverge, UsageError
+from swarmlet.cli.machines import removal, saved_context, ssh
+from swarmlet.cli.machines.core import network, plan
+from swarmlet.cli.machines.core.facts import DeviceAddress
+from swarmlet.cli.machines.machine import (
+    Machine,
+    closing_all,
+    connect_all,
+    parse_nodes,
+    run_on_each,
+)
+from swarmlet.cli.node.change import edit_node, set_spec
+from swarmlet.cli.node.show import resolve_node
+from swarmlet.client.api import Client, Json
+from swarmlet.errors import SwarmletError
+from swarmlet.host.core.checks import WARNING
+from swarmlet.model import encryption
+from swarmlet.model.paths import is_public
+from swarmlet.model.reboots import PROGRESS
 
-_MACHINES: Final = click.argument("machine", nargs=-1, required=True)
+#: Seconds for a node that has joined to be ready and to pass its checks.
+_READY_WITHIN: Final = 60.0
+
+#: The checks whose warnings are left out: they are about the moment, or reported in other words.
+_TRANSIENT_CHECKS: Final = frozenset({"advertised", "daemon", "quorum", "swarm-mode"})
+
+_INCOMPLETE: Final = "The work is not complete; the same command continues it."
+
+_MACHINES: Final = click.argument("destinations", metavar="MACHINE...", nargs=-1, required=True)
+
+#: Sends a GET request to a manager of the cluster.
+ClusterReader = Callable[[str], Json]
+
+
+class ClusterOptions(NamedTuple):
+    name: str
+    managers: int | None
+    network: str
+    encrypt: bool
+    beside_swarm: bool
 
 
 @click.command(
@@ -43,7 +86,7 @@ _MACHINES: Final = click.argument("machine", nargs=-1, required=True)
 )
 @_MACHINES
 @pass_app
-def setup(app: App, /, machine: tuple[str, ...], **options: Json) -> None:
+def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
     """Install this version on machines over ssh, form a cluster, and save a context for it.
 
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. The user is root, or
@@ -51,17 +94,65 @@ def setup(app: App, /, machine: tuple[str, ...], **options: Json) -> None:
 
     All machines are checked before any is changed. Repeat the command to finish an interrupted run.
     """
-    set_up_cluster(app, machine, ClusterOptions(**options))
+    options = ClusterOptions(**given)
+    if (options.managers or 0) > len(destinations):
+        raise BadValue(
+            f"--managers is {options.managers}, but you name only {len(destinations)}",
+            advice="name more machines, or fewer managers",
+        )
+    with _enrolling(app, destinations) as run:
+        machines = run.machines
+        run.ports = plan.BESIDE_SWARM if options.beside_swarm else plan.ClusterPorts()
+        run.inspect()
+        name = saved_context.choose_name(options.name, machines)
+        first = _find_manager(machines)
+
+        def read(path: str) -> Json:
+            return first.call_api("GET", path)
+
+        nodes = parse_nodes(read("/nodes")) if first.node.is_member else []
+        run.check(read, nodes)
+        addresses: Mapping[str, str] = {}
+        if not nodes:
+            ports = run.ports.needed(encrypt=options.encrypt)
+            addresses = find_addresses(
+                app, machines, options.network, ports, encrypt=options.encrypt
+            )
+        else:
+            _check_resumable(first, run, nodes, options)
+            run.check_reach(read, nodes)
+        managers = plan.count_new_managers(
+            managers=sum(bool(node.manager_address) for node in nodes),
+            nodes=len(nodes),
+            new=len(run.new),
+            wanted=options.managers,
+        )
+        new_managers = run.new[:managers]
+        run.install()
+        if not nodes:
+            _init(first, addresses[first.name], run.ports, encrypt=options.encrypt)
+        run.join(read, new_managers, addresses)
+        run.verify(read)
+        saved_context.save_and_use(app, name, machines)
+        count, url = len(parse_nodes(read("/nodes"))), first.url
+    _check_context(url)
+    app.note(f"\nThe cluster has {count_of(count, 'node')}. Commands now use its context {name}.")
+    step = (
+        "import ssh://USER@SWARM-MANAGER" if options.beside_swarm else "stack deploy -c FILE NAME"
+    )
+    app.note(f"Next: swarmlet {step}")
 
 
 @click.command(epilog=example("swarmlet node add root@d", "swarmlet node add --replace a root@e"))
 @click.option("--manager", is_flag=True, help="Join as managers, not as workers.")
-@click.option("--replace", type=NODE, help="Take the role and labels of a lost node; remove it.")
+@click.option(
+    "--replace", "replaced", type=NODE, help="Remove a lost node; take its role and labels."
+)
 @click.option("-f", "--force", is_flag=True, help="Also if the lost node has the only data.")
 @_MACHINES
 @pass_app
 def add(
-    app: App, machine: tuple[str, ...], *, manager: bool, replace: str | None, force: bool
+    app: App, destinations: Sequence[str], *, manager: bool, replaced: str | None, force: bool
 ) -> None:
     """Install this version on machines over ssh, and join them to the cluster.
 
@@ -69,6 +160,353 @@ def add(
     checked before any is changed. A machine that was removed from this cluster joins as a new
     node, and keeps its volumes. Repeat the command to finish an interrupted run.
     """
-    if replace == "" or (len(machine) > 1 if replace else force):
+    if replaced == "" or (len(destinations) > 1 if replaced else force):
         raise UsageError("--replace needs a node and takes one machine, and --force needs it")
-    add_nodes(app, machine, as_managers=manager, replaced=replace, force=force)
+    read = app.client.get
+    with _enrolling(app, destinations) as run:
+        nodes = parse_nodes(read("/nodes"))
+        _check_version(app, read)
+        run.inspect()
+        old = plan.find_replaced(replaced, run.machines[0].node, nodes) if replaced else None
+        run.find_removed(nodes)
+        run.check(read, [node for node in nodes if node != old])
+        run.check_reach(read, nodes)
+        if old:
+            removal.check_losses(app, old, force=force)
+        elif replaced:
+            app.note(f"There is no other node {replaced}, so none is removed.")
+        run.install()
+        run.join(read, run.new if manager else [], {})
+        run.verify(read)
+        if context := current_context.selected_context(app):
+            saved_context.remember(context, run.machines)
+        if old:
+            run.outcome = _INCOMPLETE
+            _take_place(app, run.machines[0], old, force=force)
+    nodes = parse_nodes(read("/nodes"))
+    app.note(f"\nWith {count_of(len(nodes), 'node')}, {plan.describe_quorum(nodes)}.")
+    if sum(bool(node.manager_address) for node in nodes) < 3 <= len(nodes):
+        app.note("With three managers, one may fail: swarmlet node promote NODE")
+
+
+def _take_place(app: App, machine: Machine, old: plan.ClusterNode, *, force: bool) -> None:
+    """Give a new node the labels and the role of an old one, then remove the old one."""
+    former = resolve_node(app, old.id)["Spec"]
+    labels = {k: v for k, v in (former.get("Labels") or {}).items() if k != PROGRESS.name}
+
+    def inherit(spec: Json) -> bool:
+        spec["Labels"] = labels | (spec.get("Labels") or {})
+        return True
+
+    edit_node(app, machine.node.node_id, inherit)
+    if former["Role"] == "manager":
+        set_spec(app, machine.node.node_id, "Role", "manager")
+        set_spec(app, old.id, "Role", "worker")
+    removal.delete_node(app, old, force=force)
+    machine.report(f"has the role and the labels of {old.hostname}, which was removed")
+
+
+def _find_manager(machines: Sequence[Machine]) -> Machine:
+    """Return the first machine, or a manager in its place if it is a worker."""
+    first = machines[0]
+    if not first.node.is_member:
+        return first
+    first.refuse(first.node.problems if first.node.is_locked else (), "does not work")
+    manager = next((machine for machine in machines if machine.node.is_manager), None)
+    if manager is None:
+        raise plan.foreign_node(first.name)
+    return manager
+
+
+def _check_resumable(
+    first: Machine, run: "Enrolment", nodes: Sequence[plan.ClusterNode], options: ClusterOptions
+) -> None:
+    """Refuse to extend a cluster that ``setup`` did not form of these machines and options."""
+    named = {machine.node.node_id for machine in run.machines}
+    if run.new and not (first.node.is_from_setup and named >= {node.id for node in nodes}):
+        raise CliError(
+            f"{first.name} is a node of another cluster",
+            advice=f"to add machines to that cluster: swarmlet -H '{first.url}' node add MACHINE",
+        )
+    if options.encrypt and not _is_encrypted(first.call_api("GET", "/swarm")):
+        raise CliError(
+            "the cluster exists, and is not encrypted",
+            advice="leave out --encrypt, and run swarmlet update --encrypt afterwards",
+        )
+    if run.new:
+        _check_version(run.app, lambda path: first.call_api("GET", path))
+
+
+def _is_encrypted(swarm: Json) -> bool:
+    return bool(encryption.encryption_of(swarm["Spec"].get("Labels") or {}))
+
+
+def _check_version(app: App, read: ClusterReader) -> None:
+    """Refuse a client that is older than the cluster, and warn of a newer one."""
+    version = next(c["Version"] for c in read("/version")["Components"] if c["Name"] == "swarmlet")
+    if plan.is_newer(version, __version__):
+        raise CliError(
+            f"the cluster runs swarmlet {version}, but this client would install {__version__}",
+            advice=f"install swarmlet {version} on this computer",
+        )
+    if version != __version__:
+        app.warn(f"the cluster runs swarmlet {version}; swarmlet upgrade installs {__version__}")
+
+
+def _init(machine: Machine, address: str, ports: plan.ClusterPorts, *, encrypt: bool) -> None:
+    labels = {encryption.LABEL.name: encryption.Encryption.ON.text} if encrypt else {}
+    body = {
+        "ListenAddr": f"0.0.0.0:{ports.control}",
+        "AdvertiseAddr": address,
+        "DataPathPort": ports.data,
+        "Spec": {"Labels": labels},
+    }
+    machine.call_api("POST", "/swarm/init", body)
+    machine.check()
+    machine.report(f"created the cluster at {address}")
+
+
+def _check_context(url: str) -> None:
+    """Raise DaemonUnreachable unless commands reach a manager in the way of the saved context."""
+    with closing(Client(ssh.parse_destination(url))) as client:
+        client.node_id()
+
+
+@contextmanager
+def _enrolling(app: App, destinations: Sequence[str]) -> Generator["Enrolment"]:
+    """Yield the enrolment of machines. An error gets the state that it leaves behind."""
+    machines = [Machine(app, ssh.parse_destination(text)) for text in destinations]
+    names = [machine.name for machine in machines]
+    if twice := next((name for name in names if names.count(name) > 1), None):
+        raise BadValue(f"{twice} is named twice", advice="name each machine once")
+    run = Enrolment(app, machines)
+    with closing_all(machines):
+        try:
+            yield run
+        except SwarmletError as error:
+            error.outcome = run.outcome
+            raise
+
+
+class Enrolment:
+    """Makes machines nodes. Machines that are nodes already are checked and repaired."""
+
+    def __init__(self, app: App, machines: Sequence[Machine]) -> None:
+        self.app = app
+        self.machines = machines
+        #: The machines that were in no cluster at the start.
+        self.new: list[Machine] = []
+        self.ports = plan.ClusterPorts()
+        self.outcome = "No machine was changed."
+
+    def _on_each(self, machines: Sequence[Machine], step: Callable[[Machine], object]) -> None:
+        run_on_each(self.app, machines, step)
+
+    def inspect(self) -> None:
+        """Log in to all machines, and run doctor's checks there."""
+        connect_all(self.app, self.machines)
+        plan.check_distinct({machine.name: machine.system for machine in self.machines})
+        self._on_each(self.machines, lambda machine: machine.run_function("check_sources"))
+        bare = [machine for machine in self.machines if machine.lacks_basics]
+        self._on_each([m for m in self.machines if m not in bare], Machine.upload)
+        self._on_each(self.machines, self._refuse_obstacles)
+        if bare:
+            names = ", ".join(machine.name for machine in bare)
+            self.outcome = f"Only Python and iproute2 may have been installed, on {names}."
+            self._on_each(bare, Machine.upload)
+            self._on_each(bare, self._refuse_obstacles)
+        self.new = [machine for machine in self.machines if not machine.node.is_member]
+
+    def _refuse_obstacles(self, machine: Machine) -> None:
+        if machine.node.is_broken and not machine.node.version:  # only a daemon knows its cluster
+            self.outcome = _INCOMPLETE
+            machine.repair()
+        if machine.node.is_member:
+            return
+        machine.refuse_downgrade()
+        if not machine.node.has_systemd and not machine.node.has_engine:
+            raise CliError(
+                f"{machine.name} has no systemd, and no Docker Engine that answers",
+                why=next((p.detail for p in machine.node.problems if p.check == "engine"), ""),
+                advice="start the engine there; if it has another socket, set engine_socket in "
+                "/etc/swarmlet/swarmletd.toml",
+            )
+        machine.refuse(plan.obstacles(machine.node, has_packages=False), "cannot be a node")
+
+    def find_removed(self, nodes: Sequence[plan.ClusterNode]) -> None:
+        """Count machines as new that were removed from this cluster, whose managers they know."""
+        for machine in self.machines:
+            if plan.was_removed(machine.node, nodes):
+                self.app.warn(
+                    f"{machine.name} was removed from this cluster, and joins as a new node: "
+                    "its tasks, logs and pushed images are deleted, its volumes stay"
+                )
+                machine.node = replace(machine.node, is_member=False)
+        self.new = [machine for machine in self.machines if not machine.node.is_member]
+
+    def check(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
+        """Refuse machines that cannot join a cluster with these nodes, or with none yet."""
+        if nodes:
+            address = next(node.manager_address for node in nodes if node.manager_address)
+            data_port = read("/swarm").get("DataPathPort") or plan.ClusterPorts().data
+            self.ports = plan.ClusterPorts(int(address.rpartition(":")[2]), data_port)
+        for machine in self.new:
+            plan.check_ports_beside_swarm(
+                machine.name, machine.node, self.ports, exists=bool(nodes)
+            )
+        self._on_each(
+            self.machines, lambda m: plan.check_joinable(m.name, m.system.hostname, m.node, nodes)
+        )
+        plan.check_own_disks({m.name: m.system for m in self.new if not m.node.version})
+        for machine in self.machines:
+            system = f"{machine.system.system}, {machine.system.architecture}"
+            machine.report("is a node already" if machine.node.is_member else f"checked ({system})")
+
+    def check_reach(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
+        """Refuse new machines that do not reach the managers, or only unencrypted in public."""
+        managers = [node for node in nodes if node.manager_address and node.is_reachable]
+        public = [n for n in managers if is_public(n.manager_address.rpartition(":")[0])]
+        if self.new and public and not _is_encrypted(read("/swarm")):
+            raise CliError(
+                f"{public[0].hostname} has the public address {public[0].manager_address}, and "
+                "traffic between nodes is not encrypted",
+                advice="run swarmlet update --encrypt, then repeat the command",
+            )
+
+        def connect(machine: Machine) -> None:
+            for node in managers:
+                if why := machine.request("connect", address=node.manager_address):
+                    raise CliError(
+                        f"{machine.name} cannot reach {node.hostname} at {node.manager_address}",
+                        why=why,
+                        advice="attach it to the cluster's network, and open the ports between "
+                        "the nodes (docs/hosts.md), also in the provider's firewall",
+                    )
+
+        self._on_each(self.new, connect)
+
+    def install(self) -> None:
+        """Install packages and swarmlet on the new machines, and on nodes what they lack."""
+        self.outcome = _INCOMPLETE
+        self._on_each(self.machines, lambda m: self._install(m) if m in self.new else m.complete())
+
+    def _install(self, machine: Machine) -> None:
+        if machine.node.node_id:  # it was removed from this cluster
+            machine.call_api("POST", "/swarm/leave?force=1")
+        failure = machine.install_packages()
+        problems = plan.obstacles(machine.check(), has_packages=True)
+        machine.refuse(problems, "cannot be a node", failure)
+        if failure:
+            self.app.warn(f"{machine.name}: {failure}")
+        # An engine that was off shows only now that it is in a Swarm.
+        plan.check_ports_beside_swarm(machine.name, machine.node, self.ports, exists=False)
+        if not machine.node.is_current:
+            machine.request("activate")
+        machine.report(f"swarmlet {__version__} runs")
+        if not machine.node.has_systemd:
+            self.app.warn(
+                f"{machine.name}: systemd does not run the daemon, so nothing starts it after a "
+                "boot or a crash; let your service manager run swarmlet daemon"
+            )
+
+    def join(
+        self, read: ClusterReader, managers: Sequence[Machine], addresses: Mapping[str, str]
+    ) -> None:
+        """Join the new machines: ``managers`` one at a time, then the others as workers."""
+        tokens = read("/swarm")["JoinTokens"]
+        nodes = parse_nodes(read("/nodes"))
+        remotes = [n.manager_address for n in nodes if n.manager_address and n.is_reachable]
+
+        def join(machine: Machine) -> None:
+            role = "Manager" if machine in managers else "Worker"
+            body = {
+                "ListenAddr": f"0.0.0.0:{self.ports.control}",
+                "AdvertiseAddr": addresses.get(machine.name, ""),
+                "RemoteAddrs": remotes,
+                "JoinToken": tokens[role],
+            }
+            machine.call_api("POST", "/swarm/join", body)
+            machine.report(f"joined as a {role.lower()}")
+
+        joining = [machine for machine in self.new if not machine.node.is_member]
+        for machine in joining:
+            if machine in managers:
+                join(machine)
+        self._on_each([machine for machine in joining if machine not in managers], join)
+
+    def verify(self, read: ClusterReader) -> None:
+        """Wait until all machines are ready nodes and pass doctor's checks; print its warnings."""
+        deadline = self.app.monotonic() + _READY_WITHIN
+        waiting = list(self.machines)
+        while True:
+            self._on_each(waiting, Machine.check)
+            up = {node.id for node in parse_nodes(read("/nodes")) if node.is_up}
+            waiting = [m for m in waiting if m.node.problems or m.node.node_id not in up]
+            if not waiting:
+                break
+            if self.app.monotonic() > deadline:
+                self._on_each(waiting, lambda m: m.refuse(m.node.problems, "has a problem"))
+                raise DidNotConverge(
+                    f"{waiting[0].name} is not ready after {_READY_WITHIN:g} s",
+                    advice="read its log there: journalctl -u swarmletd",
+                )
+            self.app.sleep(1.0)
+        self._print_warnings()
+
+    def _print_warnings(self) -> None:
+        warnings: dict[str, list[str]] = {}
+        for machine in self.machines:
+            for check in machine.node.checks:
+                if check.result == WARNING and check.check not in _TRANSIENT_CHECKS:
+                    warnings.setdefault(f"{check.detail}; {check.fix}", []).append(machine.name)
+            if not machine.node.is_current:
+                text = (
+                    f"swarmlet {machine.node.version} runs from other files; see swarmlet upgrade"
+                )
+                warnings.setdefault(text, []).append(machine.name)
+        for text, names in warnings.items():
+            self.app.warn(f"{', '.join(names)}: {text}")
+
+
+# --- address probe --------------------------------------------------------------------------------
+
+
+def find_addresses(
+    app: App,
+    machines: Sequence[Machine],
+    chosen_network: str,
+    ports: Sequence[str],
+    *,
+    encrypt: bool,
+) -> dict[str, str]:
+    """Return the address that each machine advertises. Raises FailedPrecondition."""
+    candidates = network.candidate_addresses(
+        {machine.name: _addresses(machine, encrypt=encrypt) for machine in machines},
+        chosen_network,
+        allows_public=encrypt or len(machines) == 1,
+    )
+    words = {machine.name: secrets.token_hex(8) for machine in machines}
+    failures: dict[str, list[network.FailedProbe]] = {name: [] for name in words}
+
+    def probe(source: Machine) -> None:
+        others = [name for name in words if name != source.name]
+        targets = [(n, ip, port) for n in others for ip in candidates[n] for port in ports]
+        answers = source.request("probe", targets=[(ip, port, words[n]) for n, ip, port in targets])
+        for (name, ip, port), has_answered in zip(targets, answers, strict=True):
+            if not has_answered:
+                failures[name].append(network.FailedProbe(source.name, ip, port))
+
+    run_on_each(app, machines, lambda m: m.request("listen", ports=ports, word=words[m.name]))
+    run_on_each(app, machines, probe)
+    run_on_each(app, machines, lambda machine: machine.request("stop_listening"))
+    return network.choose_addresses(candidates, failures)
+
+
+def _addresses(machine: Machine, *, encrypt: bool) -> Sequence[DeviceAddress]:
+    """Return a machine's addresses. Behind 1:1 NAT, the public one is the one of its login."""
+    own = machine.system.addresses
+    host = machine.address.destination.rpartition("@")[2]
+    if encrypt and is_public(host) and host not in {address.ip for address in own}:
+        with suppress(ValueError):
+            return (*own, DeviceAddress("NAT", IPv4Interface(host)))
+    return own

@@ -292,7 +292,7 @@ def test_streams_and_upgraded_connections_work_over_ssh(lab, ssh, tmp_path):
 def test_confirmation_names_the_remote_host(anywhere, lab, ssh, tmp_path):
     result = _over_ssh(anywhere, tmp_path, "network", "prune")
     assert result.status == 7
-    assert "This applies to ssh://me@lab-1:2222" in result.err
+    assert "The command goes to ssh://me@lab-1:2222" in result.err
 
 
 def test_errors_of_ssh_and_of_the_remote_side_are_shown(anywhere, tmp_path, ssh, monkeypatch):

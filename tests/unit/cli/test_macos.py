@@ -61,7 +61,7 @@ def _client_modules() -> set[str]:
 
 def test_all_client_modules_import_as_on_macos():
     modules = sorted(_client_modules())
-    assert {"swarmlet.cli.machines.enrolment", "swarmlet.security.backups"} <= set(modules)
+    assert {"swarmlet.cli.machines.setup", "swarmlet.security.backups"} <= set(modules)
     command = [sys.executable, "-c", PROGRAM, *modules]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr

@@ -92,7 +92,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     ``program`` its command, if that runs. ``is_broken``: a node lacks its daemon, unit or command.
     ``is_current``: the daemon runs the client's own files. ``is_from_setup``: it runs files that
     ``setup`` or ``upgrade`` installed. ``has_state``: the disk has the state of a node.
-    ``is_in_swarm``: the engine is in a Docker Swarm.
+    ``is_in_swarm``: the engine is in a Docker Swarm. ``managers``: the IDs that the node remembers.
     """
 
     socket: str = ""
@@ -108,9 +108,14 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_state: bool = False
     is_in_swarm: bool = False
     node_id: str = ""
+    managers: list[str] = []
     is_member: bool = False
     is_manager: bool = False
     checks: tuple[HostCheckResult, ...] = ()
+
+    @property
+    def is_locked(self) -> bool:
+        return any(problem.check == "autolock" for problem in self.problems)
 
     @property
     def problems(self) -> list[HostCheckResult]:

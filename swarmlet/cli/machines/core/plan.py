@@ -90,16 +90,26 @@ def check_own_disks(machines: Mapping[str, SystemFacts]) -> None:
             )
 
 
+def was_removed(facts: NodeFacts, nodes: Sequence[ClusterNode]) -> bool:
+    """Whether a machine is none of these nodes, but remembers one of them as its manager."""
+    ids = {node.id for node in nodes}
+    return facts.node_id not in ids and not ids.isdisjoint(facts.managers)
+
+
+def foreign_node(name: str) -> FailedPrecondition:
+    return FailedPrecondition(
+        f"{name} is a node of another cluster, or was removed from its cluster",
+        advice=f"to end its tasks and delete its state, run sudo swarmlet leave --force on "
+        f"{name}; to add machines to that cluster, use swarmlet node add",
+    )
+
+
 def check_joinable(
     name: str, hostname: str, facts: NodeFacts, nodes: Sequence[ClusterNode]
 ) -> None:
     """Refuse a machine that these nodes do not include, and a new one with a node's host name."""
     if facts.is_member and facts.node_id not in {node.id for node in nodes}:
-        raise FailedPrecondition(
-            f"{name} is a node of another cluster, or was removed from its cluster",
-            advice=f"to end its tasks and delete its state, run sudo swarmlet leave --force on "
-            f"{name}; to add machines to that cluster, use swarmlet node add",
-        )
+        raise foreign_node(name)
     twin = next((node for node in nodes if node.hostname == hostname), None)
     if twin and not facts.is_member:
         raise FailedPrecondition(

@@ -79,13 +79,13 @@ def _read_words(file: Path) -> list[str]:
     return os.fsdecode(file.read_bytes()).split("\0")[:-1]
 
 
-def find_socket(daemon: DaemonProcess | None) -> Path:
-    """Return the socket of a running daemon, or the one that a new daemon would have."""
-    if daemon is None:
-        return Path(config.load({}, os.environ, config.DEFAULT_FILE).config.socket)
+def find_config() -> config.DaemonConfig:
+    """Return the socket and state directory of the running daemon, or those of a new one."""
+    if (daemon := find_daemon()) is None:
+        return config.load({}, os.environ, config.DEFAULT_FILE).config
     file = Path(daemon.option("--config") or config.DEFAULT_FILE)
-    flags = {"socket": daemon.option("--socket")}
-    return Path(config.load(flags, daemon.environ, file).config.socket)
+    flags = {"socket": daemon.option("--socket"), "state_dir": daemon.option("--state-dir")}
+    return config.load(flags, daemon.environ, file).config
 
 
 def start_detached(

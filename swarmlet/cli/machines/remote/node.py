@@ -33,6 +33,7 @@ from swarmlet.config import DEFAULT_FILE
 from swarmlet.errors import SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
+from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import systemd
 
 #: Seconds for a new daemon to answer.
@@ -41,8 +42,8 @@ _START_WITHIN: Final = 90.0
 
 def check() -> NodeFacts:
     """Run doctor's checks, and find out which daemon runs. Changes nothing."""
-    daemon = daemon_process.find_daemon()
-    socket = daemon_process.find_socket(daemon)
+    daemon, settings = daemon_process.find_daemon(), daemon_process.find_config()
+    socket = Path(settings.socket)
     facts, results = check_this_machine(App(socket))
     if os.path.lexists(LINKS[0]) and not is_swarmlet_link(LINKS[0]):
         detail = f"{LINKS[0]} is another program"
@@ -55,6 +56,7 @@ def check() -> NodeFacts:
         swarm = client.get("/info")["Swarm"]
     program, uses_systemd = _installed_program(daemon), _uses_systemd(daemon)
     has_unit = systemd.is_installed() or not uses_systemd
+    node_id, managers = _read_membership(StateDir(Path(settings.state_dir)))
     return NodeFacts(
         socket=str(socket),
         pid=daemon.pid if daemon else 0,
@@ -68,11 +70,20 @@ def check() -> NodeFacts:
         has_engine=not facts.engine.error,
         has_state=facts.remains,
         is_in_swarm=facts.engine.swarm not in {"", "inactive"},
-        node_id=swarm.get("NodeID", ""),
+        node_id=swarm.get("NodeID", node_id),
+        managers=managers,
         is_member=swarm.get("LocalNodeState", "inactive") != "inactive",
         is_manager=bool(swarm.get("ControlAvailable")),
         checks=tuple(results),
     )
+
+
+def _read_membership(state: StateDir) -> tuple[str, list[str]]:
+    """Return the IDs of the node and its managers, which a locked or dead daemon cannot tell."""
+    with suppress(SwarmletError):
+        if identity := state.identity.load(locked=True):
+            return identity.node_id, [peer.id for peer in state.load_node().managers]
+    return "", []
 
 
 def _command() -> str:
@@ -135,7 +146,7 @@ def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True
     It is one request, so that the machine completes it even if the client is interrupted.
     """
     daemon = daemon_process.find_daemon()
-    client = Client(daemon_process.find_socket(daemon), timeout=_START_WITHIN)
+    client = Client(Path(daemon_process.find_config().socket), timeout=_START_WITHIN)
     program = Path(installed or systemd.program_path())
     if _uses_systemd(daemon):
         status, output = _run([str(program), "--quiet", "--context", "default", "install"])
@@ -203,5 +214,5 @@ def uninstall() -> None:
 
 
 def call_api(method: str, path: str, body: Json) -> Json:
-    socket = daemon_process.find_socket(daemon_process.find_daemon())
+    socket = Path(daemon_process.find_config().socket)
     return Client(socket, timeout=FORMING).call(method, path, body=body)

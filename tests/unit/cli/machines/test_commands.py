@@ -321,6 +321,20 @@ def test_upgrade_repairs_silent_nodes_except_skipped_ones(store, monkeypatch, ma
     assert repaired == ["root@wrk-2"]
 
 
+@pytest.mark.parametrize("name", ["wrk-1", "stranger"])
+def test_upgrade_unlocks_a_silent_manager_of_its_own_cluster(store, monkeypatch, name):
+    locked = (HostCheckResult("autolock", PROBLEM, "locked", "unlock"),)
+    facts = NodeFacts(node_id=swarm.node(name)["ID"], checks=locked)
+    app = Mock()
+    app.client.get.side_effect = [[swarm.node("wrk-1", state="down")], {"UnlockKey": "key"}]
+    monkeypatch.setattr(Machine, "connect", Mock())
+    monkeypatch.setattr(Machine, "upload", lambda machine: setattr(machine, "node", facts))
+    monkeypatch.setattr(Machine, "call_api", call_api := Mock())
+    rolling_upgrade._repair_silent_nodes(app, [], [], allow_older=False)
+    expected = [("POST", "/swarm/unlock", {"UnlockKey": "key"})] if name == "wrk-1" else []
+    assert [call.args for call in call_api.call_args_list] == expected
+
+
 def test_upgrade_does_not_log_in_to_a_skipped_node(store, monkeypatch):
     def connect(machine):
         machine.system = machine.system._replace(hostname=machine.name.removeprefix("root@"))

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 from swarmlet.cli.machines.core.facts import NodeFacts
-from swarmlet.cli.machines.enrolment import Enrolment
 from swarmlet.cli.machines.machine import Machine
+from swarmlet.cli.machines.setup import Enrolment
 from swarmlet.cli.machines.ssh import LoginFailed
 
 from tests.fakes import swarm
@@ -25,7 +25,7 @@ class World:
 
     def __init__(self, api):
         self.api, self.nodes, self.steps, self.failing = api, {}, [], ""
-        self.facts, self.hostnames, self.known_managers = {}, {}, []
+        self.facts, self.hostnames = {}, {}
         for name in ("mgr-1", "mgr-2", "mgr-3", "wrk-1"):
             self.add(name)
         api.on("GET /nodes", lambda _: list(self.nodes.values()))
@@ -34,7 +34,9 @@ class World:
 
     def add(self, name):
         self.nodes[name] = swarm.node(name, leader=name == "mgr-1")
-        self.facts[name] = NodeFacts(node_id=ident(name), is_member=True)
+        self.facts[name] = NodeFacts(
+            node_id=ident(name), is_member=True, has_state=True, managers=[ident("mgr-2")]
+        )
         for reference in (name, ident(name)):
             self.api.on(f"GET /nodes/{reference}", lambda _: self.nodes[name])
         self.api.on(f"POST /nodes/{ident(name)}/update", lambda r: self._update(name, r.body))
@@ -89,15 +91,14 @@ class World:
 
     def request(self, machine, operation, path="", **_):
         name = machine.name.removeprefix("root@")
-        if path == "/info":
-            return {"Swarm": {"RemoteManagers": [{"NodeID": i} for i in self.known_managers]}}
         if operation == "uninstall" or path:
             if not self._step(f"{name} {path or operation}"):
                 raise LoginFailed("interrupted")
+            if self.facts.get(name, NodeFacts()).node_id == ident(name) and name in self.nodes:
+                self.nodes[name]["Status"]["State"] = "down"
             self.facts[name] = NodeFacts()
         if path == "/swarm/join":
             self.add(name)
-        return None
 
 
 def _as_method(function):
@@ -179,7 +180,7 @@ def test_wrong_replacement_changes_nothing(cli, world, words, message):
 @pytest.mark.parametrize("known", ["mgr-2", "stranger"])
 def test_only_a_machine_of_this_cluster_is_taken_back(cli, world, known):
     del world.nodes["wrk-1"]
-    world.known_managers = [ident(known)]
+    world.facts["wrk-1"] = replace(world.facts["wrk-1"], managers=[ident(known)])
     result = cli("node", "add", "root@wrk-1")
     if known == "stranger":
         assert ("another cluster" in result.err, world.steps) == (True, [])
@@ -191,20 +192,52 @@ def test_only_a_machine_of_this_cluster_is_taken_back(cli, world, known):
 TAKING_OUT = ["mgr-3 drain", "mgr-3 worker", "mgr-3 uninstall", "mgr-3 deleted"]
 
 
+@pytest.mark.parametrize("name", ["mgr-3", "root@mgr-3"])
 @pytest.mark.parametrize("failing", ["", *TAKING_OUT])
-def test_uninstall_goes_on_after_an_interruption(cli, world, failing):
+def test_uninstall_goes_on_after_an_interruption(cli, world, failing, name):
     world.failing = failing
     if failing:
-        assert cli(*UNINSTALL, "mgr-3").status
-    assert cli(*UNINSTALL, "mgr-3").out == "mgr-3\n"
+        assert cli(*UNINSTALL, name).status
+    assert cli(*UNINSTALL, name).out == f"{name}\n"
     assert list(dict.fromkeys(world.steps)) == TAKING_OUT
 
 
-def test_uninstall_shows_the_stakes_and_asks(cli, world):
+@pytest.mark.parametrize(
+    ("facts", "steps"),
+    [
+        (NodeFacts(), ["wrk-1 uninstall"]),
+        (NodeFacts(has_state=True, node_id="old", managers=[ident("mgr-2")]), ["wrk-1 uninstall"]),
+        (NodeFacts(has_state=True, node_id="old", managers=["stranger"]), []),
+        (NodeFacts(has_state=True), []),
+    ],
+)
+def test_a_login_cleans_a_former_node_and_spares_its_namesake(cli, world, facts, steps):
+    world.facts["wrk-1"] = facts
+    assert bool(cli(*UNINSTALL, "root@wrk-1").status) != bool(steps)
+    assert world.steps == steps
+
+
+def test_uninstall_of_a_removed_node_asks_for_its_login(cli, world):
+    assert "node rm --uninstall USER@HOST" in cli(*UNINSTALL, "gone").err
+
+
+def test_uninstall_first_repairs_a_daemon_that_cannot_start(cli, world, monkeypatch):
+    monkeypatch.setattr(Machine, "repair", lambda *_, **__: world.steps.append("repaired"))
+    cli(*UNINSTALL, "wrk-1")
+    assert world.steps == ["wrk-1 drain", "repaired", "wrk-1 uninstall", "wrk-1 deleted"]
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_uninstall_shows_the_stakes_and_asks(cli, api, world, is_old):
     world.report("mgr-3", "volume-losses", LOSS)
+    if is_old:
+        world.report("mgr-3", "reboot", lambda _: (404, {"message": "page not found"}))
+    rows = [("db", "mgr-3", "copy"), ("a" * 64, "mgr-3", "local"), ("cache", "wrk-1", "local")]
+    volumes = [{"Name": name, "NodeID": ident(node), "Role": role} for name, node, role in rows]
+    api.on("GET /swarmlet/volumes", {"Volumes": volumes})
     result = cli("node", "rm", "--uninstall", "mgr-3")
     assert (result.status, world.steps) == (7, [])
-    for text in ("only it has the data", "2 managers, of which none", "volumes and their copies"):
+    for text in ("only it has the data", "2 managers, of which none", "with it: db (copy)\n"):
         assert text in result.err
 
 
@@ -234,6 +267,7 @@ def _rejoin(world):
         (lambda world: world.kill("mgr-2"), "mgr-3", "would lose its quorum"),
         (lambda world: None, "mgr-1", "only through mgr-1"),
         (_rejoin, "mgr-3", "is not the node"),
+        (_strand, "root@mgr-3", "keep db on mgr-3"),
         (lambda world: world.facts.clear(), "mgr-3", "leave out --uninstall"),
     ],
 )

@@ -3,7 +3,7 @@
 from unittest.mock import Mock
 
 import pytest
-from swarmlet.cli.machines import rolling_reboot
+from swarmlet.cli.machines import reboot
 from swarmlet.cli.machines.core.facts import SystemFacts
 from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine
@@ -255,7 +255,7 @@ def test_a_manager_is_unlocked_after_its_reboot(cli, make):
 def test_the_machine_that_runs_the_command_is_refused(cli, make, log, tmp_path, monkeypatch):
     make("wrk-1", "wrk-2")
     (tmp_path / "boot_id").write_text("wrk-2-0\n")
-    monkeypatch.setattr(rolling_reboot, "_BOOT_ID", tmp_path / "boot_id")
+    monkeypatch.setattr(reboot, "_BOOT_ID", tmp_path / "boot_id")
     assert "--skip wrk-2" in cli(*ALL).err
     assert log == []
 
