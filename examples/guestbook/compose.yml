@@ -14,6 +14,7 @@ services:
       test: [CMD, python, -c, "import urllib.request as r; r.urlopen('http://127.0.0.1:8080/health')"]
       interval: 5s
       start_period: 1m
+      start_interval: 500ms  # a new task gets clients as soon as it works
     deploy:
       replicas: 2
       update_config: {order: start-first}  # an old task stops when its successor is healthy
@@ -26,7 +27,11 @@ services:
     secrets: [db_password]
     volumes: ["data:/var/lib/postgresql/data"]
     stop_signal: SIGINT  # does not wait for clients to disconnect
-    healthcheck: {test: pg_isready -h 127.0.0.1 -U postgres, interval: 5s, start_period: 5m}
+    healthcheck:
+      test: pg_isready -h 127.0.0.1 -U postgres
+      interval: 5s
+      start_period: 5m
+      start_interval: 500ms
     deploy:
       x-swarmlet:
         volumes: {policy: move, copies: 2}  # a second node has a copy, and can take over

@@ -16,6 +16,8 @@ from swarmlet.runtime.clock import Instant, Nanos
 
 #: The first API version whose engines resume the checks.
 FIXED_SINCE: Final = (1, 42)
+#: The first one in which Docker checks a starting container at its start interval.
+START_INTERVAL_SINCE: Final = (1, 44)
 
 #: Whether swarmlet had a container paused at some time between two instants.
 WasPaused = Callable[[str, Instant, Instant], bool]
@@ -26,6 +28,14 @@ class ContainerHealth(msgspec.Struct, frozen=True):
 
     status: str
     streak: int = 0
+
+
+class EarlyHealth(msgspec.Struct, frozen=True):
+    """The health of a process that has passed a check of the agent before one of the engine."""
+
+    started_at: Instant
+    checked_at: Instant
+    health: ContainerHealth = ContainerHealth("healthy")
 
 
 def unchecked_containers(
@@ -52,6 +62,24 @@ def is_unhealthy_from_pause(container: Container, was_paused: WasPaused) -> bool
         return False
     paused = [was_paused(container.id, *times) for times in container.failed_checks]
     return any(paused) and paused.count(False) < container.check.retries
+
+
+def next_early_health(
+    early: EarlyHealth, container: Container, was_paused: WasPaused
+) -> EarlyHealth | None:
+    """Count a failure that the engine forgives as one of the start. None once the engine knows."""
+    if container.started_at != early.started_at:
+        return None
+    if early.health.status == "unhealthy":
+        return early  # it stays the reason for the task's end
+    last, check = container.last_check, container.check
+    if container.health != "starting" or check is None:
+        return None
+    is_new = last is not None and last.started_at > early.checked_at
+    if not (last and is_new) or was_paused(container.id, last.started_at, last.ended_at):
+        return early
+    health = health_after_check(early.health, check, passed=last.passed, age=check.start_period)
+    return EarlyHealth(early.started_at, last.started_at, health)
 
 
 def health_after_check(

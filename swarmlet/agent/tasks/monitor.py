@@ -7,7 +7,7 @@ because the engine may have restarted. A container that ended with its engine do
 
 import math
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from functools import partial
 from typing import Final, NoReturn
 
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core import check_report, healthcheck
 from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
-from swarmlet.agent.tasks.prober import HealthChecker, check_when_due
+from swarmlet.agent.tasks.prober import HealthChecker, check_when_due, passes_early
 from swarmlet.agent.tasks.serving import ServingWatcher, is_in_container
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.client import ContainerEvent, Engine
@@ -92,7 +92,7 @@ class EngineWatcher:
         self._was_paused = was_paused
         self._secret_values = secret_values
         self._check_scope = trio.CancelScope()
-        self._engine_runs_checks = True
+        self._engine_runs_checks = self._engine_checks_early = True
         self._stream = trio.CancelScope()  # of the current attempt to read the event stream
         self._nursery: trio.Nursery | None = None
         self._generation = 0  # counts resyncs: an inspection that spans one is discarded
@@ -115,22 +115,29 @@ class EngineWatcher:
     async def inspect(self, handle: TaskHandle) -> None:
         generation = self._generation
         handle.stale = False
-        container: Container | None
-        try:
-            container = convert.parse_container(await self._engine.inspect(handle.container_ref))
-        except NotFound:
-            container = None
+        container = await self._find(handle.container_ref)
         if generation != self._generation or not self._ready.is_set():
             handle.stale = True  # the engine may have restarted meanwhile
             return
         if container is None or container.task_id == handle.task.task_id:
             self.observe(handle, container)
 
+    async def _find(self, name_or_id: str) -> Container | None:
+        try:
+            return convert.parse_container(await self._engine.inspect(name_or_id))
+        except NotFound:
+            return None
+
     def observe(self, handle: TaskHandle, container: Container | None) -> None:
         """Update a task's handle with the state of its container; None if it has none."""
         container = self._health_checker.with_health(container) if container else None
         if container and healthcheck.is_unhealthy_from_pause(container, self._was_paused):
             container = replace(container, health="starting" if container.running else "")
+        if container and (early := handle.early_health):
+            handle.early_health = healthcheck.next_early_health(early, container, self._was_paused)
+        if container and (early := handle.early_health):
+            failure = container.last_check if early.health.streak else None
+            container = replace(container, health=early.health.status, last_check=failure)
         if container and container.state == "paused":
             now = self._clock()  # Podman also shows the pauses for volumes, and not their ends
             if self._was_paused(container.id, Instant(now - INSPECTED_WITHIN), now):
@@ -198,7 +205,9 @@ class EngineWatcher:
             if container.check is not None:
                 self._nursery.start_soon(self._follow_checks, handle, container)
                 if not self._engine_runs_checks:
-                    self._nursery.start_soon(self._check_when_due, handle, container)
+                    self._nursery.start_soon(check_when_due, self._engine, handle, container)
+                if not self._engine_checks_early:
+                    self._nursery.start_soon(self._check_early, handle, container)
 
     async def _await_exit(self, handle: TaskHandle, container: Container) -> None:
         """Mark a task as halted when its process exits. Only the engine reports the cause."""
@@ -210,9 +219,10 @@ class EngineWatcher:
             ):
                 self._set_halted(handle, halted=True)
 
-    async def _check_when_due(self, handle: TaskHandle, container: Container) -> None:
-        """Trigger the engine's health checks of a container until its process ends."""
-        await check_when_due(self._engine, container, runs=partial(handle.runs, container))
+    async def _check_early(self, handle: TaskHandle, container: Container) -> None:
+        if await passes_early(self._engine, handle, container, self._clock):
+            handle.early_health = healthcheck.EarlyHealth(container.started_at, self._clock())
+            self._health_changed(container)
 
     async def _follow_checks(self, handle: TaskHandle, container: Container) -> None:
         """Inspect a container after each of its health checks until its process ends."""
@@ -287,6 +297,8 @@ class EngineWatcher:
         """List and inspect all task containers, and find those that died with host or engine."""
         incarnation = await self._engine.incarnation()
         self._engine_runs_checks = await self._engine.checks_health()
+        api, dialect = parse_version(self._engine.api_version), await self._engine.dialect()
+        self._engine_checks_early = dialect.times_checks and api >= healthcheck.START_INTERVAL_SINCE
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])
         for entry in entries:
@@ -300,19 +312,14 @@ class EngineWatcher:
         self._generation += 1
         self._on_resync()
         self._ready.set()
-        self._start_missing_checks(containers.values())
-
-    def _start_missing_checks(self, containers: Iterable[Container]) -> None:
-        """Start running the health checks that the engine does not run (:mod:`.prober`)."""
-        self._check_scope.cancel()
-        self._check_scope = trio.CancelScope()
-        api = parse_version(self._engine.api_version)
-        unchecked = healthcheck.unchecked_containers(containers, self._incarnation, api)
+        unchecked = healthcheck.unchecked_containers(containers.values(), incarnation, api)
         if self._nursery is not None:
-            self._nursery.start_soon(self._check_health, unchecked, self._check_scope)
+            self._nursery.start_soon(self._check_instead, unchecked)
 
-    async def _check_health(self, containers: list[Container], scope: trio.CancelScope) -> None:
-        with scope:
+    async def _check_instead(self, containers: list[Container]) -> None:
+        """Run the health checks that the engine has dropped, until the next resync."""
+        self._check_scope.cancel()
+        with trio.CancelScope() as self._check_scope:
             await self._health_checker.run(containers)
 
     def _health_changed(self, container: Container) -> None:
@@ -326,15 +333,12 @@ class EngineWatcher:
         failures: list[EngineUnavailable] = []
 
         async def inspect(container_id: str) -> None:
-            async with self._calls:
-                try:
-                    container = convert.parse_container(await self._engine.inspect(container_id))
-                except NotFound:
-                    return
-                except EngineUnavailable as exc:
-                    failures.append(exc)
-                    return
-            containers[container.task_id] = container
+            try:
+                async with self._calls:
+                    if container := await self._find(container_id):
+                        containers[container.task_id] = container
+            except EngineUnavailable as exc:
+                failures.append(exc)
 
         async with trio.open_nursery() as nursery:
             for container_id in container_ids:

@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
+from swarmlet.agent.tasks.store import TaskHandle
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
@@ -29,8 +30,8 @@ _FRAME_HEADER: Final = 8
 log = structlog.get_logger(__name__)
 
 
-async def check_when_due(engine: Engine, container: Container, *, runs: Callable[[], bool]) -> None:
-    """Trigger a container's health check at its interval, while ``runs`` returns true.
+async def check_when_due(engine: Engine, handle: TaskHandle, container: Container) -> None:
+    """Trigger a container's health check at its interval, until its process ends.
 
     This is for engines that do not schedule health checks themselves.
     """
@@ -38,10 +39,31 @@ async def check_when_due(engine: Engine, container: Container, *, runs: Callable
     timeout = Seconds(container.check.timeout / SECOND)
     while True:
         await trio.sleep(container.check.interval / SECOND)
-        if not runs():
+        if not handle.runs(container):
             return
         with suppress(EngineError, EngineUnavailable, NotFound):  # it is paused, or about to end
             await engine.check_health(container.id, within=timeout)
+
+
+async def passes_early(
+    engine: Engine, handle: TaskHandle, container: Container, clock: WallClock
+) -> bool:
+    """Check a starting container at its start interval, for engines that ignore that setting."""
+    check, spec, running = container.check, handle.task.spec.container.healthcheck, None
+    assert check is not None
+    pause = (spec and spec.start_interval) or check.start_interval
+    while pause < check.interval and clock() + pause < container.started_at + check.start_period:
+        await trio.sleep(pause / SECOND)
+        current = handle.observed.container
+        if not (current and current.health == "starting" and handle.runs(container)):
+            break
+        with suppress(EngineError, EngineUnavailable, NotFound):  # it is paused, or about to end
+            code, _, running = await run_check(
+                engine, container.id, check.command, check.timeout / SECOND, running
+            )
+            if code == 0:
+                return True
+    return False
 
 
 class HealthChecker:
@@ -63,23 +85,21 @@ class HealthChecker:
 
     def with_health(self, container: Container) -> Container:
         """The container with its health from the agent's own checks, if there are any."""
-        probe = self._probes.get(container.id)
-        if probe is None or not probe.is_same(container):
+        if (probe := self._probe_of(container)) is None:
             return container
         return replace(
             container, health=probe.health.status, failed_checks=(), last_check=probe.result
         )
 
+    def _probe_of(self, container: Container) -> "_CheckedContainer | None":
+        """The checks of the process that a container runs now."""
+        probe = self._probes.get(container.id)
+        is_same = probe and container.running and container.started_at == probe.container.started_at
+        return probe if is_same else None
+
     async def run(self, containers: Iterable[Container]) -> None:
         """Run the health checks of these containers, and no others, until they exit or restart."""
-        before = self._probes
-        self._probes = {}
-        for container in containers:
-            previous = before.get(container.id)
-            is_same = previous is not None and previous.is_same(container)
-            self._probes[container.id] = (
-                previous if previous and is_same else _CheckedContainer(container)
-            )
+        self._probes = {c.id: self._probe_of(c) or _CheckedContainer(c) for c in containers}
         async with trio.open_nursery() as nursery:
             for probe in self._probes.values():
                 log.info(
@@ -171,7 +191,3 @@ class _CheckedContainer:
         self.container = container
         self.health = ContainerHealth(container.health)
         self.result = container.last_check
-
-    def is_same(self, other: Container) -> bool:
-        """Whether ``other`` still runs the same process as the checked container."""
-        return other.running and other.started_at == self.container.started_at

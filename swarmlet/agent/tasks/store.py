@@ -12,6 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core.check_report import CheckReport
+from swarmlet.agent.core.healthcheck import EarlyHealth
 from swarmlet.agent.core.lifecycle import ObservedTask
 from swarmlet.agent.core.sidecars import MainTask
 from swarmlet.engine.core.convert import Container
@@ -109,6 +110,7 @@ class TaskHandle:
         self.stale = False  # the container may have changed: inspect it
         self.halted = False  # the container's process has ended
         self.check_report = CheckReport()
+        self.early_health: EarlyHealth | None = None
         self.ended_pid = 0  # the last process that was seen to end
         self.watched_pid = 0
         self.acting = False

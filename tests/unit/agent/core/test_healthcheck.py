@@ -1,4 +1,4 @@
-"""The agent runs the health checks that an old engine drops after its restart."""
+"""The agent runs the health checks that an engine drops after its restart, or begins late."""
 
 import itertools
 from collections.abc import Sequence
@@ -9,12 +9,14 @@ import trio
 from msgspec.structs import replace
 from swarmlet.agent.core.healthcheck import (
     ContainerHealth,
+    EarlyHealth,
     health_after_check,
+    next_early_health,
     unchecked_containers,
 )
 from swarmlet.agent.tasks.prober import HealthChecker
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.convert import Container, HealthCheck
+from swarmlet.engine.core.convert import Container, HealthCheck, HealthCheckResult
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
@@ -122,6 +124,39 @@ def test_a_containers_health_check_is_parsed_with_defaults(config, command):
     assert (check and check.command) == command
     if check:
         assert (check.interval, check.timeout, check.retries) == (30 * SECOND, 30 * SECOND, 3)
+
+
+EARLY = EarlyHealth(started_at=BEFORE, checked_at=BEGAN)
+
+
+def starting(failed_at: Instant) -> Container:
+    """A container whose engine has seen no check pass."""
+    last = HealthCheckResult(exit_code=1, output="", started_at=failed_at, ended_at=AFTER)
+    return replace(CONTAINER, health="starting", last_check=last)
+
+
+def test_a_failure_after_an_early_pass_counts_once():
+    counted = next_early_health(EARLY, starting(AFTER), lambda *_: False)
+    assert counted.health == ContainerHealth("healthy", 1)
+    assert next_early_health(counted, starting(AFTER), lambda *_: False) == counted
+
+
+def test_a_failure_from_before_an_early_pass_or_from_a_pause_does_not_count():
+    assert next_early_health(EARLY, starting(BEFORE), lambda *_: False) == EARLY
+    assert next_early_health(EARLY, starting(AFTER), lambda *_: True) == EARLY
+
+
+@pytest.mark.parametrize(
+    "container",
+    [
+        CONTAINER,
+        replace(CONTAINER, health="unhealthy"),
+        replace(CONTAINER, state="exited", health=""),
+        replace(CONTAINER, health="starting", started_at=AFTER),
+    ],
+)
+def test_an_early_pass_ends_with_its_process_or_with_the_engines_verdict(container):
+    assert next_early_health(EARLY, container, lambda *_: False) is None
 
 
 class FakeExecEngine:

@@ -4,6 +4,7 @@ import copy
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from datetime import UTC, datetime
 from unittest import mock
 
 import msgspec
@@ -12,7 +13,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
-from swarmlet.agent.tasks import monitor, store
+from swarmlet.agent.tasks import monitor, prober, store
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
 from swarmlet.agent.tasks.worker import PARALLEL
 from swarmlet.engine.client import Engine
@@ -383,6 +384,68 @@ async def test_the_agent_triggers_the_health_checks_of_podman_without_systemd(di
         await rig.until(assignment, TaskState.RUNNING)
         podman.healthy = False
         assert (await rig.until(assignment, TaskState.FAILED)).err == UNHEALTHY
+
+
+EARLY = HealthConfig(
+    test=("CMD", "true"),
+    interval=50_000_000,
+    retries=1,
+    start_period=10**13,
+    start_interval=1_000_000,
+)
+
+
+@pytest.fixture
+def agents_check(fake, monkeypatch):
+    """The check that the agent runs by itself, which fails. The engine gets the agent's clock."""
+    check = mock.AsyncMock(return_value=(1, "", None))
+    monkeypatch.setattr(prober, "run_check", check)
+    fake._now = lambda: datetime.now(UTC).isoformat()
+    return check
+
+
+async def test_an_engine_without_start_intervals_does_not_delay_a_task(agents_check, rig, fake):
+    """Such an engine also forgives the later failures, because it has seen no check pass."""
+    assignment = task(healthcheck=EARLY)
+    rig.assign(assignment)
+    await eventually(lambda: agents_check.call_count > 2)
+    assert max(rig.states(assignment.task_id)) is TaskState.STARTING
+    fake.record_check(rig.container_id(assignment), 1, "not yet")
+    await eventually(lambda: rig.status(assignment.task_id).failed_check)
+    agents_check.return_value = 0, "", None
+    assert (await rig.until(assignment, TaskState.RUNNING)).failed_check == ""
+    fake.record_check(rig.container_id(assignment), 1, "no database")
+    status = await rig.until(assignment, TaskState.FAILED)
+    assert status.reason == f"health check failed (exit code 1): no database; {UNHEALTHY}"
+
+
+@pytest.mark.parametrize(
+    ("api", "check"),
+    [
+        ("1.44", EARLY),
+        ("1.43", replace(EARLY, start_period=0)),
+        ("1.43", replace(EARLY, start_interval=EARLY.interval)),
+    ],
+)
+async def test_the_agent_runs_no_early_check_without_need(
+    agents_check, fake, directory, api, check
+):
+    fake.api_version = api
+    async with running(fake.socket_path, directory / "state") as rig:
+        rig.assign(task(healthcheck=check))
+        await eventually(lambda: fake.count("GET /containers/.+/json") > 1)
+    assert not agents_check.called
+
+
+async def test_early_checks_end_when_one_of_the_engine_has_passed(agents_check, rig, fake):
+    assignment = task(healthcheck=EARLY)
+    rig.assign(assignment)
+    await eventually(lambda: agents_check.called)
+    fake.health(rig.container_id(assignment), "healthy")
+    await rig.until(assignment, TaskState.RUNNING)
+    checks, inspections = agents_check.call_count, fake.count("GET .*/json")
+    await eventually(lambda: fake.count("GET .*/json") > inspections)
+    assert agents_check.call_count == checks
 
 
 async def test_a_stop_that_the_engine_refuses_is_tried_again_and_logged_once(rig, fake):
