@@ -23,6 +23,7 @@ from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound, PreparationFailed
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Seconds
 
 #: Timeout for creates, starts and removals, which wait for disks and for each other.
@@ -41,8 +42,8 @@ class ContainerEvent(NamedTuple):
     attributes: Mapping[str, str]
 
 
-#: Seconds between polls for the exit code of a command in a container.
-_EXEC_POLL: Final = 0.25
+#: Seconds between polls for the exit code of a command in a container: first, and at most.
+_EXEC_POLL: Final = (0.02, 1.0)
 
 
 class Engine:
@@ -262,18 +263,13 @@ class Engine:
         """Inspect a command in a container. Raises NotFound."""
         return await self.http.call(EngineRequest("GET", f"/exec/{ident}/json"))
 
-    async def exit_code(self, exec_id: str) -> int | None:
-        """The exit code of an exec; None while it runs."""
-        details = await self.inspect_exec(exec_id)
-        return None if details["Running"] else int(details["ExitCode"])
-
     async def wait_exit_code(self, exec_id: str, seconds: float) -> int | None:
         """Wait for the exit code of an exec; None if it still runs after ``seconds``."""
+        backoff = Backoff(*_EXEC_POLL)
         with trio.move_on_after(seconds):
-            while True:
-                await trio.sleep(_EXEC_POLL)
-                if (status := await self.exit_code(exec_id)) is not None:
-                    return status
+            while (details := await self.inspect_exec(exec_id))["Running"]:
+                await backoff.wait()
+            return int(details["ExitCode"])
         return None
 
     async def remove(self, container: str) -> None:

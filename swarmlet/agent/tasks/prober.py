@@ -13,12 +13,7 @@ from swarmlet.agent.tasks.store import TaskHandle
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
-from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
-
-#: Seconds between polls for a check's exit code: the first pause, and the longest.
-FIRST_POLL: Final = Seconds(0.02)
-LONGEST_POLL: Final = Seconds(1.0)
 
 #: The engine's HTTP status for a container that is paused or stopping.
 _CONFLICT: Final = 409
@@ -150,29 +145,21 @@ async def run_check(
     Returns its exit code, its output (None after a timeout), and its exec ID if it still runs.
     """
     if running is not None:
-        with trio.move_on_after(seconds):
-            await _exit_code(engine, running)
-            return NO_EXIT, None, None
-        return NO_EXIT, None, running
+        has_ended = await engine.wait_exit_code(running, seconds) is not None
+        return NO_EXIT, None, None if has_ended else running
     try:
         exec_id = await engine.create_exec(container, command, attach=True)
         async with engine.start_attached(exec_id) as chunks:
             with trio.move_on_after(seconds):
                 output = await _read_output(chunks)
-                return await _exit_code(engine, exec_id), output, None
+                if (code := await engine.wait_exit_code(exec_id, seconds)) is not None:
+                    return code, output, None
     except EngineError as exc:
         if exc.status == _CONFLICT:
             raise
         # A check that cannot start has failed (moby, daemon/health.go).
         return NO_EXIT, exc.message, None
     return NO_EXIT, None, exec_id
-
-
-async def _exit_code(engine: Engine, exec_id: str) -> int:
-    backoff = Backoff(FIRST_POLL, LONGEST_POLL)
-    while (code := await engine.exit_code(exec_id)) is None:
-        await backoff.wait()
-    return code
 
 
 async def _read_output(chunks: AsyncIterator[bytes]) -> str:

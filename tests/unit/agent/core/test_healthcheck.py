@@ -15,6 +15,7 @@ from swarmlet.agent.core.healthcheck import (
     unchecked_containers,
 )
 from swarmlet.agent.tasks.prober import HealthChecker
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck, HealthCheckResult
 from swarmlet.engine.incarnation import Incarnation
@@ -189,11 +190,13 @@ class FakeExecEngine:
         async with aclosing(pieces()) as stream:
             yield stream
 
-    async def exit_code(self, ident: str) -> int | None:
+    wait_exit_code = Engine.wait_exit_code
+
+    async def inspect_exec(self, ident: str) -> dict[str, object]:
         await trio.lowlevel.checkpoint()
         code = self.codes[int(ident)]
         assert not isinstance(code, Exception)
-        return code
+        return {"Running": code is None, "ExitCode": code}
 
 
 async def health_changes(

@@ -12,6 +12,7 @@ from swarmlet.agent.core.lifecycle import ObservedTask
 from swarmlet.agent.core.serving import Serving
 from swarmlet.agent.tasks import serving
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
+from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.objects import TaskState
 from swarmlet.model.serving import COMMAND, HTTP, ServingRule
@@ -68,8 +69,10 @@ class HangingEngine:
         send.close()
         yield receive
 
-    async def exit_code(self, _ident):
-        return self.code
+    wait_exit_code = Engine.wait_exit_code
+
+    async def inspect_exec(self, _ident):
+        return {"Running": self.code is None, "ExitCode": self.code}
 
 
 def watcher(engine=None):
