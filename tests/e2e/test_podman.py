@@ -135,6 +135,15 @@ def test_secrets_logs_exec_and_health_checks_work_on_podman(cluster):
     cluster.docker("m1", "secret", "rm", "key")
 
 
+def test_tasks_on_both_engines_are_checked_at_their_start_interval(cluster):
+    cluster.create(
+        *("early", AT_ONCE, "--mode=global", "--health-cmd=true", "--health-interval=1h"),
+        *("--health-start-period=1h", "--health-start-interval=200ms"),
+    )
+    cluster.wait_running("early", 2)
+    cluster.remove("early")
+
+
 def test_containers_outlive_podman_and_come_back_after_a_power_cut(web):
     before = web.started("web")
     web.bounce_engine("w1")
