@@ -2,13 +2,16 @@
 
 from collections.abc import Iterator
 
+from swarmlet.control.access.confinement import bars
 from swarmlet.control.filters import has_runtime
 from swarmlet.control.platforms import candidate_nodes
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.labels import is_opted_out
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import groups_of
 
 
 def check(view: StoreView, spec: ServiceSpec, old: Service | None, *, required: bool) -> list[str]:
@@ -17,31 +20,41 @@ def check(view: StoreView, spec: ServiceSpec, old: Service | None, *, required: 
     A new service may wait for such a node; it is refused only if one is ``required`` now.
     """
     runtime = spec.task_template.container.runtime
-    if not runtime or _nodes_with_runtime(view, spec):
+    if not runtime or not (lack := _lack(spec, _open_nodes(view, spec, old))):
         return []
     is_changed = old is not None and old.spec.task_template.container.runtime != runtime
     if required or (old and is_changed and any(t.running_at for t in view.active_tasks(old.id))):
-        raise FailedPrecondition(_lack(view, spec))
-    return [_lack(view, spec)]
+        raise FailedPrecondition(lack)
+    return [lack]
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The line of ``service why`` about a service's runtime."""
     if runtime := service.spec.task_template.container.runtime:
-        names = _nodes_with_runtime(view, service.spec)
-        yield f"{runtime} is on {name_some(names)}" if names else _lack(view, service.spec)
+        nodes = _open_nodes(view, service.spec, service)
+        names = sorted(node.display_name for node in nodes if has_runtime(runtime, node))
+        yield _lack(service.spec, nodes) or f"{runtime} is on {name_some(names)}"
 
 
-def _nodes_with_runtime(view: StoreView, spec: ServiceSpec) -> list[str]:
-    runtime, nodes = spec.task_template.container.runtime, candidate_nodes(view, spec)
-    return sorted(node.display_name for node in nodes if has_runtime(runtime, node))
+def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list[Node]:
+    """The nodes for a spec's tasks, which stay with their volumes, and a deployer's on workers."""
+    nodes = [node for node in candidate_nodes(view, spec) if not (old and bars(view, old, node))]
+    mounts = spec.task_template.container.mounts
+    tasks = view.active_tasks(old.id) if old and not is_opted_out(spec.labels) else ()
+    homes = {
+        g.primary for t in tasks if t.spec.container.mounts == mounts for g in groups_of(view, t)
+    }
+    return [node for node in nodes if node.id in homes] or nodes
 
 
-def _lack(view: StoreView, spec: ServiceSpec) -> str:
-    descriptions = filter(None, (node.description for node in candidate_nodes(view, spec)))
-    others = sorted({name for description in descriptions for name in description.runtimes})
+def _lack(spec: ServiceSpec, nodes: list[Node]) -> str:
+    """Why none of these nodes can run a spec; "" if one has its runtime."""
+    runtime = spec.task_template.container.runtime
+    offered = {name for node in nodes if node.description for name in node.description.runtimes}
+    if runtime in offered:
+        return ""
     return (
-        f"no node that may take service {spec.name} has the runtime "
-        f"{spec.task_template.container.runtime} (they have {', '.join(others) or 'none'}); "
-        "add it to runtimes in /etc/docker/daemon.json of a node with Docker and swarmlet 0.4"
+        f"no node that may take service {spec.name} has the runtime {runtime} "
+        f"(they have {', '.join(sorted(offered)) or 'none'}); add it to runtimes in "
+        "/etc/docker/daemon.json of such a node, which needs Docker and swarmlet 0.4"
     )

@@ -7,9 +7,13 @@ from swarmlet.control.service_notes import service_notes
 from swarmlet.errors import FailedPrecondition
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.objects import Node, Plugin, Service, TaskState
+from swarmlet.model.specs import Role
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
+from tests.fakes.deployers import shop_spec, shop_world
 from tests.fakes.world import World, a_job, a_node, a_service
+from tests.unit.control.access.test_confinement import write
+from tests.unit.control.volumes.cluster import deployed
 
 
 def node_with(node_id: str, *runtimes: str) -> Node:
@@ -97,3 +101,23 @@ def test_a_new_service_may_wait_for_its_runtime_unless_its_command_waits(world):
     assert "has the runtime kata" in warning
     with pytest.raises(FailedPrecondition, match="has the runtime kata"):
         admission.check(world.store, spec, None, {}, needs_node=True)
+
+
+def test_a_runtime_that_the_node_of_its_volume_lacks_stops_no_database():
+    world = deployed()
+    world.nodes(node_with("safe", "runsc"))
+    spec = under("runsc", world.found()).spec
+    with pytest.raises(FailedPrecondition, match="has the runtime runsc"):
+        admission.check(world.store, spec, world.found(), {})
+    opted_out = replace(spec, labels={"swarmlet.volumes.policy": "none"})
+    for free in (opted_out, under("runsc", a_service()).spec):
+        assert not admission.check(world.store, free, world.found(), {})
+
+
+def test_a_runtime_that_only_managers_have_stops_no_service_of_a_deployer():
+    world = shop_world()
+    world.nodes(replace(node_with("safe", "runsc"), role=Role.MANAGER))
+    write(world, shop_spec())
+    world.run()
+    with pytest.raises(FailedPrecondition, match="has the runtime runsc"):
+        admission.check(world.store, under("runsc", world.found()).spec, world.found(), {})
