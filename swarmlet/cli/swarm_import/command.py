@@ -5,6 +5,7 @@ import shlex
 import signal
 from collections.abc import Callable, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -191,7 +192,7 @@ def _or_back(sides: ImportSides, side: str, restore: Callable[[], None]) -> Gene
 def _import(sides: ImportSides, how: Json) -> None:
     def go_back() -> None:
         way = ending.WayBack(sides, staying=set(sides.store.record.done))
-        for step in (way.report, way.copy, way.switch, way.start):
+        for step in (way.report, partial(way.copy, is_rescue=True), way.switch, way.start):
             step()
 
     app = sides.app

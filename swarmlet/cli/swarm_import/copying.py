@@ -64,7 +64,7 @@ class MachineFolder(NamedTuple):
         if size > (room := facts["free"] + facts["size"]):
             raise CliError(
                 f"{self.title} needs {format_bytes(size)}, and has room for {format_bytes(room)}",
-                advice="make room there, or move away the former data, of which a copy is kept",
+                advice="make room there, or move the former data to another disk",
             )
 
     def beside(self, name: str) -> "MachineFolder":
@@ -78,13 +78,16 @@ class FolderCopy(NamedTuple):
     labels: Mapping[str, str]
 
 
-def _set_aside(sides: ImportSides, folder: MachineFolder, labels: Mapping[str, str]) -> None:
-    """Keep a copy of a folder's data beside it. A mount point could not be renamed."""
-    record, place, name = sides.store.record, folder.place, ""
+def _set_aside(sides: ImportSides, copy: FolderCopy, *, is_rescue: bool) -> None:
+    """Keep a copy of a target's data beside it. A mount point could not be renamed."""
+    record, folder, place, name = sides.store.record, copy.target, copy.target.place, ""
     folder.require_unwritten()
-    facts = folder.measure(labels, size=True)
-    if facts["kind"] == "data":
-        suffix = f"-aside-{dt.datetime.now(dt.UTC):%Y%m%d-%H%M%S}"
+    facts = folder.measure(copy.labels, size=True)
+    suffix = f"-aside-{dt.datetime.now(dt.UTC):%Y%m%d-%H%M%S}"
+    if is_rescue and facts["size"] > folder.beside(facts["path"] + suffix).measure()["free"]:
+        sides.app.warn(f"there is no room to keep the former data of {folder.title}")
+        record.copies_back = True
+    elif facts["kind"] == "data":
         new_name = (facts["path"] if place.is_path else place.name) + suffix
         name = record.asides[place.key] = record.asides.get(place.key) or new_name
         sides.store.save()  # after an interruption, the same copy is made again
@@ -109,18 +112,23 @@ def _outermost(copies: Sequence[FolderCopy]) -> list[FolderCopy]:
     return list(kept.values())
 
 
-def copy_all(sides: ImportSides, copies: Sequence[FolderCopy], *, final: bool) -> None:
-    """Copy while the services run, or finally after their stop. Former data is set aside."""
+def copy_all(
+    sides: ImportSides, copies: Sequence[FolderCopy], *, final: bool, is_rescue: bool = False
+) -> None:
+    """Copy while the services run, or finally after their stop. Former data is set aside.
+
+    The rescue of services that do not start goes on even if that data has no room.
+    """
     if not copies:
         return
     app, record, count = sides.app, sides.store.record, 0
     app.note("copying the last changes" if final else "copying the data while the services run")
-    for source, target, labels in _outermost(copies):
+    for copy in _outermost(copies):
         if not final:
-            target.require_room(source.measure(size=True)["size"], labels)
-        if target.place in record.written:
-            _set_aside(sides, target, labels)
-        count += copy_folder(source, target, labels, final=final)
+            copy.target.require_room(copy.source.measure(size=True)["size"], copy.labels)
+        if copy.target.place in record.written:
+            _set_aside(sides, copy, is_rescue=is_rescue)
+        count += copy_folder(*copy, final=final)
     if final:
         app.note(f"files and folders that were compared byte by byte: {count}")
     elif kept := list(filter(None, (record.asides.get(c.target.place.key) for c in copies))):

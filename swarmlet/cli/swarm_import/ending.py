@@ -1,7 +1,9 @@
 """The two ends of an import: the way back to the Swarm, and leaving the Swarm for good."""
 
+from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, poll
@@ -16,6 +18,9 @@ from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, const
 from swarmlet.cli.swarm_import.survey import ImportSides, all_records, read_cluster, read_swarm
 from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.model.naming import STACK_LABEL
+
+#: Seconds for which a task must have run in the Swarm.
+_STEADY: Final = 5.0
 
 # --- the way back ---------------------------------------------------------------------------------
 
@@ -63,17 +68,24 @@ class WayBack:
                 self._app.warn(f"{title} is not copied back: the import did not fill it")
 
     def _obstacle(self, swarm: SwarmState, service: SwarmService, nodes: set[str]) -> str:
-        machines, constraints = self._sides.old, constraints_of(service.spec)
+        record, machines, constraints = self._record, self._sides.old, constraints_of(service.spec)
         if not service.places:
             return ""
-        if absent := sorted(map(swarm.name_of, nodes - machines.keys())):
-            return f"its data belongs on {', '.join(absent)}, which is not ready and active"
+        for node in sorted(nodes - machines.keys()):
+            reason = self._sides.unreached.get(node, "it was removed")
+            return f"its data belongs on {swarm.name_of(node)}, but {reason}"
         if not any(meets(swarm.nodes[node], constraints) for node in nodes or machines):
             return f"no active node for it meets {', '.join(constraints)}"
-        if service.image in self._record.images and not any(
+        if service.image in record.images and not any(
             machines[node].image(service.image) for node in nodes or machines
         ):
             return f"its nodes no longer have the image {service.image}"
+        for place in (t.source for t in record.transfers if t.size and service.name in t.services):
+            is_needed = (
+                self._old_data and place.node_id in machines and place.key not in record.asides
+            )
+            if is_needed and not self._folder(place).has_data():
+                return f"the old data of {place.title} is gone; leave out --old-data"
         return ""
 
     def _folder(self, place: DataPlace) -> MachineFolder:
@@ -121,12 +133,12 @@ class WayBack:
                     if name and is_own and folder.place not in known and folder.has_data():
                         yield folder.title
 
-    def copy(self) -> None:
+    def copy(self, *, is_rescue: bool = False) -> None:
         """Copy the data once; or for the old data, restore what an earlier run has replaced."""
         record = self._record
         places = (copy.target.place for copy in self._copies)
         record.written |= {place for place in places if place.key not in record.asides}
-        copy_all(self._sides, self._copies, final=False)
+        copy_all(self._sides, self._copies, final=False, is_rescue=is_rescue)
         for place in (transfer.source for transfer in self._transfers if self._old_data):
             if place.key in record.asides and place not in record.written:
                 folder, name = self._folder(place), record.asides[place.key]
@@ -179,10 +191,8 @@ class WayBack:
             raise failures[0]
         sides.disconnect()
         self._tidy(swarm)
-        for service in (s for s in stopped if len(s.places) >= max(s.replicas, 1)):
-            self._wait_until_running(service)
-        count = sum(bool(service.places) for service in stopped)
-        self._app.note(f"services that run in the Swarm again: {count}")
+        self._wait_until_running(awaited := [service for service in stopped if service.places])
+        self._app.note(f"services that run in the Swarm again: {len(awaited)}")
 
     def _remove_objects(self) -> list[tuple[str, Json]]:
         """Remove what the import has created, unless it is still needed; returns all others."""
@@ -219,15 +229,25 @@ class WayBack:
         else:
             store.remove()
 
-    def _wait_until_running(self, service: SwarmService) -> None:
-        swarm, limit = self._sides.swarm, self._sides.limit
-        for tasks in poll(self._app, lambda: services.list_tasks(swarm, service.id), limit):
-            running = sum(t["Status"]["State"] == t["DesiredState"] == "running" for t in tasks)
-            if running >= max(service.replicas, 1):
+    def _wait_until_running(self, awaited: list[SwarmService]) -> None:
+        """Wait until their tasks keep running: one that fails at once also runs for a moment."""
+        app, since, names = self._app, dict[str, float](), ""
+        for tasks in poll(
+            app, lambda: self._sides.swarm.get("/tasks"), self._sides.limit + _STEADY
+        ):
+            now = app.monotonic()
+            steady = Counter(
+                task.get("ServiceID")
+                for task in tasks
+                if task["Status"]["State"] == task["DesiredState"] == "running"
+                if now - since.setdefault(task["ID"], now) >= _STEADY
+            )
+            late = (s.name for s in awaited if steady[s.id] < min(len(s.places), s.replicas or 1))
+            if not (names := " ".join(late)):
                 return
         raise DidNotConverge(
-            f"{service.name} is restored, but does not run in the Swarm",
-            advice=f"docker service ps {service.name} has the reason",
+            f"restored, but not running in the Swarm: {names}",
+            advice=f"docker service ps {names} has the reason; import leads to the cluster again",
         )
 
 

@@ -25,14 +25,6 @@ from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import POLICY
 
 
-def _require_no_refusal(findings: Iterable[ImportFinding]) -> None:
-    if count := sum(finding.level == "refused" for finding in findings):
-        raise InvalidSpec(
-            f"the import is refused, for {count_of(count, 'reason')}",
-            advice="each line with refused: names a way out",
-        )
-
-
 class Takeover:
     def __init__(self, sides: ImportSides, choices: ImportChoices) -> None:
         self._sides, self._choices = sides, choices
@@ -44,8 +36,7 @@ class Takeover:
         """Print the plan. Raises InvalidSpec if anything is refused."""
         findings = [*self.plan.findings, *verdicts(self._app, self.plan)]
         print_plan(self._app, self.plan)
-        print_findings(self._app, findings)
-        _require_no_refusal(findings)
+        _report(self._app, findings)
 
     # --- while the Swarm runs ---------------------------------------------------------------------
 
@@ -130,9 +121,7 @@ class Takeover:
 
     def _replan(self) -> None:
         self.plan = ImportPlan(self._sides.survey(self._choices))
-        refusals = [finding for finding in self.plan.findings if finding.level == "refused"]
-        print_findings(self._app, refusals)
-        _require_no_refusal(refusals)
+        _report(self._app, [f for f in self.plan.findings if f.level == "refused"])
         self._prepare()
 
     def _pin(self, transfer: DataTransfer) -> None:
@@ -239,7 +228,12 @@ def print_plan(app: App, plan: ImportPlan) -> None:
         app.out(f"{source.title} of {swarm.name_of(source.node_id)} ({size}) {effect}")
 
 
-def print_findings(app: App, findings: list[ImportFinding]) -> None:
-    """Print the differences, then the refusals."""
+def _report(app: App, findings: list[ImportFinding]) -> None:
+    """Print the differences, then the refusals. Raises InvalidSpec if there is a refusal."""
     for finding in sorted(findings, key=lambda finding: finding.level):
         app.out(f"{finding.level}: {finding.subject}: {finding.text}")
+    if count := sum(finding.level == "refused" for finding in findings):
+        raise InvalidSpec(
+            f"the import is refused, for {count_of(count, 'reason')}",
+            advice="correct each line with refused:, or leave its service out with --skip",
+        )

@@ -355,6 +355,9 @@ class DataPlanner:
         copies = not self._is_same(source, target, data)
         if reason := self._obstacle(source, target, copies=copies):
             self._refuse(source.title, reason)
+        elif copies and use.is_written and data["size"] > data["free"]:
+            text = "its disk is over half full, so a failed import may not keep the former data"
+            self.findings.append(differs(source.title, text))
         transfer = DataTransfer(
             source=source,
             target=target,

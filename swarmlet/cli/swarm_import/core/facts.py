@@ -81,8 +81,9 @@ class ImportRecord(msgspec.Struct, kw_only=True):
     transfers: list[DataTransfer] = []
     #: The services that have run in the cluster.
     done: set[str] = set()
-    #: Version 0.3.0 has begun the way back, and to copy data. Only ``--undo`` can complete that.
+    #: Version 0.3.0 has begun the way back. Only ``--undo`` can complete that.
     is_undoing: bool = False
+    #: The way back has begun to replace data that ``--old-data`` cannot restore.
     copies_back: bool = False
     #: The ID of the engine that ``--finish`` lets leave last.
     last_engine: str = ""

@@ -1,11 +1,11 @@
 """Chooses a node of the cluster for each node of the Swarm, with its labels and former names."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from swarmlet.cli.swarm_import.core.facts import ImportFinding, ImportSurvey, differs, refused
+from swarmlet.cli.swarm_import.core.facts import ImportSurvey, differs, refused
 from swarmlet.cli.swarm_import.core.swarm import Json, hostname
 from swarmlet.model.constraints import node_matches, parse_constraint
 from swarmlet.model.naming import FORMER_LABELS
@@ -37,7 +37,10 @@ class NodeMap:
     def __init__(self, survey: ImportSurvey) -> None:
         self._survey = survey
         self._old, self._new = survey.swarm.nodes, survey.cluster.nodes
-        self.findings: list[ImportFinding] = []
+        self.findings = [
+            differs(f"node {hostname(self._old[old])}", f"its data is not examined: {reason}")
+            for old, reason in sorted(survey.unreached.items())
+        ]
         self.target = {o: n for o, n in survey.record.nodes.items() if n in self._new}
         self._apply_choices()
         self._match(survey.is_same_machine)
@@ -120,9 +123,3 @@ class NodeMap:
     def admits(self, new: str, constraints: list[str]) -> bool:
         """Whether a node of the cluster, with its new labels, meets the Swarm's constraints."""
         return meets(self._new[new], map(self.constraint, constraints), self.labels.get(new))
-
-    def all_findings(self) -> Iterator[ImportFinding]:
-        """The problems of the choice, and the nodes of the Swarm that were not examined."""
-        yield from self.findings
-        for old, reason in sorted(self._survey.unreached.items()):
-            yield differs(f"node {hostname(self._old[old])}", f"its data is not examined: {reason}")

@@ -62,7 +62,7 @@ class ImportPlan:
         self.images: dict[str, str] = {}
         findings = [
             *self._cluster_findings(),
-            *self.nodes.all_findings(),
+            *self.nodes.findings,
             *(f for network in swarm.networks.values() for f in self._plan_network(network)),
             *(f for secret in swarm.secrets for f in self._plan_secret(secret)),
             *(f for config in swarm.configs for f in self._plan_config(config)),
@@ -87,6 +87,8 @@ class ImportPlan:
             if service.name in survey.record.started and not (service.is_stopped or service.is_job):
                 text = "it was imported, but runs in the Swarm again; --undo goes back"
                 yield refused(f"service {service.name}", text)
+        for name in survey.choices.skipped & survey.record.started.keys() - survey.record.done:
+            yield refused(f"--skip {name}", "it has already left the Swarm; run --undo first")
 
     # --- networks, secrets and configs ------------------------------------------------------------
 

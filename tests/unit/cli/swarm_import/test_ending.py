@@ -1,5 +1,6 @@
 """The way back and the last step, with real folders, and APIs that only record requests."""
 
+import itertools
 import shutil
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -35,6 +36,15 @@ def task(*volumes):
     }
 
 
+def running(ident):
+    return {
+        "ID": ident,
+        "ServiceID": "s1",
+        "DesiredState": "running",
+        "Status": {"State": "running"},
+    }
+
+
 def swarm(*items, **objects):
     return SwarmState({}, "a", {name: node(name) for name in "ab"}, items, **objects)
 
@@ -60,7 +70,9 @@ def sides(monkeypatch):
     sides.db = service("a")._replace(is_stopped=True)
     monkeypatch.setattr(ending, "read_cluster", lambda _: sides.cluster)
     monkeypatch.setattr(ending, "read_swarm", lambda _: swarm(*filter(None, [sides.db])))
-    monkeypatch.setattr(ending.WayBack, "_wait_until_running", Mock())
+    sides.limit, sides.app.monotonic.side_effect = 60, itertools.count()
+    sides.swarm.get.side_effect = lambda path: sides.lists[path]()
+    sides.lists = {"/tasks": lambda: list(map(running, "123"))}
     monkeypatch.setattr(command, "Takeover", Mock())
     monkeypatch.setattr(services, "wait_for_stop", Mock())
     monkeypatch.setattr(services, "wait_for_nodes", lambda *_: [(1, "a")])
@@ -112,6 +124,39 @@ def test_undo_stops_nothing_without_room(sides, rows, monkeypatch):
     sides.app.client.delete.assert_not_called()
 
 
+def test_failed_import_goes_back_without_room_for_the_former_data(sides, rows, monkeypatch):
+    free = SimpleNamespace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: free)
+    sides.store.record.done = set()
+    command.Takeover().start.side_effect = DidNotConverge("it does not run")
+    sides.app.client.delete.side_effect = KeyboardInterrupt
+    with pytest.raises(KeyboardInterrupt):
+        command._import(sides, HOW)
+    assert sides.store.record.copies_back  # which refuses --old-data
+    sides.app.client.delete.side_effect = None
+    undo(sides)
+    assert (rows[0].read_text(), sides.specs[-1]) == ("new", sides.db.spec)
+
+
+def test_undo_does_not_take_a_task_that_fails_again_and_again_for_running(sides):
+    idents = itertools.count()
+    sides.lists["/tasks"] = lambda: [running(next(idents))]
+    with pytest.raises(DidNotConverge, match="not running in the Swarm: db"):
+        undo(sides)
+
+
+def test_undo_stops_nothing_for_old_data_that_is_gone(sides, rows):
+    [transfer] = sides.store.record.transfers
+    sides.store.record.transfers = [msgspec.structs.replace(transfer, size=1)]
+    rows[0].unlink()
+    with pytest.raises(CliError, match="could not start in the Swarm") as error:
+        undo(sides, old_data=True)
+    assert "is gone" in error.value.why
+    sides.app.client.delete.assert_not_called()
+    undo(sides)
+    assert rows[0].read_text() == "new"
+
+
 def test_undo_that_fails_after_the_stop_starts_the_services_in_the_cluster(
     sides, rows, monkeypatch
 ):
@@ -144,13 +189,18 @@ def test_undo_stops_nothing_while_another_container_writes(sides, rows, containe
 
 @pytest.mark.parametrize(
     ("lacks", "reason"),
-    [("node", "belongs on a"), ("label", "meets node.labels.ssd==1"), ("image", "the image app")],
+    [
+        ("node", "belongs on a, but it is down"),
+        ("label", "meets node.labels.ssd==1"),
+        ("image", "the image app"),
+    ],
 )
 def test_undo_stops_no_service_that_could_not_start_in_the_swarm(sides, lacks, reason):
     sides.store.record.images["app"] = ("app@sha256:1", [])
     sides.old["a"].image = lambda _: lacks != "image"
     if lacks == "node":
         del sides.old["a"]
+        sides.unreached = {"a": "it is down"}
     elif lacks == "label":
         sides.db = service("a", constraints=["node.labels.ssd==1"])
     with pytest.raises(CliError, match="could not start in the Swarm") as error:
@@ -235,7 +285,7 @@ def test_undo_leaves_each_slot_only_the_node_of_its_volume(
 
     monkeypatch.setattr(services, "wait_for_nodes", schedule)
     monkeypatch.setattr(services, "update_node", update_node)
-    sides.swarm.get.return_value = [node("a"), node("b")]
+    sides.lists["/nodes"] = lambda: [node("a"), node("b")]
 
     undo(sides, old_data=old_data)
 

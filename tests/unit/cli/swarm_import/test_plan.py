@@ -269,3 +269,16 @@ def test_stopped_service_keeps_its_own_spec_and_its_nodes():
     db.spec["UpdateConfig"] = {"Order": "start-first"}
     parsed = SwarmService.parse({"ID": "s1", "Spec": db.stopped_spec()}, [])
     assert (parsed.spec, parsed.places, parsed.is_stopped) == (db.spec, db.places, True)
+
+
+@pytest.mark.parametrize("done", [set(), {"db"}])
+def test_a_service_between_the_two_sides_cannot_be_skipped(done):
+    db = service("a")._replace(is_stopped=True)
+    result = plan(db, record=ImportRecord(started={"db": ()}, done=done), skipped=frozenset({"db"}))
+    assert ("already left the Swarm" in refusals(result)) != bool(done)
+
+
+@pytest.mark.parametrize("free", [99, 100])
+def test_a_disk_without_room_for_the_way_back_is_reported(free):
+    result = plan(service("a"), {"a": has(data=DATA | {"free": free})})
+    assert any("over half full" in finding.text for finding in result.findings) == (free < 100)
