@@ -41,9 +41,8 @@ def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list
     nodes = [node for node in candidate_nodes(view, spec) if not (old and bars(view, old, node))]
     mounts = spec.task_template.container.mounts
     tasks = view.active_tasks(old.id) if old and not is_opted_out(spec.labels) else ()
-    homes = {
-        g.primary for t in tasks if t.spec.container.mounts == mounts for g in groups_of(view, t)
-    }
+    staying = (task for task in tasks if task.spec.container.mounts == mounts)
+    homes = {group.primary for task in staying for group in groups_of(view, task)}
     return [node for node in nodes if node.id in homes] or nodes
 
 

@@ -4,7 +4,6 @@ It is a label of the containers only, so that a task carries it under a leader o
 """
 
 import re
-from collections.abc import Mapping
 from typing import Final
 
 from swarmlet.model.labels import Label, LabelGroup, Place
@@ -23,11 +22,3 @@ RUNTIME: Final = Label(
 )  # fmt: skip
 
 GROUP: Final = LabelGroup((RUNTIME,))
-
-
-def runtime_of(labels: Mapping[str, str]) -> str:
-    """The runtime that a container asks for; "" for the engine's default.
-
-    A malformed name, which an older manager may have stored, must not mean the default.
-    """
-    return labels.get(RUNTIME.name, "")

@@ -206,7 +206,8 @@ class ContainerSpec(Spec, frozen=True):
 
     @property
     def runtime(self) -> str:
-        return runtimes.runtime_of(self.labels)
+        """The runtime's name, or "" for the default; even a malformed one from an older manager."""
+        return self.labels.get(runtimes.RUNTIME.name, "")
 
 
 # --- task template ------------------------------------------------------------------------------

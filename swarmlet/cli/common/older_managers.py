@@ -8,7 +8,7 @@ from swarmlet.client.api import Json, RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import is_option
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
-from swarmlet.model.runtimes import RUNTIME, runtime_of
+from swarmlet.model.runtimes import RUNTIME
 
 
 def has_older_manager(app: App, stack: str) -> bool:
@@ -43,7 +43,7 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
     labels = spec.get("Labels") or {}
     require_0_4(app, [name for name, text in labels.items() if is_option(name, text)])
     container = spec.get("TaskTemplate", {}).get("ContainerSpec") or {}
-    require_0_4(app, [RUNTIME.name] if runtime_of(container.get("Labels") or {}) else [])
+    require_0_4(app, [name for name in container.get("Labels") or () if name == RUNTIME.name])
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

@@ -1,11 +1,12 @@
 """Polls the daemon until tasks are gone, and retries after a conflict or a short outage."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.client.api import DaemonUnreachable, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
+from swarmlet.display.cells import ENDED
 from swarmlet.errors import OutOfSequence
 
 T = TypeVar("T")
@@ -13,6 +14,13 @@ T = TypeVar("T")
 
 #: Seconds between two polls, as in Docker's client.
 POLL: Final = 0.2
+
+
+def count_unended(client: Client, service_ids: Collection[str]) -> int:
+    """The tasks that run or may still start, except on lost nodes; also of removed services."""
+    up = {node["ID"] for node in client.get("/nodes") if node["Status"]["State"] != "down"}
+    tasks = (task for task in client.get("/tasks") if task.get("ServiceID") in service_ids)
+    return sum(t.get("NodeID") in up and t["Status"]["State"] not in ENDED for t in tasks)
 
 
 def wait_until_gone(

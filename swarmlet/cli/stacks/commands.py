@@ -16,7 +16,6 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks import idempotent, networks, secrets
 from swarmlet.client.api import Json, encode_filters, quote_segment
-from swarmlet.display.cells import ENDED
 from swarmlet.model.naming import STACK_LABEL
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
@@ -120,16 +119,9 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
 
 def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
     """Wait until the tasks of removed services have ended, except on nodes that are down."""
-
-    def running() -> int:
-        # the services are gone already, so the API cannot be asked for their tasks by name
-        stack_tasks = [task for task in tasks.fetch_tasks(app) if task.service_id in ids]
-        down = {n["ID"] for n in app.client.get("/nodes") if n["Status"]["State"] == "down"}
-        return sum(t.status.state not in ENDED and t.node_id not in down for t in stack_tasks)
-
     polling.wait_until_gone(
         app,
-        running,
+        lambda: polling.count_unended(app.client, ids),
         describe=lambda remaining: f"stack {name}: {count_of(remaining, 'task')} still stopping",
         late=lambda remaining: DidNotConverge(
             f"{name} still has {remaining} tasks", advice="swarmlet task ls"

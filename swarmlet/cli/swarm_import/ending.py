@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.polling import POLL, poll
+from swarmlet.cli.common.polling import POLL, count_unended, poll
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helpers, restart, services
@@ -155,14 +155,16 @@ class WayBack:
         record.done -= self._names & present.keys()
         sides.store.save()
         self._app.note("stopping the imported services in the cluster")
-        for name in self._names & present.keys():
-            remove_if_present(client, f"/services/{present[name]['ID']}")
+        idents = [present[name]["ID"] for name in self._names & present.keys()]
+        for ident in idents:
+            remove_if_present(client, f"/services/{ident}")
 
         def count() -> int:
             # A machine of both sides still runs the tasks if only its daemon is down.
             machines = (*sides.new.values(), *sides.old.values())
             listed = (c for machine in machines for c in machine.engine("/containers/json"))
-            return len({container["Id"] for container in filter(self._will_stop, listed)})
+            running = filter(self._will_stop, listed)
+            return count_unended(client, idents) or len({c["Id"] for c in running})
 
         services.wait_for_stop(self._app, count, "the cluster", sides.limit)
         copy_all(sides, self._copies, final=True)

@@ -21,7 +21,7 @@ import stat
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -64,6 +64,11 @@ class FrameStream:
 
     def send(self, value: Json) -> None:
         self.send_bytes(json.dumps(value).encode())
+
+    def send_series(self, frames: Iterable[bytes]) -> None:
+        for frame in frames:
+            self.send_bytes(frame)
+        self.send_bytes(b"")
 
     def receive_bytes(self) -> bytes:
         """Receive one frame. Raises EOFError."""
@@ -430,19 +435,13 @@ def _relay(address: str, client: FrameStream) -> None:
         plain.setsockopt(socket.IPPROTO_TCP, option, value)
     tls = _tls(serves=False).wrap_socket(plain)
     node = FrameStream(tls.makefile("rb"), tls.makefile("wb"))
-
-    def pass_series(source: FrameStream, target: FrameStream) -> None:
-        for frame in source.series():
-            target.send_bytes(frame)
-        target.send_bytes(b"")
-
     with contextlib.suppress(EOFError):
         while True:
             request = client.receive()
             node.send(request)
             if request[0] == "write":
-                pass_series(client, node)
-            pass_series(node, client)
+                node.send_series(client.series())
+            client.send_series(node.series())
             client.send_bytes(node.receive_bytes())
 
 

@@ -7,10 +7,9 @@ A task ends with its session, so it does not outlive a client that was killed.
 """
 
 import base64
-import io
 import os
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, cast
@@ -38,69 +37,51 @@ _PYTHON: Final = "/usr/bin/python3"
 _OURS: Final = encode_filters(label=[HELPER_LABEL])
 
 
-class _ExecStreams(io.RawIOBase):
+class _ExecStreams:
     """The stdin and stdout of an exec, as one file. ``errors`` collects its stderr."""
 
     def __init__(self, duplex: DuplexStream) -> None:
-        self._duplex = duplex
-        self._left = 0
-        self.errors = b""
+        self._file, self.write = duplex.makefile("rb"), duplex.sendall
+        self._output, self.errors = bytearray(), bytearray()
 
-    def readable(self) -> bool:
-        return True
+    def read(self, count: int) -> bytes:
+        while len(self._output) < count and (head := self._file.read(8)):
+            piece = self._file.read(int.from_bytes(head[4:], "big")) or b""
+            (self._output if head[0] == 1 else self.errors).extend(piece)
+        data = bytes(self._output[:count])
+        del self._output[:count]
+        return data
 
-    def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
-        while not self._left:
-            head = bytearray(8)
-            if self._duplex.read_into(memoryview(head)) < len(head):
-                return 0
-            self._left = int.from_bytes(head[4:], "big")
-            if head[0] != 1:
-                text = bytearray(self._left)
-                self._duplex.read_into(memoryview(text))
-                self.errors, self._left = self.errors + text, 0
-        count = self._duplex.read_into(memoryview(buffer)[: self._left])
-        self._left -= count
-        return count
-
-    def write(self, data: bytes) -> int:  # type: ignore[override]
-        self._duplex.sendall(data)
-        return len(data)
+    def flush(self) -> None:
+        """Nothing is buffered."""
 
 
 class MachineSession:
     """The connection to a node's temporary task. Methods raise CliError, which names the node."""
 
-    def __init__(self, title: str, stream: FrameStream, errors: Callable[[], bytes]) -> None:
+    def __init__(self, title: str, stream: FrameStream, errors: bytearray) -> None:
         self.title = title
         self._stream = stream
         self._errors = errors
         self._result: Json = None
 
-    @contextmanager
-    def _connection_errors(self) -> Generator[None]:
+    def frames(
+        self, request: str, body: Iterable[bytes] | None = None, /, **arguments: Json
+    ) -> Iterator[bytes]:
+        """Send a request, followed by the frames of ``body``; yield the frames of the reply."""
         try:
-            yield
+            self._stream.send([request, arguments])
+            if body is not None:
+                self._stream.send_series(body)
+            yield from self._stream.series()
+            result = self._stream.receive()
         except (EOFError, OSError) as exc:
-            lines = self._errors().decode(errors="replace").splitlines()
+            lines = self._errors.decode(errors="replace").splitlines()
             raise CliError(
                 f"lost the connection to {self.title}",
                 why=lines[-1] if lines else "",
                 advice="run the command again when the node is reachable",
             ) from exc
-
-    def frames(
-        self, request: str, body: Iterable[bytes] | None = None, /, **arguments: Json
-    ) -> Iterator[bytes]:
-        """Send a request, followed by the frames of ``body``; yield the frames of the reply."""
-        with self._connection_errors():
-            self._stream.send([request, arguments])
-            if body is not None:
-                for frame in body:
-                    self._stream.send_bytes(frame)
-                self._stream.send_bytes(b"")
-            yield from self._stream.series()
-            result = self._stream.receive()
         if "error" in result:
             raise CliError(f"{self.title}: {result['error']}")
         self._result = result["value"]
@@ -125,12 +106,11 @@ def _command(*arguments: str) -> list[str]:
 def _connect(
     stack: ExitStack, client: Client, container: str, title: str, *mode: str
 ) -> MachineSession:
-    streams = dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr"), True)
-    ident = client.post(f"/containers/{container}/exec", {**streams, "Cmd": _command(*mode)})["Id"]
+    attach = dict.fromkeys(("AttachStdin", "AttachStdout", "AttachStderr"), True)
+    ident = client.post(f"/containers/{container}/exec", {**attach, "Cmd": _command(*mode)})["Id"]
     duplex = stack.enter_context(client.upgrade(f"/exec/{ident}/start", {"Detach": False}))
-    raw = _ExecStreams(duplex)
-    stream = FrameStream(io.BufferedReader(raw, 1 << 17), cast("IO[bytes]", raw))
-    return MachineSession(title, stream, lambda: raw.errors)
+    file = cast("IO[bytes]", streams := _ExecStreams(duplex))
+    return MachineSession(title, FrameStream(file, file), streams.errors)
 
 
 def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:

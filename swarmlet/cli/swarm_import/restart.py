@@ -106,10 +106,9 @@ def _paused(sides: ImportSides, node_ids: set[str]) -> Generator[None]:
     nodes = sides.swarm.get("/nodes")
     active = {node["ID"] for node in nodes if node["Spec"]["Availability"] == "active"} & node_ids
     try:
-        if active:
-            sides.store.record.paused |= active
-            sides.store.save()
         for node_id in sorted(active):
+            sides.store.record.paused.add(node_id)
+            sides.store.save()
             services.update_node(sides.swarm, node_id, {"Availability": "pause"})
         yield
     finally:

@@ -4,11 +4,10 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.polling import poll, retry_on_conflict, wait_until_gone
+from swarmlet.cli.common.polling import count_unended, poll, retry_on_conflict, wait_until_gone
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.swarm_import.core.swarm import SwarmService
 from swarmlet.client.api import Client, Json, encode_filters
-from swarmlet.display.cells import ENDED
 
 #: Seconds for a scheduler to choose nodes.
 _PLACEMENT_TIMEOUT: Final = 60.0
@@ -47,17 +46,7 @@ def stop_in_swarm(app: App, client: Client, idents: Collection[str], limit: floa
             ident,
             lambda s: SwarmService.parse(s, list_tasks(client, s["ID"])).stopped_spec(),
         )
-
-    def count() -> int:
-        up = {node["ID"] for node in client.get("/nodes") if node["Status"]["State"] != "down"}
-        return sum(
-            task.get("ServiceID") in idents
-            and task.get("NodeID") in up
-            and task["Status"]["State"] not in ENDED
-            for task in client.get("/tasks")
-        )
-
-    wait_for_stop(app, count, "the Swarm", limit)
+    wait_for_stop(app, lambda: count_unended(client, idents), "the Swarm", limit)
 
 
 def wait_for_stop(app: App, count: Callable[[], int], side: str, limit: float | None) -> None:

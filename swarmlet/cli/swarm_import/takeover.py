@@ -144,7 +144,10 @@ class Takeover:
         first = {s.name: self._first_spec(s, specs[s.name], cluster.nodes) for s in waiting}
         for service in waiting:
             if service.name not in idents:
-                idents[service.name] = self._create(service, first[service.name])
+                login, spec = self._sides.login(service.image), first[service.name]
+                created = self._client.post("/services/create", spec, {"stopped": "1"}, login)
+                idents[service.name] = created["ID"]
+                self._app.note(f"service {service.name}  created")
         for service in waiting:
             if first[service.name] != specs[service.name] and not service.is_job:
                 self._release(service, idents[service.name], specs[service.name])
@@ -169,12 +172,6 @@ class Takeover:
         nodes = self._record.started[service.name]
         return with_former_ports(only_on(spec, nodes, set(all_nodes)) if nodes else spec, service)
 
-    def _create(self, service: SwarmService, spec: Json) -> str:
-        login = self._sides.login(service.image)
-        ident = self._client.post("/services/create", spec, {"stopped": "1"}, login)["ID"]
-        self._app.note(f"service {service.name}  created")
-        return str(ident)
-
     def _release(self, service: SwarmService, ident: str, spec: Json) -> None:
         """Give a service its own spec once its tasks have their nodes, which restarts none."""
         if self._record.started[service.name]:
@@ -190,10 +187,8 @@ class Takeover:
 def verdicts(app: App, plan: ImportPlan) -> Iterator[ImportFinding]:
     """Let the cluster validate each service."""
     for service in plan.services:
-        subject, spec = (
-            f"service {service.name}",
-            with_former_ports(plan.spec_of(service, {}), service),
-        )
+        subject = f"service {service.name}"
+        spec = with_former_ports(plan.spec_of(service, {}), service)
         spec["TaskTemplate"].pop("Networks", None)  # they do not exist yet
         try:
             query = {"requirePlatform": str(int(bool(service.places)))}

@@ -45,7 +45,7 @@ class NodeMap:
         self._apply_choices()
         self._match(survey.is_same_machine)
         self._match(lambda old, new: hostname(self._old[old]) == hostname(self._new[new]))
-        self._match(lambda old, new: self._role(old) == self._new[new]["Spec"]["Role"])
+        self._match(lambda o, n: self._old[o]["Spec"]["Role"] == self._new[n]["Spec"]["Role"])
         self._match(lambda _old, _new: True)
         for old in self._unmapped():  # the cluster has fewer nodes
             load = Counter(self.target.values())
@@ -60,9 +60,6 @@ class NodeMap:
             or hostname(node) == hostname(self._new[self.target[old]])
         }
         self.labels = {new: self._labels(new) for new in sorted(set(self.target.values()))}
-
-    def _role(self, old: str) -> str:
-        return str(self._old[old]["Spec"]["Role"])
 
     def _unmapped(self) -> list[str]:
         """The Swarm's nodes without a node of the cluster; those that were examined first."""

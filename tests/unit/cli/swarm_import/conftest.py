@@ -30,7 +30,7 @@ def folders(tmp_path, containers):
 
         def folder(name):
             near, far = map(stack.enter_context, socket.socketpair())
-            machine = MachineSession(name, stream(near), bytes)
+            machine = MachineSession(name, stream(near), bytearray())
             thread = threading.Thread(target=HelperSession(stream(far), {}).run)
             thread.start()
             stack.callback(thread.join)

@@ -157,6 +157,14 @@ def test_undo_stops_nothing_for_old_data_that_is_gone(sides, rows):
     assert rows[0].read_text() == "new"
 
 
+@pytest.mark.parametrize(("state", "expected"), [("starting", 1), ("shutdown", 0)])
+def test_undo_waits_for_a_task_that_has_no_running_container_yet(sides, state, expected):
+    undo(sides)
+    tasks = [{"ServiceID": "c1", "NodeID": "x", "Status": {"State": state}}]
+    sides.app.client.get.side_effect = {"/nodes": [node("x")], "/tasks": tasks}.get
+    assert services.wait_for_stop.call_args.args[1]() == expected
+
+
 def test_undo_that_fails_after_the_stop_starts_the_services_in_the_cluster(
     sides, rows, monkeypatch
 ):
