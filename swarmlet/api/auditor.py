@@ -93,7 +93,7 @@ class AuditedRequest:
     def record_step(
         self, action: str, name: str, *, refused: bool = False, details: Iterable[str] = ()
     ) -> None:
-        """Add an entry for what a handler does or refuses without a status of its own."""
+        """Add an entry for one step of a request, such as the push of one image."""
         time, result = to_datetime(self._backend.now()), AuditResult.OK
         step = replace(self.entry, time=time, action=action, object=clip(name), result=result)
         step.details = _limited(details)

@@ -16,7 +16,7 @@ _CREDENTIALS: Final = struct.Struct("=iII")
 # The login UID of a process that no login session started.
 _NO_LOGIN: Final = 2**32 - 1
 
-# The variable with the client of an ssh login, and how many parents are asked: sudo drops it.
+# The variable with an ssh client's address. sudo drops it, so parent processes are searched too.
 _SSH_CLIENT: Final = re.compile(rb"(?:^|\0)SSH_CONNECTION=([0-9a-fA-F:.]{2,45})[ %]")
 _ANCESTORS: Final = 4
 

@@ -30,7 +30,7 @@ RECHECK: Final = SECOND
 #: A task counts as broken after it has not served for this long. Until then it may be a voter that
 #: is unready only during an election, and the others need it.
 BROKEN_AFTER: Final = 30 * SECOND
-#: The same if its check only takes too long: the member may do its work, on a busy machine.
+#: The same for a task whose check times out: on a busy machine, it may still be working.
 HUNG_AFTER: Final = 300 * SECOND
 #: An override ends after this time, so that a forgotten one does not weaken later work.
 OVERRIDE_LASTS: Final = 3600 * SECOND
@@ -134,7 +134,7 @@ class Gate:
                 yield from (earlier.id for earlier in view.tasks_on_node(node.id))
 
     def _is_protected(self, task: Task) -> bool:
-        """Whether others may rely on a task, and no person has let it go."""
+        """Whether others may rely on a task, and no user has overridden its budget."""
         is_lost = task.node_id in self._view.down_nodes() or not self._view.node(task.node_id)
         patience = HUNG_AFTER if TIMED_OUT in task.status.unready else BROKEN_AFTER
         is_broken = 0 < task.unready_since <= self._now - patience

@@ -61,7 +61,7 @@ def _must_leave(view: StoreView, service: Service, task: Task) -> bool:
 
 
 def waiting_lines(view: StoreView, tasks: Iterable[Task], now: Instant) -> Iterator[str]:
-    """For each of these tasks that its budget holds: for whom, and how a person goes on."""
+    """A line for each task that its budget keeps running: what it waits for, and the way out."""
     for task in tasks:
         if not task.main_task and (reason := Gate(view, now).obstacle(task)):
             yield waiting_line(task, reason)

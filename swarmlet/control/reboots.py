@@ -104,7 +104,7 @@ def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
 
 
 def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
-    """The services that serve less than before, or have a held slot without a node, as lines."""
+    """The services with fewer members than before, or a slot that awaits the node, with a text."""
     turn = turn_of(node) or Reboot()
     for service in filter(None, map(view.service, {**turn.serving, **turn.held})):
         count, held = len(serving_slots(view, [service.id])), turn.held.get(service.id, ())

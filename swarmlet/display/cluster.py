@@ -151,7 +151,7 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     periods: tuple[UsagePeriod, ...] = ()
     events: tuple[BoardEvent, ...] = ()
     problems: ProblemList = ProblemList()
-    #: Whether the manager sends ``problems``. For one up to version 0.2 the rows give them.
+    #: Whether the manager sends ``problems``. Up to version 0.2, they are derived from the rows.
     has_list: bool = False
     #: The problems by what they mark, the worst first; see :func:`problems_of`.
     marks: Mapping[tuple[str, str], Sequence[ClusterProblem]] = {}

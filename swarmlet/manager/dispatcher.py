@@ -286,7 +286,7 @@ class Dispatcher:
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     async def _serve_session(self, session: DispatcherSession, hello: Hello, host: str) -> None:
-        # This commits before the node is ready, which a heartbeat is enough for.
+        # Submit the stops first, because the heartbeat below makes the node ready.
         if stops := lost_nodes.stop_ended(self._replica.view, session.node_id, hello.running):
             self._committer.submit(ChangeTasks(changes=tuple(stops)))
         self._liveness.on_heartbeat(session.node_id)

@@ -18,7 +18,7 @@ class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     held: dict[str, list[int]] = {}
     #: By service ID: how many members served before the drain.
     serving: dict[str, int] = {}
-    #: From the moment when only the reboot is left: the boot that is to end.
+    #: The machine's boot ID before the reboot. It is set once only the reboot itself is left.
     boot_id: str = ""
     #: The client's time, in seconds, at which all served again. Then no other field is set.
     done_at: int = 0

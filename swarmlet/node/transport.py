@@ -109,7 +109,7 @@ class NodeTransport:
             raise NotAllowed(
                 f"node {caller.node_id} belongs to another cluster, which has the same CA"
             )
-        if caller.expired is not None and protocol is not AlpnProtocol.MANAGER:  # renews it
+        if caller.expired is not None and protocol is not AlpnProtocol.MANAGER:  # for renewal
             raise NotAllowed(f"the certificate of node {caller.node_id} has expired")
         match protocol:
             case AlpnProtocol.PROBE:

@@ -123,7 +123,7 @@ class AuditLog:
         return not self.failure
 
     def end(self, entry: AuditEntry, series: AuditSeries | None) -> None:
-        """Record a request's result, also without :meth:`begin`. Without a series, forget it."""
+        """Record a request's result, also without :meth:`begin`. No ``series`` discards it."""
         self._running.pop(id(entry), None)
         backlog = self._ended[series] if series else deque[bytes]()
         backlog.append(line := _encode(entry))

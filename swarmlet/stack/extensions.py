@@ -78,7 +78,7 @@ def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
             isinstance(item.value, list | dict) for item in (*leaf.items, *leaf.fields.values())
         ):
             deploy.findings.report(leaf.mark, path, "a text or a list of texts is wanted")
-        elif label in _POLICY_LISTS + _ROUTE_GUARDS and not _text(leaf):  # as by an unset variable
+        elif label in _POLICY_LISTS + _ROUTE_GUARDS and not _text(leaf):  # e.g. unset variable
             remedy = "write none" if label in _POLICY_LISTS else "give one"
             message = f"an empty value would allow everything; {remedy}, or remove the key"
             deploy.findings.report(leaf.mark, path, message)
@@ -152,7 +152,7 @@ def _leaves(node: YamlNode, name: str, path: str) -> Iterator[tuple[str, str, Ya
 def _text(node: YamlNode) -> str:
     if isinstance(node.value, bool):
         return str(node.value).lower()
-    if isinstance(node.value, dict):  # of headers
+    if isinstance(node.value, dict):  # only headers are written as a mapping
         values = {name: _text(value) for name, value in node.fields.items()}
         return ",".join(f"{name}: {text}" if text else f"-{name}" for name, text in values.items())
     return ",".join(item.text for item in node.items or [node] if not item.blank)

@@ -19,7 +19,7 @@ def member_of(view: StoreView, task: Task) -> Task:
 def serving_slots(
     view: StoreView, service_ids: Iterable[str], without: Container[str] = ()
 ) -> set[SlotKey]:
-    """The slots in which a task serves, apart from ``without``. A silent node's tasks may not."""
+    """The slots with a task that serves on a ready node, and is not in ``without``."""
     return {
         task.slot_key
         for service_id in service_ids
@@ -35,5 +35,5 @@ def overdraws(view: StoreView, command: Command) -> bool:
     """Whether a command's planned stops would leave fewer members than its decision counted."""
     planned = [c for c in command.changes if c.leaves] if isinstance(command, ChangeTasks) else []
     stopped = {member_of(view, task).id for c in planned if (task := view.task(c.id))}
-    floors = dict(c.leaves for c in planned if c.leaves)  # the last of a budget counts all stops
+    floors = dict(c.leaves for c in planned if c.leaves)  # a budget's last floor is the lowest
     return any(len(serving_slots(view, ids, stopped)) < floor for ids, floor in floors.items())

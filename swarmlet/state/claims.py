@@ -20,7 +20,7 @@ from swarmlet.state.store import Store, StoreView
 #: The stacks that have a claim on each name of one kind; "" stands for services outside of stacks.
 Claims = dict[str, tuple[str, ...]]
 
-#: The kind of claims whose names are those of all stacks that there have been.
+#: The kind of claim that records the name of every stack that has ever existed.
 STACKS: Final = "stack"
 
 #: Stands for a slot or an ID in the name of a volume. No valid name contains it.
@@ -38,7 +38,7 @@ def used_names(spec: ServiceSpec) -> Iterator[tuple[GrantKind, str]]:
     container, labels = spec.task_template.container, spec.labels
     sources = (mount.source for mount in container.mounts if mount.type == "volume")
     yield from ((VOLUME, volume_pattern(spec, source)) for source in sources if source)
-    if "_" in (image := ImageReference.parse(container.image).name):  # else it fits no stack
+    if "_" in (image := ImageReference.parse(container.image).name):  # as in STACK_NAME
         yield IMAGE, image
     secrets = (*route_secrets(labels).values(), labels.get(volume_labels.SECRET.name))
     yield from ((SECRET, name) for name in secrets if name)
@@ -111,7 +111,7 @@ def record_service(store: Store, spec: ServiceSpec, *, by_admin: bool) -> None:
 
 
 def record_earlier(store: Store) -> None:
-    """Record what can be told of the time before the cluster kept claims."""
+    """Record the claims that can be reconstructed for the time before the cluster kept any."""
     for kind, claims in _reconstructed(store, store.index).items():
         _put(store, kind, claims)
 

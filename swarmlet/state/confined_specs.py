@@ -1,7 +1,7 @@
-"""Takes out of stored specs what swarmlet 0.3 wrote there to confine a deployer's services.
+"""Removes from stored specs the limits that swarmlet 0.3 added to a deployer's services.
 
 This happens once, when the cluster begins to write format 8. From then on every manager confines
-them without it.
+the services without those additions.
 """
 
 from collections.abc import Callable

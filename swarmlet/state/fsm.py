@@ -407,7 +407,7 @@ def _put_named(
         new = replace(old, spec=replace(old.spec, labels=new.spec.labels))
     new = replace(new, **_metadata(store, old, now))
     table.put(new)
-    if kind == "secret" and store.routes.guarded_names():  # routes know passwords by name
+    if kind == "secret" and store.routes.guarded_names():  # routes name such secrets
         store.change.services.update(store.routes)
     store.record_write(old, new)
     return None
@@ -570,7 +570,7 @@ def _report_tasks(store: Store, command: commands.ReportTasks, now: Instant) -> 
         # A node's clock may run ahead; restart windows count in the managers' time.
         status = _advance_status(task.status, replace(report.status, at=min(report.status.at, now)))
         if status.state.ended and task.late_at and task.status.unready:
-            status = replace(status, unready=task.status.unready)  # why its update gave it up
+            status = replace(status, unready=task.status.unready)  # keep why it timed out
         serving.remember_ports(store, task, status.listens)
         is_news = status != task.status and not (status.unready and task.status.unready)
         in_time = is_news and task.late_at > now

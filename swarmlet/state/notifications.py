@@ -52,7 +52,7 @@ def _add_receiver(store: Store, command: AddReceiver, now: Instant) -> Outcome:
     store.put(store.receivers, new.name, receiver)
     records = store.reported_problems.ordered().values()
     if ongoing := [r for r in records if not r.ended_at]:
-        ongoing.sort(key=lambda record: -record.problem.severity)  # older formats have only one
+        ongoing.sort(key=lambda record: -record.problem.severity)  # all equal in older formats
         _enqueue(
             store, Notification(at=now, entries=tuple(ongoing[:MAX_ENTRIES]), only_for=new.name)
         )

@@ -16,7 +16,7 @@ from swarmlet.runtime.clock import Instant, Nanos
 
 #: The first API version whose engines resume the checks.
 FIXED_SINCE: Final = (1, 42)
-#: The first one in which Docker checks a starting container at its start interval.
+#: The first API version in which Docker checks a starting container at its start interval.
 START_INTERVAL_SINCE: Final = (1, 44)
 
 #: Whether swarmlet had a container paused at some time between two instants.
@@ -67,7 +67,7 @@ def is_unhealthy_from_pause(container: Container, was_paused: WasPaused) -> bool
 def next_early_health(
     early: EarlyHealth, container: Container, was_paused: WasPaused
 ) -> EarlyHealth | None:
-    """Count a failure that the engine forgives as one of the start. None once the engine knows."""
+    """Count a failed check that the engine ignores in the start period. None once it decides."""
     if container.started_at != early.started_at:
         return None
     if early.health.status == "unhealthy":

@@ -10,7 +10,7 @@ from swarmlet.runtime.clock import Seconds
 #: A task that starts sooner reports no reason: each report is a write to the cluster's log.
 QUIET_START: Final = Seconds(2.0)
 
-#: Seconds between looks: the least, the most while a change is expected, and otherwise.
+#: Seconds between reads of the ports: the least and the most while a change is due, and otherwise.
 SHORTEST_PAUSE: Final = Seconds(0.05)
 WAITING_PAUSE: Final = Seconds(1.0)
 STEADY_PAUSE: Final = Seconds(5.0)
@@ -23,7 +23,7 @@ _REWORD_AFTER: Final = Seconds(10.0)
 
 
 class Serving(NamedTuple):
-    """The fields of :class:`TaskStatus` by these names. ``is_pending``: there is no verdict yet."""
+    """A task's ports and readiness, as in :class:`TaskStatus`. ``is_pending``: not yet known."""
 
     listens: tuple[int, ...] | None = None
     unready: str = ""
@@ -111,7 +111,7 @@ class ServingJudge:
         return Serving(self._listens, unready) if self._has_served or now >= QUIET_START else None
 
     def pause(self, rule: ServingRule, now: float) -> Seconds:
-        """Seconds until the next look at the ports."""
+        """Seconds until the ports are read again."""
         may_open = now < _YOUNG and not watched_ports(rule, self._container) <= self._open
         if self._closed or self._is_in_doubt or may_open:
             return Seconds(min(max(now / 5, SHORTEST_PAUSE), WAITING_PAUSE))

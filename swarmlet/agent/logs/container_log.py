@@ -35,7 +35,7 @@ READ_SILENCE: Final = Seconds(120.0)
 _SAMPLE: Final = 4096
 _SAMPLE_BYTES: Final = 1024 * 1024
 
-#: The first bytes that tell one file of a log from the next. The time follows 16 KiB of text.
+#: The bytes that identify a log file. They include a timestamp, which may follow 16 KiB of text.
 _FILE_START: Final = 32 * 1024
 
 
@@ -49,7 +49,7 @@ class _RotatedError(Exception):
 class ContainerLog:
     """The log of one container. ``origin`` gains the engine's details, if they are read.
 
-    ``inspected`` describes a container of the local engine, whose files show what it conceals.
+    ``inspected`` is set for a local engine, whose log files reveal rotations and damage.
     Reads raise NotFound, EngineError and EngineUnavailable. Their callers close them explicitly.
     """
 
@@ -162,7 +162,7 @@ class ContainerLog:
 
     async def _first_pieces(self, count: int) -> list[LogEntry]:
         pieces, size = list[LogEntry](), 0
-        start = self._start  # of the caller's own reading
+        start = self._start  # the read below would overwrite it
         async with aclosing(self.read(LogCursor())) as batches:
             async for batch in batches:
                 pieces += batch

@@ -42,7 +42,7 @@ _MAX_ANSWER: Final = 64 << 10
 
 
 class ServingWatcher:
-    """Keeps ``serving`` of each task up to date. ``describe`` words a failed command."""
+    """Keeps ``serving`` of each task up to date. ``describe`` explains a failed check."""
 
     def __init__(
         self,

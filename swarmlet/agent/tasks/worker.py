@@ -179,7 +179,7 @@ class Worker:
     def statuses(self) -> dict[str, TaskStatus]:
         """The last status of each assigned task, to report again on a new session.
 
-        That a task runs is not said before the engine has confirmed it: the host may have booted.
+        A task is reported as running only once the engine confirms it: the host may have booted.
         """
         return {
             handle.task.task_id: status

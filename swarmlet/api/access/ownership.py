@@ -54,9 +54,9 @@ def require_removable(view: StoreView, caller: Caller, ident: str) -> None:
 
 
 def _opens_backups(view: StoreView, secret: Secret) -> bool:
-    """Whether backups use a secret, or may have until their service or its label was removed."""
+    """Whether a secret may be the password of backups, also of those of a removed service."""
     owners, stack = Owners(view), secret.spec.labels[STACK_LABEL]
-    is_version = VERSION_LABEL in secret.spec.labels  # only routes name those
+    is_version = VERSION_LABEL in secret.spec.labels  # backups never use a versioned secret
     was_named = secret.spec.name in view.claims.get(SECRET.name, ()) and not is_version
     left = (g for g in view.volumes.ordered() if not labels.SECRET.read(group_labels(view, g)))
     has_left = any(g.backups and owners.owner(VOLUME, g.id) == stack for g in left)

@@ -77,7 +77,7 @@ async def admit(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Servic
 
 
 def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[str]:
-    """What a deployer's spec loses. A deployment has been told most of it by its check."""
+    """Warnings about the limits of a deployer's service. A deployment gets most from its check."""
     view = call.unfiltered.view()
     if call.caller.is_admin:
         yield from (
@@ -117,7 +117,7 @@ async def put_service(call: ApiCall, command: PutService) -> None:
 
 
 def retention_denials(call: ApiCall, spec: ServiceSpec) -> Iterator[Denial]:
-    """A client that may only deploy cannot have the backups of a volume pruned by another rule."""
+    """Refuse a deploy-only client's change of how many backups of a volume are kept."""
     if call.caller.deploy_only and (keep := KEEP.read(spec.labels)):
         groups = references.volume_groups(scope := StackScope.of(call.unfiltered.view(), spec))
         if any(g.backed_up_at and KEEP.read(group_labels(scope.view, g)) != keep for g in groups):

@@ -152,7 +152,7 @@ def _name(method: str, words: list[str]) -> str:
 
 
 def named_in_both(message: str, request: bytes) -> list[str]:
-    """The words of an error that its request has too: the names of what was not found."""
+    """The words that occur in both an error and its request: the names of missing objects."""
     requested = set(_WORD.findall(unquote_to_bytes(request).decode(errors="replace")))
     return [word for word in _WORD.findall(message) if word in requested]
 

@@ -163,9 +163,9 @@ def _issue(  # noqa: PLR0913 - the commands' options
 
 
 def _manager_url(app: App) -> str:
-    """A manager with remote access; else this one, as it will be reached once that is on."""
+    """The URL of a manager with remote access; else the URL that this manager would have."""
     host = ""
-    with contextlib.suppress(SwarmletError):  # the certificate exists, so its use must be shown
+    with contextlib.suppress(SwarmletError):  # the certificate is issued, so do not fail now
         if urls := remote_access_urls(app):
             return urls[0]
         host = app.swarm_info().get("NodeAddr")
@@ -348,7 +348,7 @@ def update(app: App, /, name: str, *, all_stacks: bool, **options: Json) -> None
     if not (any(body.values()) or all_stacks) and deploy_only is None:
         raise UsageError("there is nothing to change", advice="give --role, or a --stack option")
     if deploy_only and not all("DeployOnly" in c for c in app.client.get("/swarmlet/clients")):
-        raise _older_manager(_NO_LIMIT)  # it would make the other changes
+        raise _older_manager(_NO_LIMIT)  # it would apply all but this limit
     answer = _post(app, name, "update", body)
     app.out(name)
     print_warnings(app, answer)

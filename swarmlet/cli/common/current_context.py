@@ -32,7 +32,7 @@ def save_machines(
 
 
 def record_role(app: App, node_id: str, role: str | None) -> None:
-    """Keep the hosts of the context in use to managers. ``role`` is None for a removed node."""
+    """Keep only managers as hosts of the current context. ``role`` is None for a removed node."""
     try:
         context = selected_context(app)
         if context and (url := context.machines.get(node_id)):

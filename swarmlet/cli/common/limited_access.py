@@ -12,7 +12,7 @@ def is_limited(app: App) -> bool:
 
 
 def ask_first(app: App, path: str, body: Json) -> Json:
-    """Send a check; None if there is nobody to refuse anything. Raises RemoteError."""
+    """Ask whether changes are allowed; None for an admin or an old manager. Raises RemoteError."""
     if not is_limited(app):
         return None
     try:

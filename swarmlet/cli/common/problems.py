@@ -42,7 +42,7 @@ class ProblemReport(NamedTuple):
     def lines(
         self, app: App, shown: Callable[[ApiProblem], bool] = bool, running: str = ""
     ) -> Iterator[str]:
-        """What users notice, the cause, and the command that helps, unless that is ``running``."""
+        """Each problem's title, cause and advice. Advice to run ``running`` is left out."""
         for problem in filter(shown, self.found):
             label = problem.severity or "problem"
             colour = "yellow" if label == "warning" else "red"

@@ -51,7 +51,7 @@ def _parse_age(text: str) -> float:
 
 
 def _parse_moment(text: str, now: dt.datetime, *, is_start: bool) -> dt.datetime:
-    """Without a date it is today, or yesterday for a start that today has not reached."""
+    """Parse a time. One without a date is today, or yesterday if a start would be in the future."""
     rest, _, name = text.rpartition(" ")
     text, name = (rest, name.upper()) if rest and name.isalpha() else (text, "")
     if not (match := _CLOCK.fullmatch(text)):
@@ -76,7 +76,7 @@ def _zone(name: str, moment: dt.datetime) -> dt.tzinfo:
     offsets = {other.utcoffset() for other in moments if other.tzname() == name}
     if len(offsets) > 1:
         raise BadValue(f"several time zones are called {name}", advice="write one like +08:00")
-    (offset,) = [None] if name == "UTC" else offsets  # none: ValueError
+    (offset,) = [None] if name == "UTC" else offsets  # an unknown zone raises ValueError
     return dt.timezone(offset or dt.timedelta())
 
 

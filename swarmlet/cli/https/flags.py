@@ -69,7 +69,7 @@ def add_routes(labels: dict[str, str], flag: str, texts: Sequence[str]) -> None:
             _remove_name(labels, host, PATH.get(route, ""))
     for route in routes:
         used = labels_by_route(labels)
-        # Options such as --http-password that have no route yet belong to an only one.
+        # A single new route takes the options, such as --http-password, that have no route yet.
         is_free = 0 not in used or (len(routes) == 1 and HOSTS.name not in used[0])
         number = 0 if is_free else next(number for number in count(2) if number not in used)
         labels |= numbered(route, number)

@@ -30,7 +30,7 @@ class EngineCli:
             )
         elif os.environ.get("DOCKER_HOST") == str(app.client.path) and is_limited(app):
             caller = app.client.find("/swarmlet/whoami")
-            if caller and caller["Role"] != "admin":  # it may not use the manager's engine
+            if caller and caller["Role"] != "admin":  # only admins may use a manager's engine
                 for name in ("DOCKER_HOST", "DOCKER_TLS_VERIFY", "DOCKER_CERT_PATH"):
                     self._environment.pop(name, None)
 

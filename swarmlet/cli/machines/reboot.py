@@ -1,4 +1,4 @@
-"""``node reboot``: drain a node, reboot it, and wait until all serves again.
+"""``node reboot``: drain a node, reboot it, and wait until its services have recovered.
 
 The progress is in a label of each node (:mod:`swarmlet.model.reboots`), not on this computer.
 """
@@ -33,10 +33,10 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.runtime.plain_text import one_line
 
-#: Seconds for which a node of an unfinished run counts as done. A later run has other patches.
+#: Seconds for which a repeated command skips a rebooted node. Later, there may be new patches.
 _DONE_FOR: Final = 24 * 3600
 
-#: Seconds for the user's command. To end an upgrade of the system halfway does more harm.
+#: The timeout of the user's command. It is long, because a half-done system upgrade does harm.
 _RUN_WITHIN: Final = 4 * 3600.0
 
 #: Seconds for which a node that is not back yet needs no explanation.
@@ -116,7 +116,7 @@ class RollingReboot:
         self._skipped: set[str] = set()
         self._nodes: list[ClusterNode] = []
         self._unlock_key = ""
-        #: What a stop at this moment leaves behind.
+        #: The state in which an interruption would leave the node, for the user.
         self._state = ""
 
     def plan(self, names: Sequence[str], skip: Sequence[str]) -> None:

@@ -246,7 +246,7 @@ class RecordedDeployment:
             _extend(error, f"taking it back failed too: {failure}", self._history_advice)
             return
         plan = rollback.request(app, stack, target, dry_run=True)
-        for warning in plan["Warnings"]:  # of a rollback by hand, which would remove guards
+        for warning in plan["Warnings"]:  # unlike this plan, the rollback has kept the guards
             app.warn(warning.replace("is no longer guarded", "stays guarded"))
         steps = plan["Steps"]
         result = f"{stack} is back at version {target}" if target else "its services were removed"

@@ -163,7 +163,7 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
 
 
 def _state(sides: ImportSides) -> str:
-    """Whether services are stopped after an error or ^C, and what leads on."""
+    """A text for after an error or ^C: which services are stopped, and how to continue."""
     ways = "import leads to the cluster, and import --undo to the Swarm"
     try:
         stopped = {s.name for s in read_swarm(sides.swarm).services if s.is_stopped}

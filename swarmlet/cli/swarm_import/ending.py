@@ -170,7 +170,7 @@ class WayBack:
         copy_all(sides, self._copies, final=True)
 
     def start(self) -> None:
-        """Let the Swarm's data count, restart its services, and wait until they run."""
+        """Record the Swarm's data as current, restart its services, and wait until they run."""
         sides, record = self._sides, self._record
         if self._names:
             record.started = {n: at for n, at in record.started.items() if n not in self._names}

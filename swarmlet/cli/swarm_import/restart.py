@@ -48,7 +48,7 @@ def restart_service(sides: ImportSides, swarm: SwarmState, service: SwarmService
         is_placed = _start_slots(sides, swarm, service, nodes)
     else:
         spec, count = only_on(service.spec, nodes, swarm.nodes), sum(map(bool, nodes))
-        count = min(count, len(service.places) or count)  # the others may never have fitted
+        count = min(count, len(service.places) or count)  # await only as many as ran before
         is_placed = not count or len(_start(sides, service, spec, count)) >= count
     if not is_placed:
         _write(sides, service, service.stopped_spec(), service.replicas)

@@ -65,7 +65,7 @@ _CLUSTER_CHECKS: Final = frozenset({"autolock", "managers", "quorum", "roles"})
 #: The check of the receivers of notifications, which has findings only if there are any.
 _NOTIFICATIONS: Final = "notifications"
 
-#: The check that shows the list of problems, and those that have a part of it under their name.
+#: The check that shows the cluster's problems, and the checks that show some kinds in its place.
 _PROBLEMS: Final = "problems"
 _VOLUMES: Final = "volumes"
 _CHECK_BY_KIND: Final = {

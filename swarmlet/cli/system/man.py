@@ -46,7 +46,7 @@ def walk_commands(context: click.Context, command: click.Command) -> Iterator[Co
     yield context, command
     if not isinstance(command, click.Group):
         return
-    for name in (item.value for item in command.shell_complete(context, "")):  # those of its help
+    for name in (item.value for item in command.shell_complete(context, "")):  # as in its --help
         inner = command.get_command(context, name)
         if inner is not None and not inner.hidden:
             settings = {"info_name": name, **inner.context_settings}

@@ -77,7 +77,7 @@ def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment)
     if name == "none" or scope.owns(grants.NETWORK, name):
         return
     yield from _outside(scope, grants.NETWORK, name, f"{path}.Target")
-    short_name = scope.spec.name.removeprefix(f"{scope.stack}_")  # it does not resolve there
+    short_name = scope.spec.name.removeprefix(f"{scope.stack}_")  # this alias has no effect
     names = {f"{path}.Aliases[{i}]": a for i, a in enumerate(attachment.aliases) if a != short_name}
     if hostname := scope.spec.task_template.container.hostname:
         names["TaskTemplate.ContainerSpec.Hostname"] = hostname

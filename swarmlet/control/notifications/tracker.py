@@ -24,7 +24,7 @@ from swarmlet.state.store import StoreView
 #: Seconds that a problem must last, and that an event waits for related events.
 REPORT_AFTER: Final = 60.0
 EVENT_DELAY: Final = 10.0
-#: A problem that is absent for fewer seconds has lasted: a failing correction may hide it for 30.
+#: A problem that returns within these seconds has not ended. A failing update may hide it for 30.
 MAX_GAP: Final = 35.0
 #: The most seconds of a problem's age from before its leadership that a leader counts.
 INHERITED_AGE: Final = 45.0
@@ -157,7 +157,7 @@ def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
 def _with_covering_causes(
     problem: ClusterProblem, present: Mapping[str, ClusterProblem], silenced: Collection[str]
 ) -> ClusterProblem:
-    """A problem with only the causes whose messages stand for it: none hides a worse effect."""
+    """A problem with only the causes that replace its message: silenced, or at least as severe."""
     causes = (
         cause
         for cause in problem.caused_by

@@ -197,7 +197,7 @@ def _awaits_volume(view: StoreView, task: Task) -> bool:
 
 
 def _slow_task(view: StoreView, service: Service, now: Instant, *, is_down: bool) -> Task | None:
-    """A task that should serve by now. There is little time if clients have lost something.
+    """A task that should serve by now. The limit is short if clients are affected.
 
     While other tasks serve, an update has its own deadline.
     """
@@ -284,7 +284,7 @@ def _repeated_crashes(
 
 
 def _closed_ports(view: StoreView, service: Service, now: Instant) -> ClusterProblem | None:
-    """Tasks that count as serving since they never listened, at none of the published ports."""
+    """The problem of a service whose tasks count as serving, but listen at no published port."""
     ports = {port.target_port for port in service.ports}
     if not ports or any(port.protocol not in {"", "tcp"} for port in service.ports):
         return None
@@ -325,7 +325,7 @@ def _no_node(view: StoreView, service: Service, health: ServiceHealth) -> Cluste
 def _other_volumes(
     view: StoreView, service: Service, health: ServiceHealth
 ) -> Iterator[ClusterProblem]:
-    """A node's warning about a task's volume. For a managed volume, that has the problem."""
+    """A node's warning about a task's volume. A managed volume has a problem of its own."""
     for task in health.remarks:
         if (node := view.node(task.node_id)) and not volumes.groups_of(view, task):
             reason = f"on {node.display_name}, {task.status.err}"

@@ -280,7 +280,7 @@ class _SidecarReconciler:
             and main
             and main.is_canary(pair.main)
         ):
-            return True  # however long it ran, like the canary itself
+            return True  # as for a canary, a late failure counts too
         return attempt is not None and updater.has_failed(self._service, attempt, self._now)
 
     def _is_busy(self, pair: _Pair) -> bool:

@@ -48,9 +48,9 @@ def is_being_deployed(view: StoreView, service: Service) -> bool:
 
 
 def needs_new_groups(view: StoreView, sidecar: Service, main: Service) -> bool:
-    """Whether a sidecar's update has yet to start one of its main service.
+    """Whether a sidecar's update must replace the main tasks too, and has not begun to.
 
-    Steps need canary groups, and a main task must not run on while its companion is replaced.
+    A release in steps needs new groups as canaries, and no main task may outlive its companion.
     """
     is_alone = _state(sidecar) is UpdateState.UPDATING and not is_with_main(sidecar)
     is_possible = view.format >= formats.V0_4 and not (main.spec.is_job or main.is_paused)
@@ -69,7 +69,7 @@ def replace_groups(view: StoreView, sidecar: Service, main: Service, now: Instan
 
 
 def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> AnyCommand | None:
-    """The command that joins the two updates, or takes one back because the other went back."""
+    """The command that joins the two updates, or rolls one back along with the other."""
     status, state = sidecar.update_status, _state(main)
     if view.format < formats.V0_4:
         return None
@@ -94,7 +94,7 @@ def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> lis
         return []
     step = updater.UpdateStep(main, now, view=view)
     if main.previous_spec and is_same_version(main.previous_spec, main.spec):
-        step.policy = replace(step.policy, failure_action="rollback")  # it has nothing to correct
+        step.policy = replace(step.policy, failure_action="rollback")  # only the sidecar changed
     return [step.check_failures(failed)] if step.is_failed(1, 1) else []
 
 

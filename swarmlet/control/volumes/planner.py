@@ -346,7 +346,7 @@ class _Planner:
         return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
 
     def _must_queue(self, op: VolumeOperation) -> bool:
-        """Whether an operation waits for a budget, or for its repository. Scheduled ones yield."""
+        """Whether an operation waits for a budget, or for a repository that is in use."""
         if op.kind is Kind.MOVE:
             return self._awaits_budget()
         is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id

@@ -170,7 +170,7 @@ class LogCursor:
     def __init__(self) -> None:
         self.last: LogEntry | None = None
         self.lost: tuple[LogTime, LogTime] | None = None
-        self.pieces = 0  # that were read
+        self.pieces = 0  # how many were read so far
         self._repeats = 0  # pieces so far that equal the last one
         self._to_skip = 0
         self._skip_until = BEGINNING

@@ -111,7 +111,7 @@ async def _send(call: ApiCall, query: AuditQuery, sources: Sequence[_NodeEntries
     async with AsyncExitStack() as streams:
         nodes = call.backend.nodes()
         await for_each_node(sources, lambda source: source.open(nodes, query, streams))
-        heads = sorted((s.page[0].time, n) for n, s in enumerate(sources) if s.page)  # a heap
+        heads = sorted((s.page[0].time, n) for n, s in enumerate(sources) if s.page)  # for heapq
         while heads:
             source = sources[number := heapq.heappop(heads)[1]]
             lines.append(_to_line(source.page.popleft(), source.node))

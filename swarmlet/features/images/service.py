@@ -254,7 +254,7 @@ class ImageService:
             raise Unavailable(f"the image store needs the managers: {exc.message}") from exc
 
     def _record(self, action: str, image: str) -> None:
-        """Add a local engine's change to the audit log, where its admin's login precedes it."""
+        """Audit a change that a local engine makes. An earlier entry names the admin's login."""
         entry = AuditEntry(
             time=to_datetime(self._context.now()),
             client="image store",

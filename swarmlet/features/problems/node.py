@@ -37,7 +37,7 @@ MEASURED_PROBLEMS: Final = NodeMethod[None, list[ClusterProblem]](
 MAX_AGE: Final = 2.0
 TIMEOUT: Final = 8.0
 
-#: The recent pace of a log is that of one to two such periods.
+#: The recent growth of a log is measured over one to two such periods.
 PACE_PERIOD: Final = 600 * SECOND
 
 

@@ -12,7 +12,7 @@ from swarmlet.features.web.local_api import LocalApi, api_path
 from swarmlet.model.dashboard import task_label
 from swarmlet.runtime.plain_text import shown_text
 
-#: The most characters of a line on the page, and those that stay before a match.
+#: The most characters of a line on the page, and how many of them precede a search's match.
 _LINE_CHARS: Final = 4000
 _BEFORE_MATCH: Final = 200
 

@@ -22,7 +22,7 @@ class Permission(enum.Enum):
     VIEW_ALL = enum.auto()
     #: An admin, or a deployer within its stacks.
     DEPLOY = enum.auto()
-    #: The same, except a deployer that may only deploy: to enter tasks, and to remove data.
+    #: Like DEPLOY, but no deploy-only client. It is needed to enter tasks and to remove data.
     OPERATE = enum.auto()
     #: An admin.
     ADMIN = enum.auto()

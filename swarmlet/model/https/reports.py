@@ -78,7 +78,7 @@ class RouteReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     port: int
     #: The URL to which the name redirects; "" if it goes to the service.
     redirect_to: str = ""
-    #: The keys by which not everybody may enter, such as ``password`` and ``maintenance``.
+    #: The options that restrict who may use the route, such as ``password`` and ``maintenance``.
     guards: tuple[str, ...] = ()
     #: The tasks that run and accept connections on the port.
     ready_tasks: int = 0

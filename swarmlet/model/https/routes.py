@@ -166,8 +166,8 @@ class RouteRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
     options: tuple[tuple[str, str], ...] = ()
     #: Only for nodes: the digests of the passwords.
     passwords: tuple[str, ...] = ()
-    #: Only for nodes: the port of a route near a guard. Its ``port`` is then 0, for which releases
-    #: that know no guards leave a route out.
+    #: Only for nodes: the port of a route near a guard. Its ``port`` is then 0, so that releases
+    #: that know no guards do not serve the route.
     guarded_port: int = 0
 
     @property
@@ -176,7 +176,7 @@ class RouteRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
 
     @property
     def guards(self) -> dict[str, str]:
-        """The options by which not everybody may enter."""
+        """The options that restrict who may use the route."""
         labels = self.labels
         return {guard.name: labels[guard.name] for guard in options.GUARDS if guard.read(labels)}
 
@@ -226,7 +226,7 @@ def label_name(label: Label[Any], number: int) -> str:
 
 
 def numbered(route: Mapping[str, str], number: int) -> dict[str, str]:
-    """The unnumbered labels of a route under a number."""
+    """A route's labels, with this number added to their names."""
     return {label_name(k, number): route[k.name] for k in ROUTE_LABELS.values() if k.name in route}
 
 
@@ -305,7 +305,7 @@ def _route_for(routes: Iterable[RouteRecord], host: str, path: str) -> RouteReco
 
 
 def with_guards_of(spec: "ServiceSpec", source: "ServiceSpec") -> "ServiceSpec":
-    """A spec whose routes also keep out whom those of ``source`` keep out."""
+    """``spec`` with the guards that ``source`` has for the same names and paths."""
     labels, numbers = dict(spec.labels), {r: n for n, r in numbered_routes(spec).items()}
     for host, path, own, other in route_pairs(spec, source):
         if other.guards.items() <= own.guards.items():

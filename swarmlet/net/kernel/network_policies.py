@@ -1,4 +1,4 @@
-"""Makes network policies hold for idle connections and without our tables; reads refusals."""
+"""Enforces network policies on idle connections and after a flush of nftables; reads refusals."""
 
 import re
 from collections import Counter
@@ -87,7 +87,7 @@ _SEAL_COMMANDS: Final = (
 async def seal(commands: CommandRunner, old: ForwardingPlan | None, new: ForwardingPlan) -> str:
     """Give new bridge ports a filter that outlasts ``nft flush ruleset``, and then passes nothing.
 
-    Returns what a failure means, or "". ``old`` is None after one, so that all ports are retried.
+    Returns a failure's message, or "". After a failure ``old`` is None, so all ports are retried.
     """
     sealed = {port.number for port in old.host.ports.values()} if old and old.policies else set()
     ports = [name for name, port in new.host.ports.items() if port.number not in sealed]

@@ -65,7 +65,7 @@ CHECK_PACKET: Final = 0x1000_0000
 CHECK: Final = 0x0800_0000
 #: Packet or connection: forbidden by a network policy.
 REFUSED: Final = 0x0400_0000
-#: Packet: within one chain, a connection's first one; to a container, past the rules.
+#: Packet. COUNTING: a connection's first, within one chain. JUDGED: allowed to reach a container.
 COUNTING: Final = 0x0800_0000
 JUDGED: Final = COUNTING
 #: Packet: a reply on its way back to the client's entry node. Only with this bit are the next two

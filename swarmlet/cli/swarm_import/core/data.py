@@ -30,7 +30,7 @@ NOWHERE: Final = "none"
 #: The slots whose volumes are searched, beyond those that a service has now.
 _SPARE_SLOTS: Final = 64
 
-#: Bytes in a container's own layer that are more than the folders of its mounts.
+#: A container's writable layer above this size holds files, not only its mount points.
 _OWN_FILES: Final = 1 << 16
 
 #: Paths that belong to a machine, not to a service. Each of the folders counts with its content.

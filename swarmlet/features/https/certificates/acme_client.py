@@ -113,7 +113,7 @@ class _Network(client.ClientNetwork):
             self._add_nonce(response)
 
     def _add_nonce(self, response: requests.Response) -> None:
-        with suppress(errors.NonceError):  # the reply counts, and the next request fetches one
+        with suppress(errors.NonceError):  # without a nonce, the next request fetches one
             super()._add_nonce(response)
 
 

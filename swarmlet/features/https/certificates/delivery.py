@@ -66,7 +66,7 @@ class CertificateCourier:
         self._recipients: dict[str, _Recipient] = {}
 
     def is_answered(self, host: str) -> bool:
-        """Ask the proxies to answer a name's challenges. Whether all but long-failing ones do."""
+        """Ask the proxies to answer a name's challenges. True once all working ones do."""
         if self._digests.get(host, NO_ORDER).endswith(NO_ORDER):
             self._due[host] = self._digests.get(host, "").removesuffix(NO_ORDER)
             self.changed.set()

@@ -106,7 +106,7 @@ async def _run(folder: Path, environ: Mapping[str, str], *command: str) -> str:
 
 
 def _read_chain(folder: Path) -> str:
-    """Lego's result, which is named like the host, and longer than the file of the issuer."""
+    """Read the chain that lego wrote: the longest file, since the other has only the issuer."""
     texts = (path.read_text(errors="replace") for path in folder.glob("certificates/*.crt"))
     return max(texts, key=len, default="")
 

@@ -27,7 +27,7 @@ REFUSALS: Final = {
     "login": (503, "The login service cannot be asked."),
 }
 
-#: Turn a decoded path into the one that any application may take it for.
+#: Replacements that normalize a decoded path in each way that an application might.
 _SIMPLIFICATIONS: Final = (
     (r"[\\?#]", "/"),
     (";[^/]*", ""),

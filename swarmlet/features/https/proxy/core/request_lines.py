@@ -1,4 +1,4 @@
-"""Words the lines of HAProxy's log for ``route logs``."""
+"""Turns the lines of HAProxy's log into readable ones for ``route logs``."""
 
 import re
 from collections.abc import Collection
