@@ -87,7 +87,7 @@ def test_a_node_that_went_back_to_an_older_release_is_not_told_to_start_its_task
     assert build_assignment(world.store, task).desired is TaskState.SHUTDOWN
 
 
-def test_a_mistyped_runtime_stops_no_running_service(world):
+def test_an_update_to_a_mistyped_runtime_is_refused(world):
     world.service(a_service(replicas=None))
     world.run()
     with pytest.raises(FailedPrecondition, match="has the runtime rusnc"):
@@ -103,7 +103,7 @@ def test_a_new_service_may_wait_for_its_runtime_unless_its_command_waits(world):
         admission.check(world.store, spec, None, {}, needs_node=True)
 
 
-def test_a_runtime_that_the_node_of_its_volume_lacks_stops_no_database():
+def test_an_update_to_a_runtime_that_the_node_of_its_volume_lacks_is_refused():
     world = deployed()
     world.nodes(node_with("safe", "runsc"))
     spec = under("runsc", world.found()).spec
@@ -114,7 +114,7 @@ def test_a_runtime_that_the_node_of_its_volume_lacks_stops_no_database():
         assert not admission.check(world.store, free, world.found(), {})
 
 
-def test_a_runtime_that_only_managers_have_stops_no_service_of_a_deployer():
+def test_a_deployers_update_to_a_runtime_that_only_managers_have_is_refused():
     world = shop_world()
     world.nodes(replace(node_with("safe", "runsc"), role=Role.MANAGER))
     write(world, shop_spec())

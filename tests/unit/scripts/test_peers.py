@@ -61,7 +61,7 @@ def test_new_table_replaces_only_the_text_between_the_markers():
 
 @pytest.fixture
 def clusters(monkeypatch):
-    """The starts and ends of playgrounds, which are not made."""
+    """Replaces playgrounds with a list of their starts and ends."""
     events = []
 
     @contextmanager

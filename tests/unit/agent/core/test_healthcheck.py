@@ -156,7 +156,7 @@ def test_a_failure_from_before_an_early_pass_or_from_a_pause_does_not_count():
         replace(CONTAINER, health="starting", started_at=AFTER),
     ],
 )
-def test_an_early_pass_ends_with_its_process_or_with_the_engines_verdict(container):
+def test_an_early_pass_is_forgotten_when_the_process_ends_or_the_engine_decides(container):
     assert next_early_health(EARLY, container, lambda *_: False) is None
 
 

@@ -437,7 +437,7 @@ async def test_the_agent_runs_no_early_check_without_need(
     assert not agents_check.called
 
 
-async def test_early_checks_end_when_one_of_the_engine_has_passed(agents_check, rig, fake):
+async def test_the_agents_early_checks_end_once_the_engines_passes(agents_check, rig, fake):
     assignment = task(healthcheck=EARLY)
     rig.assign(assignment)
     await eventually(lambda: agents_check.called)

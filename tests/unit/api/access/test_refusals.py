@@ -303,7 +303,7 @@ def test_a_web_session_of_a_deploy_only_client_is_deploy_only():
     )
 
 
-async def test_an_inspection_that_tries_each_kind_of_object_is_one_refusal(api, ended):
+async def test_docker_inspect_is_audited_once_although_it_tries_each_kind_of_object(api, ended):
     kinds = ("/containers/{}/json", "/images/{}/json", "/volumes/{}", "/services/{}", "/tasks/{}")
     targets = [kind.format(name) for name in ("bank_web", "bank_web", "bank_x") for kind in kinds]
     async with connected(HttpServer(lambda exchange: api.handle(exchange, DEPLOYER))) as client:
@@ -317,7 +317,7 @@ async def test_an_inspection_that_tries_each_kind_of_object_is_one_refusal(api, 
     ]
 
 
-async def test_a_list_of_another_stacks_grants_is_a_refusal(api, ended):
+async def test_listing_another_stacks_grants_is_audited_as_refused(api, ended):
     for stack, expected in (("shop", set()), ("bank", {"refused"})):
         target = filtered("/swarmlet/grants", "label", f"{STACK_LABEL}={stack}")
         await ask_as(api, DEPLOYER, "GET", target)

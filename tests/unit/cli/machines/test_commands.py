@@ -100,7 +100,7 @@ def test_upgrade_refuses_a_newer_node_and_a_foreign_one(cli, facts, message):
         ((), Build("0.2.0", "other", (3,)), ""),
     ],
 )
-def test_older_build_of_one_version_needs_a_flag(cli, monkeypatch, own, there, verdict):
+def test_installing_an_older_build_needs_allow_older(cli, monkeypatch, own, there, verdict):
     monkeypatch.setattr(bundle, "read_build", lambda: Build(__version__, "own", own))
     machines = {"1": _machine(cli, "a", NodeFacts(node_id="1", has_state=True, build=there))}
     rolling_upgrade._check(cli.app(), machines, allow_older=True)

@@ -1,4 +1,4 @@
-"""Two machines, as sessions of the temporary tasks' program in folders of this one."""
+"""Two fake machines: each is a temporary folder, served by the import's program in a thread."""
 
 import os
 import socket

@@ -1,4 +1,4 @@
-"""The way back and the last step, with real folders, and APIs that only record requests."""
+"""``--undo`` and ``--finish``, with real folders, and APIs that only record requests."""
 
 import itertools
 import shutil
@@ -116,7 +116,7 @@ def test_interrupted_undo_goes_on_with_either_data(sides, rows, tmp_path, old_da
     assert [file.read_text() for file in tmp_path.glob("old-aside-*/*")] == ["old"]
 
 
-def test_undo_stops_nothing_without_room(sides, rows, monkeypatch):
+def test_undo_stops_nothing_if_the_disk_is_full(sides, rows, monkeypatch):
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
     with pytest.raises(CliError, match=r"old-aside-.* has room for 0"):
         undo(sides)
@@ -138,7 +138,7 @@ def test_failed_import_goes_back_without_room_for_the_former_data(sides, rows, m
     assert (rows[0].read_text(), sides.specs[-1]) == ("new", sides.db.spec)
 
 
-def test_undo_does_not_take_a_task_that_fails_again_and_again_for_running(sides):
+def test_undo_does_not_count_a_task_that_keeps_crashing_as_running(sides):
     idents = itertools.count()
     sides.lists["/tasks"] = lambda: [running(next(idents))]
     with pytest.raises(DidNotConverge, match="not running in the Swarm: db"):

@@ -231,7 +231,7 @@ TASK = {"Labels": {"com.docker.swarm.service.id": "s1"}, "SizeRw": 1 << 20}
         (service("a", mode={"Replicated": {"Replicas": 2}}), {}, "only 1 of its 2 tasks"),
     ],
 )
-def test_what_does_not_arrive_is_reported(db, how, text):
+def test_data_and_tasks_that_are_not_imported_are_reported(db, how, text):
     result = plan(db, **how)
     assert not refusals(result)
     assert text in " | ".join(differences(result))
@@ -272,7 +272,7 @@ def test_stopped_service_keeps_its_own_spec_and_its_nodes():
 
 
 @pytest.mark.parametrize("done", [set(), {"db"}])
-def test_a_service_between_the_two_sides_cannot_be_skipped(done):
+def test_a_half_imported_service_cannot_be_skipped(done):
     db = service("a")._replace(is_stopped=True)
     result = plan(db, record=ImportRecord(started={"db": ()}, done=done), skipped=frozenset({"db"}))
     assert ("already left the Swarm" in refusals(result)) != bool(done)

@@ -307,7 +307,7 @@ def test_a_short_name_in_a_shared_network_follows_its_grant_and_stays_in_the_spe
     assert (running(world), aliases(world)) == (tasks, [(), ("web",)])
 
 
-def test_a_short_name_is_an_admins_until_a_deployer_writes_the_service(world):
+def test_an_alias_in_a_shared_network_works_until_a_deployer_writes_the_service(world):
     write(world, spec := shop_spec(template=SHARED), ADMIN)
     assert aliases(world) == [("web",), ("web",)]
     for author in (DEPLOYER, ADMIN):

@@ -601,7 +601,7 @@ def test_a_new_service_is_refused_if_its_managed_volume_is_on_a_manager(world):
     assert judge(world, shop_spec(container=volume("shop_data")))[0].remedy.endswith("--managers")
 
 
-def test_an_older_manager_gets_the_full_names_of_an_affinity(world):
+def test_an_affinity_is_stored_with_full_names_while_a_manager_is_older(world):
     world.store.format = formats.V0_3
     spec = shop_spec(**label("swarmlet.placement.anti-affinity", "db, shop_cache"))
     confined = verdict.confine(world.store, spec)

@@ -8,7 +8,7 @@ from tests.fakes.world import World, a_node
 from tests.unit.control.test_images import A, put
 
 
-async def test_only_the_last_holder_of_an_image_has_a_loss(monkeypatch):
+async def test_an_image_is_lost_only_with_the_last_node_that_has_it(monkeypatch):
     world = World()
     world.nodes(a_node("n1"), a_node("n2"))
     world.ok(put(A, "1", holders=("n1",)))

@@ -74,7 +74,7 @@ async def test_requests_outlast_the_daemon_and_an_absent_node_is_named(api, node
     assert await texts(api) == [1]
 
 
-async def test_name_also_selects_the_requests_of_a_removed_service_for_who_sees_all(api, nodes):  # noqa: F811
+async def test_requests_of_a_removed_service_need_access_to_all_stacks(api, nodes):  # noqa: F811
     first = await routed(api, "shop")
     name = (await ask(api, "GET", f"/services/{first}")).json["Spec"]["Name"]
     nodes.one.server.requests.add(first, name, START, "request 1")

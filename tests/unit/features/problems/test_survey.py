@@ -135,7 +135,7 @@ async def test_errors_from_the_time_without_a_task_are_no_problem_of_the_route(a
     world.service(replace(service, spec=replace(service.spec, labels=labels)))
     loads.services["web"] = {"api.test": failing}
     world.pass_time(60)
-    assert [await is_listed() for _ in range(3)][-1]
+    assert [await is_listed() for _ in range(3)] == [False, False, True]
 
 
 async def test_a_taken_port_is_listed_until_its_node_reports_it_free(autojump_clock):

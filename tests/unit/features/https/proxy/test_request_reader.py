@@ -67,7 +67,7 @@ async def test_answers_are_counted_and_timed_by_task_and_by_route(rig):
     assert values["swarmlet_route_latency_seconds_count"] == 4
 
 
-async def test_release_of_a_login_service_gets_its_share_of_the_questions_and_is_measured(rig):
+async def test_the_canary_of_a_login_service_gets_login_checks_and_is_measured(rig):
     await rig.add_service("sso", rig.route("sso.test"), release=2, canary_share=100)
     await rig.add_task("sso.2", weight=0, canary_weight=1)
     await rig.add_service("web", rig.route("a.test", login="sso/fail"))

@@ -193,7 +193,7 @@ def test_guard_that_cannot_be_checked_is_an_outage(world, guard, reason):
 @pytest.mark.parametrize(
     ("replicas", "reason"), [(0, "is scaled to 0"), (2, "accepts no connections on port 81")]
 )
-def test_login_service_that_cannot_answer_is_an_outage_also_in_sleep(
+def test_a_broken_login_service_is_an_outage_also_for_a_sleeping_service(
     world, scale, replicas, reason
 ):
     world.service(a_service("sso", replicas=replicas, labels=route_labels("sso.test")))
@@ -207,6 +207,6 @@ def test_login_service_that_cannot_answer_is_an_outage_also_in_sleep(
     assert problem.reason == f"nobody can enter: login service name-sso {reason}"
 
 
-def test_why_does_not_say_of_a_route_in_maintenance_only_that_it_goes_to_the_tasks(world):
+def test_why_says_that_a_route_is_in_maintenance(world):
     world.update(routed("web", SHOP, redirect_from="www.example.com", maintenance="true"))
     assert dict(service_notes([survey(world)[0]], []))["route"].endswith("guarded by maintenance")
