@@ -126,13 +126,12 @@ class StateDir:
         leftovers = self._leftovers()
         if not leftovers:
             return
-        first = "on another manager, run swarmlet node rm NODE once it is Down; then, on this one, "
         raise Damaged(
             f"{self.root} has files of a cluster member ({', '.join(leftovers)}), but not its "
             f"identity: {self.identity.node} is missing",
             advice="restore the missing files from a copy of this directory; or, if there are "
-            f"other managers, {first if self.raft.name in leftovers else ''}stop swarmletd, move "
-            f"{self.root} away, start swarmletd and join again",
+            f"other managers, stop swarmletd, move {self.root} away, and join again: swarmlet "
+            "node add --replace NODE USER@HOST",
         )
 
     def _leftovers(self) -> list[str]:

@@ -140,7 +140,7 @@ def init(
     print_new_cluster(app, node_id)
     if not force:
         _report_network(app, "init")
-    if force:
+    else:
         app.note("\nThe other managers are workers now, also when they return.")
         app.note("Run swarmlet node promote or swarmlet node rm for each of them.")
     if rest["autolock"]:
@@ -212,11 +212,11 @@ def join(app: App, /, token: str, remote: tuple[str, ...], **rest: str) -> None:
         "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
         "AdvertiseAddr": rest["advertise_addr"],
         "DataPathAddr": rest["data_path_addr"],
-        "RemoteAddrs": [_with_port(address) for address in remote],
+        "RemoteAddrs": remote,
         "JoinToken": token,
         "Availability": rest["availability"],
     }
-    with app.note_if_slow(f"joining through {', '.join(body['RemoteAddrs'])} …"):
+    with app.note_if_slow(f"joining through {', '.join(remote)} …"):
         app.client_with_timeout(timeout=FORMING).post("/swarm/join", body)
     try:
         swarm_info = app.swarm_info()
@@ -258,15 +258,6 @@ def _report_network(app: App, command: str) -> None:
     for verdict in checks.run_checks(context, selected=names if command == "join" else ("peers",)):
         if verdict.result != checks.OK:
             app.warn(f"{verdict.detail}; {verdict.fix}")
-
-
-def _with_port(address: str) -> str:
-    """Append the default port 2377 to a manager's address that has none."""
-    if address.startswith("["):
-        return address if "]:" in address else f"{address}:2377"
-    if address.count(":") > 1:
-        return f"[{address}]:2377"
-    return address if ":" in address else f"{address}:2377"
 
 
 @click.command(epilog=example("sudo swarmlet leave", "sudo swarmlet leave --force --yes"))

@@ -135,7 +135,8 @@ def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
         run.verify(read)
         saved_context.save_and_use(app, name, machines)
         count, url = len(parse_nodes(read("/nodes"))), first.url
-    _check_context(url)
+    with closing(Client(ssh.parse_destination(url))) as client:
+        client.node_id()  # commands must reach a manager in the way of the saved context
     app.note(f"\nThe cluster has {count_of(count, 'node')}. Commands now use its context {name}.")
     step = (
         "import ssh://USER@SWARM-MANAGER" if options.beside_swarm else "stack deploy -c FILE NAME"
@@ -264,12 +265,6 @@ def _init(machine: Machine, address: str, ports: plan.ClusterPorts, *, encrypt: 
     machine.call_api("POST", "/swarm/init", body)
     machine.check()
     machine.report(f"created the cluster at {address}")
-
-
-def _check_context(url: str) -> None:
-    """Raise DaemonUnreachable unless commands reach a manager in the way of the saved context."""
-    with closing(Client(ssh.parse_destination(url))) as client:
-        client.node_id()
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Collection, Mapping, Sequence
+from itertools import combinations
 from typing import Final, NamedTuple
 
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts
@@ -64,16 +65,14 @@ def count_new_managers(*, managers: int, nodes: int, new: int, wanted: int | Non
 
 def check_distinct(machines: Mapping[str, SystemFacts]) -> None:
     """Refuse one machine under two names, and two machines with one host name."""
-    by_identity: dict[str, str] = {}
-    by_hostname: dict[str, str] = {}
-    for name, facts in machines.items():
-        if (other := by_identity.setdefault(facts.identity, name)) != name:
+    for (other, first), (name, second) in combinations(machines.items(), 2):
+        if first.identity == second.identity:
             raise FailedPrecondition(
                 f"{other} and {name} are the same machine", advice="name each machine once"
             )
-        if (other := by_hostname.setdefault(facts.hostname, name)) != name:
+        if first.hostname == second.hostname:
             raise FailedPrecondition(
-                f"{other} and {name} have the same host name, {facts.hostname}",
+                f"{other} and {name} have the same host name, {first.hostname}",
                 advice=f"commands find nodes by name; on {name}, run: sudo hostnamectl "
                 "set-hostname NAME",
             )
@@ -81,9 +80,8 @@ def check_distinct(machines: Mapping[str, SystemFacts]) -> None:
 
 def check_own_disks(machines: Mapping[str, SystemFacts]) -> None:
     """Refuse machines whose daemons would use one state directory, as in network namespaces."""
-    by_disk: dict[str, str] = {}
-    for name, facts in machines.items():
-        if (other := by_disk.setdefault(facts.disk, name)) != name:
+    for (other, first), (name, second) in combinations(machines.items(), 2):
+        if first.disk == second.disk:
             raise FailedPrecondition(
                 f"{other} and {name} share their /var/lib, but each node needs its own state",
                 advice="give each its own file system, as swarmlet playground up --ssh does",

@@ -63,22 +63,12 @@ def test_force_new_cluster_needs_confirmation(cli, api):
     assert "The other managers are workers now" in done.err
 
 
-@pytest.mark.parametrize(
-    ("given", "sent"),
-    [
-        ("10.0.0.11", "10.0.0.11:2377"),
-        ("10.0.0.11:9", "10.0.0.11:9"),
-        ("fd00::1", "[fd00::1]:2377"),
-        ("[fd00::1]:9", "[fd00::1]:9"),
-        ("mgr.example", "mgr.example:2377"),
-    ],
-)
-def test_join_adds_the_default_port_to_an_address(cli, api, given, sent):
+def test_join_leaves_the_default_port_to_the_daemon(cli, api):
     api.on("GET /info", swarm.info("wrk-1", manager=False))
-    result = cli("join", "--token", "SWMTKN-1-aaa-worker", given)
+    result = cli("join", "--token", "SWMTKN-1-aaa-worker", "fd00::1")
     assert result.status == 0
     assert "joined the cluster as a worker" in result.err
-    assert api.sent("POST /swarm/join")[0].body["RemoteAddrs"] == [sent]
+    assert api.sent("POST /swarm/join")[0].body["RemoteAddrs"] == ["fd00::1"]
 
 
 def test_join_warns_of_a_host_route_that_overlaps_the_address_pool(cli, api):
