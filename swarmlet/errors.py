@@ -15,6 +15,7 @@ JOIN_ANEW: Final = (
     "swarmlet node add --replace NODE USER@HOST; if there is no other manager, restore a backup "
     "with swarmlet system restore"
 )
+RESTORE_FILE: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
 
 #: What to do about a manager that has stopped because its log and the cluster's do not fit.
 AFTER_ROLLBACK: Final = (

@@ -27,13 +27,13 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.agent.last_leader import LastLeader
-from swarmlet.errors import JOIN_ANEW, Damaged
+from swarmlet.errors import JOIN_ANEW, RESTORE_FILE, Damaged
 from swarmlet.model.specs import Role
 from swarmlet.obs.audit_log import AuditLog
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.runtime import durable, fallback
 from swarmlet.security.identity import Identity, IdentityFiles, identity_errors
-from swarmlet.security.keyring import RESTORE_KEY, Keyring
+from swarmlet.security.keyring import Keyring
 
 FORMAT = 1
 
@@ -182,7 +182,7 @@ class StateDir:
         if not self.keyring.path.exists():
             raise Damaged(
                 f"the key of this manager's Raft log is missing: {self.keyring.path}",
-                advice=RESTORE_KEY,
+                advice=RESTORE_FILE,
             )
 
     def keep_manager_identity(self) -> None:

@@ -8,12 +8,11 @@ import ssl
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final
 
 import msgspec
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from swarmlet.errors import Damaged, InvalidInput
+from swarmlet.errors import RESTORE_FILE, Damaged, InvalidInput
 from swarmlet.model.specs import Role
 from swarmlet.runtime import durable
 from swarmlet.security import ca
@@ -105,14 +104,6 @@ def _decrypt_key(pem: str, passwords: Sequence[str]) -> str:
     raise ValueError("its key is encrypted, and this manager's keyring does not open it")
 
 
-#: The advice for the errors of :func:`identity_errors`.
-_RESTORE: Final = (
-    "restore only this file from a backup; or, if there are other managers, run swarmlet node "
-    "rm NODE on one of them, then stop swarmletd here, remove its "
-    "state directory, start swarmletd and join again"
-)
-
-
 @contextmanager
 def identity_errors(path: Path) -> Iterator[None]:
     """Convert the errors of reading a file with a node's identity or its managers' addresses.
@@ -123,4 +114,4 @@ def identity_errors(path: Path) -> Iterator[None]:
         with durable.read_errors(path):
             yield
     except (OSError, ValueError, msgspec.DecodeError, InvalidInput) as exc:
-        raise Damaged(f"{path} cannot be read: {exc}", advice=_RESTORE) from exc
+        raise Damaged(f"{path} cannot be read: {exc}", advice=RESTORE_FILE) from exc

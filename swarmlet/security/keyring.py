@@ -13,16 +13,13 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.errors import JOIN_ANEW, Damaged, InvalidInput, NotAllowed
+from swarmlet.errors import RESTORE_FILE, Damaged, InvalidInput, NotAllowed
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime import durable
 from swarmlet.security import sealed
 
 #: The prefix of unlock keys, as in swarmkit.
 PREFIX: Final = "SWMKEY-1-"
-
-#: The advice for a manager whose keyring is missing or damaged.
-RESTORE_KEY: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
 
 _OPEN: Final = b"SWARMKEY\x01\x00"
 _SEALED: Final = b"SWARMKEY\x01\x01"
@@ -171,7 +168,7 @@ class Keyring:
     def _damaged_error(self) -> Damaged:
         return Damaged(
             f"{self.path} does not contain the key of a manager",
-            advice=RESTORE_KEY,
+            advice=RESTORE_FILE,
         )
 
     def _save(self, keys: _KeyringContents, unlock_key: str) -> None:

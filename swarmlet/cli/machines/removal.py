@@ -86,7 +86,8 @@ def check_losses(app: App, node: ClusterNode, *, force: bool) -> None:
         remedy = "swarmlet volume move VOLUME NODE takes a volume along"
         if not node.is_ready:
             remedy = "start it again, or use a copy or a backup as swarmlet status says"
-        raise FailedPrecondition("; ".join(losses), advice=f"{remedy}; {_FORCE}")
+        later = "if the machine joins again, swarmlet volume ls shows how to use its volumes"
+        raise FailedPrecondition("; ".join(losses), advice=f"{remedy}; {_FORCE}; {later}")
     for loss in losses:
         app.warn(f"{loss}; that data leaves the cluster with it")
 
@@ -109,7 +110,7 @@ def _take_out(app: App, reference: str, *, force: bool, yes: bool) -> None:
                 outcome = f"Repeat the command, or keep the node: swarmlet node activate {name}"
                 set_spec(app, node.id, "Availability", "drain")
                 with suppress(DidNotConverge) if force else nullcontext():
-                    wait_until_drained(app, name, None)
+                    wait_until_drained(app, name, None, patient=False)
                 check_losses(app, node, force=force)
             outcome = "Repeat the command to continue."
             if node:

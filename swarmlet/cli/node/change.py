@@ -140,10 +140,13 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
     for_each_name(app, node, drain_node)
 
 
-def wait_until_drained(app: App, name: str, limit: float | None) -> None:
-    """Wait until a drained node runs no tasks, and others have its volumes and images."""
+def wait_until_drained(app: App, name: str, limit: float | None, *, patient: bool = True) -> None:
+    """Wait until a drained node runs no tasks, and others have its volumes and images.
+
+    Unless it is ``patient``, it gives up on volumes that no other node can take.
+    """
     node_id = resolve_node(app, name)["ID"]
-    _wait_empty(app, name, node_id, limit)
+    _wait_empty(app, name, node_id, limit, patient=patient)
     for loss in node_report(app, node_id, "volume-losses"):
         if loss["LastCopyFailed"]:
             raise DidNotConverge(
@@ -185,10 +188,10 @@ def _wait_for_image_copies(app: App, name: str, node_id: str, limit: float | Non
         app.warn(progress["Problem"])
 
 
-def _wait_empty(app: App, name: str, node_id: str, limit: float | None) -> None:
+def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patient: bool) -> None:
     moved: set[str] = set()
     held: list[str] = []
-    start = last_up = app.monotonic()
+    start = last_hope = app.monotonic()
     before = 0
 
     def read() -> tuple[ApiNode, int, Json, Json]:
@@ -217,13 +220,16 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None) -> None:
                 "; ".join((f"{name} still runs {left} tasks", *map(one_line, held[:1]))),
                 advice=f"swarmlet node ps {name}",
             )
-        if node.status.state != "down":
-            last_up = app.monotonic()
-        elif limit is None and app.monotonic() - last_up > polling.SILENCE:
-            raise DidNotConverge(
+        is_stuck = moving and all("waiting for a node" in line for line in (*moving, *waiting))
+        if limit is not None or (node.status.state != "down" and (patient or not is_stuck)):
+            last_hope = app.monotonic()
+        elif app.monotonic() - last_hope > polling.SILENCE:
+            gone = DidNotConverge(
                 f"{name} is drained, but it is down and its tasks may still run there",
                 advice=f"start it again, or switch it off and run swarmlet node rm {name}",
             )
+            advice = "change the constraints, or add --force"
+            raise gone if node.status.state == "down" else DidNotConverge(moving[0], advice=advice)
 
 
 #: States of a task that has a container, or soon will.

@@ -84,7 +84,7 @@ def test_damaged_node_file_error_has_the_path_and_advice(tmp_path, content):
     (tmp_path / "node.json").write_bytes(content)
     with pytest.raises(Damaged, match=r"node\.json") as caught:
         state.load_node()
-    assert "node rm" in (caught.value.advice or "")  # otherwise a rejoined manager counts twice
+    assert "--replace" in (caught.value.advice or "")  # otherwise a rejoined manager counts twice
 
 
 @pytest.mark.parametrize(

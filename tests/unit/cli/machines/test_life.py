@@ -137,6 +137,7 @@ def test_a_lost_node_with_the_only_data_needs_force(cli, world, words, topic):
     refused = cli(*words)
     assert (bool(refused.status), world.steps) == (True, [])
     assert "only it has the data" in refused.err
+    assert "if the machine joins again, swarmlet volume ls" in refused.err
     forced = cli(*words, "--force")
     assert (forced.status, world.steps[-1]) == (0, "mgr-3 deleted")
     assert forced.err.count("warning: only it has the data") == 1
@@ -245,6 +246,21 @@ def test_uninstall_keeps_a_node_whose_data_the_drain_did_not_copy(cli, world):
     world.report("mgr-3", "volume-losses", LOSS)
     assert "swarmlet node activate mgr-3" in cli(*UNINSTALL, "mgr-3").err
     assert world.steps == ["mgr-3 drain"]
+
+
+@pytest.mark.parametrize("force", [[], ["--force"]])
+def test_uninstall_does_not_wait_for_ever_for_a_volume_that_no_node_takes(cli, world, force):
+    world.report("mgr-3", "moving-volumes", ["volume db: waiting for a node that suits its tasks"])
+    result = cli(*UNINSTALL, *force, "mgr-3")
+    assert world.steps == (TAKING_OUT if force else TAKING_OUT[:1])
+    assert ("or add --force" in result.err) != bool(force)
+
+
+def test_forced_uninstall_waits_for_a_long_move(cli, world):
+    stuck, copying = "volume db: waiting for a node", "volume big: move, node a: copying data"
+    answers = [[], *[[stuck, copying]] * 500]
+    world.report("mgr-3", "moving-volumes", lambda _: answers.pop())
+    assert (cli(*UNINSTALL, "--force", "mgr-3").status, answers) == (0, [])
 
 
 def _strand(world):
