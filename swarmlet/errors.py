@@ -67,7 +67,7 @@ class NotFound(SwarmletError):
 
 
 class Concealed(NotFound):
-    """A refusal that the caller must take for a missing object."""
+    """A refusal that is answered as "not found", to hide that the object exists."""
 
 
 class AlreadyExists(SwarmletError):
@@ -190,7 +190,7 @@ class RestartNeeded(Unavailable):
 
     #: Why an import of this process last failed. Only a restart ends that.
     last_reason = ""
-    #: Begins that reason if no new daemon could start.
+    #: The start of ``last_reason`` if the daemon could not start again.
     CANNOT_START = "its Python or its files were removed"
 
 

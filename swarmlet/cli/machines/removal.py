@@ -147,7 +147,7 @@ def _check_managers(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> No
 
 
 def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force: bool) -> None:
-    """Print what the removal does to data and services. Refuse to strand a service."""
+    """Print what the removal does to data and services. Refuse it if a service cannot move."""
     lines: list[str] = []
     if not node.is_ready:
         check_losses(app, node, force=force)

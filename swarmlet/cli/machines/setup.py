@@ -136,7 +136,7 @@ def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
         saved_context.save_and_use(app, name, machines)
         count, url = len(parse_nodes(read("/nodes"))), first.url
     with closing(Client(ssh.parse_destination(url))) as client:
-        client.node_id()  # commands must reach a manager in the way of the saved context
+        client.node_id()  # fail now if the saved context cannot reach a manager
     app.note(f"\nThe cluster has {count_of(count, 'node')}. Commands now use its context {name}.")
     step = (
         "import ssh://USER@SWARM-MANAGER" if options.beside_swarm else "stack deploy -c FILE NAME"

@@ -1,4 +1,4 @@
-"""Replacing, taking out and taking back a machine, with a cluster and machines that are fakes."""
+"""Replacing, removing and adding a machine again, with a fake cluster and fake machines."""
 
 from unittest.mock import Mock
 
@@ -179,7 +179,7 @@ def test_wrong_replacement_changes_nothing(cli, world, words, message):
 
 
 @pytest.mark.parametrize("known", ["mgr-2", "stranger"])
-def test_only_a_machine_of_this_cluster_is_taken_back(cli, world, known):
+def test_a_former_node_can_be_added_again_only_to_its_own_cluster(cli, world, known):
     del world.nodes["wrk-1"]
     world.facts["wrk-1"] = replace(world.facts["wrk-1"], managers=[ident(known)])
     result = cli("node", "add", "root@wrk-1")
@@ -212,7 +212,9 @@ def test_uninstall_goes_on_after_an_interruption(cli, world, failing, name):
         (NodeFacts(has_state=True), []),
     ],
 )
-def test_a_login_cleans_a_former_node_and_spares_its_namesake(cli, world, facts, steps):
+def test_uninstall_by_login_cleans_a_former_node_but_keeps_a_node_of_its_name(
+    cli, world, facts, steps
+):
     world.facts["wrk-1"] = facts
     assert bool(cli(*UNINSTALL, "root@wrk-1").status) != bool(steps)
     assert world.steps == steps
@@ -229,7 +231,7 @@ def test_uninstall_first_repairs_a_daemon_that_cannot_start(cli, world, monkeypa
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_uninstall_shows_the_stakes_and_asks(cli, api, world, is_old):
+def test_uninstall_shows_what_would_be_lost_and_asks_first(cli, api, world, is_old):
     world.report("mgr-3", "volume-losses", LOSS)
     if is_old:
         world.report("mgr-3", "reboot", lambda _: (404, {"message": "page not found"}))
