@@ -135,8 +135,10 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
         swarm, info = _connect(app, host)
         stack.callback(swarm.close)
         state = info.get("Swarm") or {}
-        has_left = state.get("LocalNodeState") == "inactive"
-        if how["finish"] and has_left and ending.complete_finish(app, info["ID"]):
+        has_left = (how["undo"] or how["finish"]) and state.get("LocalNodeState") == "inactive"
+        if has_left and ending.complete_finish(app, info["ID"]):
+            if how["undo"]:
+                raise CliError("there is no way back after --finish")
             return
         _require_manager(swarm, host, state)
         _require_support(app)

@@ -42,7 +42,8 @@ class MachineFolder(NamedTuple):
         return str(volume["Mountpoint"])
 
     def measure(self, labels: Mapping[str, str] | None = None, *, size: bool = False) -> Json:
-        return self.machine.call("measure", path=self.path(labels), size=size)
+        is_volume = not self.place.is_path
+        return self.machine.call("measure", path=self.path(labels), size=size, is_volume=is_volume)
 
     def has_data(self) -> bool:
         with suppress(CliError):  # a volume that is missing, or has a driver or options

@@ -217,8 +217,11 @@ def _write_entry(root: Path, name: str, entry: Json, frames: Iterator[bytes]) ->
     _set_status(path, entry)
 
 
-def _measure(path: Path, *, size: bool) -> Json:
-    """Describe a path: its kind, the free bytes beside it, and with ``size`` its used bytes."""
+def _measure(path: Path, *, size: bool, is_volume: bool) -> Json:
+    """Describe a path: its kind, the free bytes beside it, and with ``size`` its used bytes.
+
+    A volume's folder is the engine's own, also on a network's file system.
+    """
     path = path.resolve()
     nearest = next(folder for folder in (path, *path.parents) if folder.exists())
     facts: Json = {"path": str(path), "free": shutil.disk_usage(nearest).free, "size": 0}
@@ -227,7 +230,7 @@ def _measure(path: Path, *, size: bool) -> Json:
     kind = max(reversed(above), key=lambda m: len(m[1]))[2] if above else ""
     if not path.exists():
         facts["kind"] = "missing"
-    elif kind.startswith(_NETWORK_FILE_SYSTEMS):
+    elif kind.startswith(_NETWORK_FILE_SYSTEMS) and not is_volume:
         facts["kind"] = "shared"
     elif path.is_dir():
         facts["kind"] = "data" if any(p.name != "lost+found" for p in path.iterdir()) else "empty"
@@ -311,8 +314,8 @@ class HelperSession:
     def _do_secret(self, name: str) -> str:
         return self._secrets[name]
 
-    def _do_measure(self, path: str, *, size: bool) -> Json:
-        return _measure(Path(path), size=size)
+    def _do_measure(self, path: str, *, size: bool, is_volume: bool = False) -> Json:
+        return _measure(Path(path), size=size, is_volume=is_volume)
 
     def _do_scan(self, path: str, *, digests: bool) -> None:
         root, batch = Path(path).resolve(), {}

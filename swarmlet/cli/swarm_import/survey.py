@@ -130,8 +130,8 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
     for volume in machine.engine("/volumes")["Volumes"] or ():
         name, facts = volume["Name"], {"kind": "shared", "size": 0}
         if data.is_plain(volume):
-            facts = machine.call("measure", path=volume["Mountpoint"], size=name in mounted)
-            facts["kind"] = "data" if facts["kind"] == "shared" else facts["kind"]
+            path = volume["Mountpoint"]
+            facts = machine.call("measure", path=path, size=name in mounted, is_volume=True)
         elif name in mounted:
             mounted.add(data.bound_path(volume.get("Options")))
         volumes[name] = volume | facts

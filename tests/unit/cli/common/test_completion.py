@@ -105,7 +105,8 @@ FREE = {
     "client create name", "config create name", "context create host", "context create name",
     "exec command", "join remote", "network create name", "secret create name",
     "service create args", "service create image", "stack config name", "image push image",
-    "notify add url", "setup machine", "node add machine", "upgrade machine", "import host",
+    "notify add url", "setup destinations", "node add destinations", "upgrade machine",
+    "import host",
 }  # fmt: skip
 
 

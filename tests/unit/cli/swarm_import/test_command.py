@@ -69,6 +69,8 @@ def test_finish_that_was_killed_as_the_manager_left_can_be_repeated(run):
     helpers.clean_up.assert_called_once()
     with pytest.raises(CliError, match="is no manager"):
         run(ImportRecord(last_engine="e2"), left, "--finish")
+    with pytest.raises(CliError, match="no way back"):
+        run(ImportRecord(last_engine="e1"), left, "--undo")
 
 
 def test_nodes_that_a_killed_run_has_paused_are_resumed(run, monkeypatch):

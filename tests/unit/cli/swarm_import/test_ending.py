@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.cli.swarm_import import command, copying, ending, services
+from swarmlet.cli.swarm_import import command, copying, ending, helper_program, services
 from swarmlet.cli.swarm_import.core.facts import ClusterState, DataPlace, DataTransfer, ImportRecord
 from swarmlet.cli.swarm_import.core.swarm import SwarmState, constraints_of
 from swarmlet.model.naming import STACK_LABEL
@@ -143,6 +143,33 @@ def test_undo_does_not_count_a_task_that_keeps_crashing_as_running(sides):
     sides.lists["/tasks"] = lambda: [running(next(idents))]
     with pytest.raises(DidNotConverge, match="not running in the Swarm: db"):
         undo(sides)
+
+
+def test_old_data_that_an_interrupted_undo_has_set_aside_is_not_gone(sides, rows):
+    [transfer] = sides.store.record.transfers
+    sides.store.record.transfers = [msgspec.structs.replace(transfer, size=1)]
+    rows[1].unlink()
+    sides.app.client.delete.side_effect = [KeyboardInterrupt, None]
+    with pytest.raises(KeyboardInterrupt):
+        undo(sides)
+    undo(sides, old_data=True)
+    assert rows[0].read_text() == "old"
+
+
+def test_undo_keeps_the_former_data_of_a_volume_on_a_network_disk(
+    sides, rows, tmp_path, monkeypatch
+):
+    def engine(_session, target, **_):
+        folder = tmp_path / target.removeprefix("/volumes/")
+        return {"Driver": "local", "Mountpoint": str(folder)} if "/volumes/" in target else []
+
+    monkeypatch.setattr(helper_program, "_MOUNTS", [f"gluster {tmp_path} fuse.glusterfs"])
+    monkeypatch.setattr(helper_program.HelperSession, "_do_engine", engine)
+    places = {"source": DataPlace("old", "old"), "target": DataPlace("new", "new")}
+    sides.store.record.transfers = [DataTransfer(**places, copies=True, services=("db",))]
+    undo(sides)
+    assert rows[0].read_text() == "new"
+    assert [file.read_text() for file in tmp_path.glob("old-aside-*/rows")] == ["old"]
 
 
 def test_undo_stops_nothing_for_old_data_that_is_gone(sides, rows):
