@@ -55,7 +55,8 @@ def retry_on_conflict(update: Callable[[], T]) -> T:
         try:
             return update()
         except RemoteError as error:
-            if error.remote_code != OutOfSequence.code:
+            is_dockers = error.message.endswith("update out of sequence")  # it sends no code
+            if error.remote_code != OutOfSequence.code and not is_dockers:
                 raise
     return update()
 

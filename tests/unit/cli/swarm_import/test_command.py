@@ -10,7 +10,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import import command, helpers, services
 from swarmlet.cli.swarm_import.command import import_swarm
 from swarmlet.cli.swarm_import.core.facts import ImportRecord
-from swarmlet.client.api import Client, DaemonUnreachable
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 
 
 @pytest.mark.parametrize(
@@ -83,3 +83,11 @@ def test_nodes_that_a_killed_run_has_paused_are_resumed(run, monkeypatch):
 def test_data_that_an_older_version_has_half_copied_back_is_not_used(run, words):
     with pytest.raises(CliError, match="the way back was interrupted"):
         run(ImportRecord(is_undoing=True, copies_back=True), {"ControlAvailable": True}, *words)
+
+
+def test_an_update_is_repeated_after_a_conflict_in_the_swarm():
+    message = "rpc error: code = Unknown desc = update out of sequence"
+    client = Mock(**{"get.return_value": {"Version": {"Index": 1}}})
+    client.post.side_effect = [RemoteError(500, message, code="", advice=""), None]
+    services.update_service(client, "db", lambda _: {})
+    assert client.post.call_count == 2
