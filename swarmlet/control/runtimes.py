@@ -20,7 +20,7 @@ def check(view: StoreView, spec: ServiceSpec, old: Service | None, *, required: 
     A new service may wait for such a node; it is refused only if one is ``required`` now.
     """
     runtime = spec.task_template.container.runtime
-    if not runtime or not (lack := _lack(spec, _open_nodes(view, spec, old))):
+    if not runtime or not (lack := _lack(view, spec, old)):
         return []
     is_changed = old is not None and old.spec.task_template.container.runtime != runtime
     if required or (old and is_changed and any(t.running_at for t in view.active_tasks(old.id))):
@@ -33,27 +33,29 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     if runtime := service.spec.task_template.container.runtime:
         nodes = _open_nodes(view, service.spec, service)
         names = sorted(node.display_name for node in nodes if has_runtime(runtime, node))
-        yield _lack(service.spec, nodes) or f"{runtime} is on {name_some(names)}"
+        yield _lack(view, service.spec, service) or f"{runtime} is on {name_some(names)}"
 
 
 def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list[Node]:
-    """The nodes for a spec's tasks, which stay with their volumes, and a deployer's on workers."""
-    nodes = [node for node in candidate_nodes(view, spec) if not (old and bars(view, old, node))]
-    mounts = spec.task_template.container.mounts
+    """The nodes that may take a spec's tasks, which for a deployer's service are workers."""
+    return [node for node in candidate_nodes(view, spec) if not (old and bars(view, old, node))]
+
+
+def _lack(view: StoreView, spec: ServiceSpec, old: Service | None) -> str:
+    """Why a task would find no node with its runtime, or "". Tasks stay with their volumes."""
+    container, nodes = spec.task_template.container, _open_nodes(view, spec, old)
     tasks = view.active_tasks(old.id) if old and not is_opted_out(spec.labels) else ()
-    staying = (task for task in tasks if task.spec.container.mounts == mounts)
+    staying = (task for task in tasks if task.spec.container.mounts == container.mounts)
     homes = {group.primary for task in staying for group in groups_of(view, task)}
-    return [node for node in nodes if node.id in homes] or nodes
-
-
-def _lack(spec: ServiceSpec, nodes: list[Node]) -> str:
-    """Why none of these nodes can run a spec; "" if one has its runtime."""
-    runtime = spec.task_template.container.runtime
     offered = {name for node in nodes if node.description for name in node.description.runtimes}
-    if runtime in offered:
+    way = "add it to runtimes in /etc/docker/daemon.json there, with Docker and swarmlet 0.4"
+    for node in nodes:
+        if node.id in homes and not has_runtime(container.runtime, node):
+            home = f"service {spec.name} has a volume on {node.display_name}"
+            return f"{home}, which lacks the runtime {container.runtime}; {way}"
+    if container.runtime in offered:
         return ""
     return (
-        f"no node that may take service {spec.name} has the runtime {runtime} "
-        f"(they have {', '.join(sorted(offered)) or 'none'}); add it to runtimes in "
-        "/etc/docker/daemon.json of such a node, which needs Docker and swarmlet 0.4"
+        f"no node that may take service {spec.name} has the runtime {container.runtime} "
+        f"(they have {', '.join(sorted(offered)) or 'none'}); {way}"
     )

@@ -107,7 +107,7 @@ def test_an_update_to_a_runtime_that_the_node_of_its_volume_lacks_is_refused():
     world = deployed()
     world.nodes(node_with("safe", "runsc"))
     spec = under("runsc", world.found()).spec
-    with pytest.raises(FailedPrecondition, match="has the runtime runsc"):
+    with pytest.raises(FailedPrecondition, match="lacks the runtime runsc"):
         admission.check(world.store, spec, world.found(), {})
     opted_out = replace(spec, labels={"swarmlet.volumes.policy": "none"})
     for free in (opted_out, under("runsc", a_service()).spec):
@@ -121,3 +121,13 @@ def test_a_deployers_update_to_a_runtime_that_only_managers_have_is_refused():
     world.run()
     with pytest.raises(FailedPrecondition, match="has the runtime runsc"):
         admission.check(world.store, under("runsc", world.found()).spec, world.found(), {})
+
+
+def test_a_runtime_must_be_on_the_node_of_every_members_volume():
+    world = deployed("d{{.Task.Slot}}", replicas=3, volumes_policy="stay")
+    spec = under("runsc", world.found()).spec
+    world.nodes(node_with("n1", "runsc"), node_with("n2", "runsc"))
+    with pytest.raises(FailedPrecondition, match="on host-n3, which lacks the runtime runsc"):
+        admission.check(world.store, spec, world.found(), {})
+    world.nodes(node_with("n3", "runsc"))
+    assert not admission.check(world.store, spec, world.found(), {})
