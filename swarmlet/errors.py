@@ -17,6 +17,11 @@ JOIN_ANEW: Final = (
 )
 RESTORE_FILE: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
 
+UNLOCK: Final = (
+    "run swarmlet unlock on your computer, or sudo swarmlet unlock on that manager, with your copy "
+    "of the key, or the one that swarmlet unlock-key shows while another manager is not locked"
+)
+
 #: What to do about a manager that has stopped because its log and the cluster's do not fit.
 AFTER_ROLLBACK: Final = (
     "if other managers have the later state, run swarmlet node demote NODE and swarmlet node "
@@ -137,11 +142,7 @@ class SwarmLocked(NotASwarmManager):
     code = "locked"
 
     def __init__(self, message: str) -> None:
-        super().__init__(
-            message,
-            advice="run sudo swarmlet unlock with the key that swarmlet unlock-key shows on a "
-            "manager that is not locked; containers continue in the meantime",
-        )
+        super().__init__(message, advice=f"{UNLOCK}; containers continue in the meantime")
 
 
 class NotLocked(SwarmletError):

@@ -9,7 +9,7 @@ import click
 from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.tree import NO_OPTIONS
 from swarmlet.client.api import RemoteError
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import UNLOCK, SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -77,8 +77,7 @@ _ADVICE: Final = {
     "conflict": "check the object, then repeat the command",
     "not-a-manager": "run it on a manager; if this machine is in no cluster: swarmlet init or "
     "swarmlet join",
-    "locked": "run sudo swarmlet unlock with the key that swarmlet unlock-key shows on another "
-    "manager",
+    "locked": UNLOCK,
     "no-quorum": "start the missing managers; swarmlet node ls shows which are down",
     "invalid": "correct the value and repeat the command; --help shows examples",
     "exists": "choose another name, or update the object that has it",

@@ -4,7 +4,7 @@ import secrets
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from ipaddress import IPv4Interface
-from typing import Final, NamedTuple
+from typing import Final
 
 import click
 from msgspec.structs import replace
@@ -48,14 +48,6 @@ _MACHINES: Final = click.argument("destinations", metavar="MACHINE...", nargs=-1
 ClusterReader = Callable[[str], Json]
 
 
-class ClusterOptions(NamedTuple):
-    name: str
-    managers: int | None
-    network: str
-    encrypt: bool
-    beside_swarm: bool
-
-
 @click.command(
     epilog=example(
         "swarmlet setup root@a root@b root@c",
@@ -86,7 +78,7 @@ class ClusterOptions(NamedTuple):
 )
 @_MACHINES
 @pass_app
-def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
+def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options: Json) -> None:
     """Install this version on machines over ssh, form a cluster, and save a context for it.
 
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. The user is root, or
@@ -94,17 +86,17 @@ def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
 
     All machines are checked before any is changed. Repeat the command to finish an interrupted run.
     """
-    options = ClusterOptions(**given)
-    if (options.managers or 0) > len(destinations):
+    wanted, beside_swarm = options["managers"], options["beside_swarm"]
+    if (wanted or 0) > len(destinations):
         raise BadValue(
-            f"--managers is {options.managers}, but you name only {len(destinations)}",
+            f"--managers is {wanted}, but you name only {len(destinations)}",
             advice="name more machines, or fewer managers",
         )
     with _enrolling(app, destinations) as run:
         machines = run.machines
-        run.ports = plan.BESIDE_SWARM if options.beside_swarm else plan.ClusterPorts()
+        run.ports = plan.BESIDE_SWARM if beside_swarm else plan.ClusterPorts()
         run.inspect()
-        name = saved_context.choose_name(options.name, machines)
+        name = saved_context.choose_name(options["name"], machines)
         first = _find_manager(machines)
 
         def read(path: str) -> Json:
@@ -114,23 +106,21 @@ def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
         run.check(read, nodes)
         addresses: Mapping[str, str] = {}
         if not nodes:
-            ports = run.ports.needed(encrypt=options.encrypt)
-            addresses = find_addresses(
-                app, machines, options.network, ports, encrypt=options.encrypt
-            )
+            ports = run.ports.needed(encrypt=encrypt)
+            addresses = find_addresses(app, machines, options["network"], ports, encrypt=encrypt)
         else:
-            _check_resumable(first, run, nodes, options)
+            _check_resumable(first, run, nodes, encrypt=encrypt)
             run.check_reach(read, nodes)
         managers = plan.count_new_managers(
             managers=sum(bool(node.manager_address) for node in nodes),
             nodes=len(nodes),
             new=len(run.new),
-            wanted=options.managers,
+            wanted=wanted,
         )
         new_managers = run.new[:managers]
         run.install()
         if not nodes:
-            _init(first, addresses[first.name], run.ports, encrypt=options.encrypt)
+            _init(first, addresses[first.name], run.ports, encrypt=encrypt)
         run.join(read, new_managers, addresses)
         run.verify(read)
         saved_context.save_and_use(app, name, machines)
@@ -138,9 +128,7 @@ def setup(app: App, /, destinations: Sequence[str], **given: Json) -> None:
     with closing(Client(ssh.parse_destination(url))) as client:
         client.node_id()  # fail now if the saved context cannot reach a manager
     app.note(f"\nThe cluster has {count_of(count, 'node')}. Commands now use its context {name}.")
-    step = (
-        "import ssh://USER@SWARM-MANAGER" if options.beside_swarm else "stack deploy -c FILE NAME"
-    )
+    step = "import ssh://USER@SWARM-MANAGER" if beside_swarm else "stack deploy -c FILE NAME"
     app.note(f"Next: swarmlet {step}")
 
 
@@ -220,7 +208,7 @@ def _find_manager(machines: Sequence[Machine]) -> Machine:
 
 
 def _check_resumable(
-    first: Machine, run: "Enrolment", nodes: Sequence[plan.ClusterNode], options: ClusterOptions
+    first: Machine, run: "Enrolment", nodes: Sequence[plan.ClusterNode], *, encrypt: bool
 ) -> None:
     """Refuse to extend a cluster that ``setup`` did not form of these machines and options."""
     named = {machine.node.node_id for machine in run.machines}
@@ -229,7 +217,7 @@ def _check_resumable(
             f"{first.name} is a node of another cluster",
             advice=f"to add machines to that cluster: swarmlet -H '{first.url}' node add MACHINE",
         )
-    if options.encrypt and not _is_encrypted(first.call_api("GET", "/swarm")):
+    if encrypt and not _is_encrypted(first.call_api("GET", "/swarm")):
         raise CliError(
             "the cluster exists, and is not encrypted",
             advice="leave out --encrypt, and run swarmlet update --encrypt afterwards",

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.versions import OLDEST_API
-from swarmlet.errors import LET_THROUGH
+from swarmlet.errors import LET_THROUGH, UNLOCK
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.diagnostics import TrafficKind
@@ -714,12 +714,8 @@ def _certificate(context: CheckContext) -> CheckOutcome:
 def _autolock(context: CheckContext) -> CheckOutcome:
     member = context.facts.member
     if member.state == "locked":
-        fix = (
-            "run sudo swarmlet unlock with the key that swarmlet unlock-key shows on another "
-            "manager"
-        )
         detail = "this manager is locked: it takes no part in the cluster until it is unlocked"
-        return PROBLEM, detail, fix
+        return PROBLEM, detail, UNLOCK
     if not member.managers:
         return None
     enabled_detail = "on: after a restart, a manager needs the key that swarmlet unlock-key shows"

@@ -114,3 +114,8 @@ def test_unlock_does_not_ask_for_the_key_if_the_manager_is_not_locked(cli, api):
     assert result.status == 1
     assert "swarm is not locked" in result.err
     assert api.sent("POST /swarm/unlock")[0].body == {"UnlockKey": ""}
+
+
+def test_the_advice_for_a_lock_also_fits_if_all_managers_are_locked(cli, api):
+    api.on("GET /nodes", lambda _: (503, {"message": LOCKED, "code": "locked"}))
+    assert "with your copy of the key" in cli("node", "ls").err
