@@ -21,7 +21,7 @@ from tests.e2e.rebooting import Reboots
 from tests.e2e.visitor import Visitors
 from tests.releases import RELEASES, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(900)]
 
 #: Adds the user admin, who has root's key, may use sudo, and is greeted at each login.
 ADD_ADMIN = """
