@@ -218,14 +218,17 @@ def _unserved_since(view: StoreView, service: Service, key: SlotKey, latest: Ins
     """When a slot last served, or ``latest`` if that is earlier. New attempts do not change it."""
     crashes = _crash_states(view, service)
     tasks = [task for task in view.tasks_in_slot(key) if task.desired < TaskState.REMOVE]
-    ends = [
-        task.ended_at if task.status.state in {TaskState.SHUTDOWN, *crashes} else latest
-        for task in tasks
-        if task.running_at
-        and (task.status.state not in crashes or task.ended_at - task.running_at >= BROKEN_AFTER)
-    ]
-    first_attempt = min((task.created_at for task in tasks if not task.is_active), default=latest)
-    return min(latest, max(ends, default=first_attempt))
+    ends = {
+        t.created_at: t.ended_at if t.status.state in {TaskState.SHUTDOWN, *crashes} else latest
+        for t in tasks
+        if t.running_at
+        and (t.status.state not in crashes or t.ended_at - t.running_at >= BROKEN_AFTER)
+    }
+    # The first attempt counts too, since the last task that served may have left with its node.
+    attempts = (
+        t.created_at for t in tasks if (t.created_at > max(ends) if ends else not t.is_active)
+    )
+    return min(latest, max([min(attempts, default=latest), *ends.values()]))
 
 
 def _with_absent_nodes(

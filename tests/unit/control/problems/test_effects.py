@@ -10,7 +10,7 @@ from swarmlet.model.problems import Severity, UnlimitedLog
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import Availability, Placement, PortConfig, RestartPolicy, Role
 from swarmlet.runtime.clock import SECOND
-from swarmlet.state.commands import PutImage, UpdateSchedule
+from swarmlet.state.commands import DeleteNode, PutImage, UpdateSchedule
 
 from tests.fakes.world import World, a_job, a_network, a_node, a_service
 from tests.unit.control.problems.test_listing import problems
@@ -392,4 +392,19 @@ def test_an_outage_begins_with_the_first_of_its_crashes(world):
         world.report(world.running()[0].id, TaskState.FAILED)
         world.run()
         world.pass_time(10)
+    assert [(p.title, (p.since - began) // SECOND) for p in problems(world)] == [(DOWN, 0)]
+
+
+def test_an_outage_does_not_begin_earlier_when_the_last_task_is_forgotten(world):
+    for node in ("a", "b"):
+        placement = Placement(constraints=(f"node.id=={node}",))
+        (world.update if node == "b" else world.service)(a_service(replicas=1, placement=placement))
+        world.run()
+        world.pass_time(HOUR)
+    began = world.now
+    world.node_state("b", NodeState.DOWN)
+    world.run()
+    world.ok(DeleteNode(id="b", expect=world.store.node("b").version))
+    world.run()
+    world.pass_time(60)
     assert [(p.title, (p.since - began) // SECOND) for p in problems(world)] == [(DOWN, 0)]
