@@ -49,7 +49,7 @@ def deploy(system: System, trials: int) -> Iterator[list[Sample]]:
 def _time_change(
     folder: Path, title: str, command: Callable[[], None], fetch: Callable[[], str]
 ) -> float:
-    """The seconds until the page has a new title. It returns when the command has ended too."""
+    """Deploy a new page title, and return the seconds until a client first sees it."""
     source, tag = (STACK_FILE.parent / "app.py").read_text(), f"<title>{title}<"
     (folder / "app.py").write_text(source.replace("<title>Guestbook<", tag))
     began = time.monotonic()

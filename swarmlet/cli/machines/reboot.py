@@ -205,7 +205,7 @@ class RollingReboot:
         return sorted(order, key=lambda node: not _is_in_turn(node))
 
     def _check_machine(self, node: ClusterNode, machine: Machine) -> None:
-        """Refuse this computer, and a machine that does not take part as the node."""
+        """Refuse to reboot the user's own computer, or a machine that is not this active node."""
         with suppress(OSError):  # not Linux
             if machine.system.boot_id == _BOOT_ID.read_text().strip():
                 raise _runs_here(node)

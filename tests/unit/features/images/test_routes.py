@@ -1,4 +1,4 @@
-"""What the managers say of the images on a node that is to be removed."""
+"""The API route that lists the images which would be lost if a node were removed."""
 
 from unittest.mock import AsyncMock, Mock
 

@@ -63,7 +63,7 @@ def test_the_name_prefers_a_serving_task_to_its_starting_successor(reached):
     assert reached(member(OLD, serving=True), member(NEW)) == {OLD}
 
 
-def test_the_name_prefers_a_stopping_task_to_a_successor_without_a_process(reached):
+def test_a_host_name_leads_to_the_stopping_task_until_its_successor_has_started(reached):
     assert reached(member(OLD), member(NEW, no_process=True)) == {OLD}
 
 
