@@ -8,7 +8,9 @@ from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.specs import Availability, Platform, ServiceSpec
+from swarmlet.model.volumes.labels import POLICY, is_opted_out
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import groups_of
 
 
 def check_platform(
@@ -23,12 +25,17 @@ def check_platform(
     stored = view.images.resolve(image) if view.images and not stated else None
     platforms = stored.platforms if stored and not stored.cached else stated
     nodes = candidate_nodes(view, spec) if platforms else []
-    if not nodes or any(matches_platform(platforms, node) for node in nodes):
-        return []
-    node_platforms = _names(node.description.platform for node in nodes if node.description)
     which = (
         "its constraints allow" if spec.template.effective_placement.constraints else "take tasks"
     )
+    if nodes and old and POLICY.read(spec.labels) != "move":
+        homes, before = volume_nodes(view, spec, old), old.spec.template.effective_placement
+        used = [n for n in nodes if n.id in homes and matches_platform(before.platforms, n)]
+        if unfit := [node for node in used if not matches_platform(platforms, node)]:
+            nodes, which = unfit, "have its volumes"
+    if not nodes or any(matches_platform(platforms, node) for node in nodes):
+        return []
+    node_platforms = _names(node.description.platform for node in nodes if node.description)
     message = (
         f"no node can run {f'service {spec.name}' if spec.name else 'the image'}: "
         f"{image.partition('@')[0]} is for {', '.join(_names(platforms))}, "
@@ -55,6 +62,13 @@ def candidate_nodes(view: StoreView, spec: ServiceSpec) -> list[Node]:
         if node.description and node.id not in down
         if node.spec.availability is Availability.ACTIVE and node_matches(constraints, node)
     ]
+
+
+def volume_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> set[str]:
+    """The IDs of the nodes to which volumes bind a service's tasks after an update to ``spec``."""
+    tasks = view.active_tasks(old.id) if old and not is_opted_out(spec.labels) else ()
+    staying = (t for t in tasks if t.spec.container.mounts == spec.template.container.mounts)
+    return {group.primary for task in staying for group in groups_of(view, task)}
 
 
 def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:

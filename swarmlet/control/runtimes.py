@@ -4,14 +4,12 @@ from collections.abc import Iterator
 
 from swarmlet.control.access.confinement import bars
 from swarmlet.control.filters import has_runtime
-from swarmlet.control.platforms import candidate_nodes
+from swarmlet.control.platforms import candidate_nodes, volume_nodes
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes.labels import is_opted_out
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import groups_of
 
 
 def check(view: StoreView, spec: ServiceSpec, old: Service | None, *, required: bool) -> list[str]:
@@ -44,9 +42,7 @@ def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list
 def _lack(view: StoreView, spec: ServiceSpec, old: Service | None) -> str:
     """Why a task would find no node with its runtime, or "". Tasks stay with their volumes."""
     container, nodes = spec.task_template.container, _open_nodes(view, spec, old)
-    tasks = view.active_tasks(old.id) if old and not is_opted_out(spec.labels) else ()
-    staying = (task for task in tasks if task.spec.container.mounts == container.mounts)
-    homes = {group.primary for task in staying for group in groups_of(view, task)}
+    homes = volume_nodes(view, spec, old)
     offered = {name for node in nodes if node.description for name in node.description.runtimes}
     way = "add it to runtimes in /etc/docker/daemon.json there, with Docker and swarmlet 0.4"
     for node in nodes:
