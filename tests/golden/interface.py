@@ -43,7 +43,7 @@ def modules() -> dict[str, ModuleType]:
 
 
 def commands(command: click.Command, path: str) -> Iterator[str]:
-    """List a command and its subcommands, with their options and arguments."""
+    """List a command and its subcommands, with their options, defaults and arguments."""
     yield path
     arguments = [param for param in command.params if isinstance(param, click.Argument)]
     for param in command.params:
@@ -51,6 +51,8 @@ def commands(command: click.Command, path: str) -> Iterator[str]:
             names = [*param.opts, *param.secondary_opts]
             form = ["" if param.is_flag or param.count else " VALUE"]
             form += [" repeated"] if param.multiple else []
+            if param.default and isinstance(param.default, str | int | float):
+                form.append(f" is {param.default} by default")
         else:
             names = [f"argument {arguments.index(param) + 1}"]
             form = ["", " repeated"] if param.nargs == -1 else [""]

@@ -113,8 +113,8 @@ def _require_support(app: App) -> None:
     "--with-registry-auth", "auth", is_flag=True, help="Send your registry logins to the nodes."
 )
 @click.option(
-    "--timeout", default="", metavar="TIME",
-    help="Wait this long for tasks (default: while they make progress).",
+    "--timeout", default="10m", show_default=True, metavar="TIME",
+    help="Stop waiting for tasks after this time.",
 )  # fmt: skip
 @YES
 @click.argument("host", default="")

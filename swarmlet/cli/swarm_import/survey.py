@@ -28,7 +28,7 @@ from swarmlet.client.api import Client, Json, RemoteError, encode_filters
 
 _RECORD: Final = "swarmlet-import."
 
-#: Seconds for tasks to stop, and to run in the Swarm again, unless ``--timeout`` is given.
+#: Seconds for tasks to stop, and to run in the Swarm again, if ``--timeout`` is empty.
 _LIMIT: Final = 600.0
 
 
