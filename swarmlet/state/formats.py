@@ -45,7 +45,7 @@ V0_3: Final = 7
 #: The format of swarmlet 0.4. A standby copy names a plain container that would block its takeover.
 #: Every address that counts as free is allocated, also if the clocks of managers differ.
 #: A service that keeps some of its routes gets no spec that rules routes out.
-#: Routes have options.
+#: Routes have options. A volume group names the node that has the data of its lost primary.
 #: Tasks say whether they serve, and a planned stop is refused if too few members would be left.
 #: The cluster remembers which stacks have used a name. A deployer's service is confined without
 #: additions to its spec, and gets a network of its stack in place of the ingress network.
@@ -101,7 +101,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
             *("lost_in_service", "backups", "verified_id", "verified_at", "refuted_id"),
         ),
         V0_3,
-    ),
+    )
+    | {"found_on": V0_4},
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

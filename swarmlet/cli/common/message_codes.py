@@ -54,6 +54,11 @@ def if_route_is_unknown(refusal: SwarmletError) -> Generator[None]:
         raise
 
 
+def lacks_target(line: str) -> bool:
+    """Whether a line about a drain says that no node can take a volume."""
+    return naming.NO_VOLUME_TARGET in line
+
+
 def lacks_leader(stale_reason: str) -> bool:
     """Whether an answer is marked as stale because the managers have no leader."""
     return stale_reason.startswith("the swarm has no leader")

@@ -97,7 +97,8 @@ def upgrade(
                 saved_context.remember(context, list(machines.values()))
             run_on_each(app, list(machines.values()), Machine.complete)
             if pending:
-                _back_up(app, passphrase, passphrase_file, machines[pending[-1].id].url)
+                last = plan.upgrade_order(wanted)[-1]
+                _back_up(app, passphrase, passphrase_file, last, machines[last.id].url)
         except SwarmletError as error:
             error.outcome = _UNCHANGED
             raise
@@ -210,8 +211,8 @@ def _refuse_new_problems(machines: Sequence[Machine]) -> None:
             raise
 
 
-def _back_up(app: App, passphrase: str, passphrase_file: str | None, host: str) -> None:
-    """Save the cluster's state on this computer, and print how to restore it on ``host``.
+def _back_up(app: App, passphrase: str, file: str | None, node: ClusterNode, url: str) -> None:
+    """Save the cluster's state on this computer, and print how to restore it on a node's machine.
 
     Without a passphrase, the stored one is used.
     """
@@ -231,9 +232,13 @@ def _back_up(app: App, passphrase: str, passphrase_file: str | None, host: str) 
     app.note(f" ✓ saved the cluster's state in {path}")
     if not passphrase:
         app.note(f"   its passphrase is in {stored}")
-    restore = ["swarmlet", "-H", host, "system", "restore", "--passphrase-file"]
-    restore += [passphrase_file or str(stored), str(path)]
-    app.note(f"   if the cluster is lost (docs/recovery.md): {shlex.join(restore)}")
+    restore = ["swarmlet", "-H", url, "system", "restore"]
+    if address := node.manager_address:  # the defaults may be a public address and a Swarm's port
+        port = address.rpartition(":")[2]
+        restore += ["--advertise-addr", address, "--listen-addr", f"0.0.0.0:{port}"]
+    restore += ["--passphrase-file", str(Path(file or stored).absolute()), str(path)]
+    step = f"set the state of {node.hostname} aside as in docs/recovery.md"
+    app.note(f"   if all managers are lost, {step}, then run: {shlex.join(restore)}")
 
 
 def _describe_stop(remaining: Sequence[ClusterNode]) -> str:

@@ -9,7 +9,7 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
-from swarmlet.cli.common.message_codes import NodeCondition, node_condition
+from swarmlet.cli.common.message_codes import NodeCondition, lacks_target, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
@@ -220,7 +220,7 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
                 "; ".join((f"{name} still runs {left} tasks", *map(one_line, held[:1]))),
                 advice=f"swarmlet node ps {name}",
             )
-        is_stuck = moving and all("waiting for a node" in line for line in (*moving, *waiting))
+        is_stuck = moving and not waiting and all(map(lacks_target, moving))
         if limit is not None or (node.status.state != "down" and (patient or not is_stuck)):
             last_hope = app.monotonic()
         elif app.monotonic() - last_hope > polling.SILENCE:

@@ -117,6 +117,7 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         _with_first_use(view, updated, tasks) if updated.empty else updated,
         idle_since=(idle_since or view.index) if is_idle else 0,
         lost_at=lost_at,
+        found_on=group.found_on if lost_at else "",
         lost_in_service=bool(lost_at) and in_service,
         backups=group.backups or _backups_of_format_6(group, group_labels),
     )
@@ -170,6 +171,19 @@ def with_listing(
     is_needed = any(may_run(view, task) for task in volumes.tasks_of(view, *group.names))
     group = operations.without_stale(group, group.primary)
     return group if is_needed else replace(group, primary="")
+
+
+def with_found_data(
+    group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
+) -> VolumeGroup:
+    """Record which node lists the lost primary's volumes, known by their version stamps."""
+    stamps = {}
+    half_installed = {stale.node_id for stale in group.stale if stale.volumes}
+    for node_id in sorted(listings.keys() - half_installed):
+        own = {v.name: v.stamp for v in listings[node_id] if not v.is_snapshot}
+        if (stamp := min(own.get(name, 0) for name in group.names)) >= group.stamp > 0:
+            stamps[node_id] = stamp
+    return replace(group, found_on=max(stamps, key=stamps.__getitem__, default=""))
 
 
 def _lost_at(view: StoreView, group: VolumeGroup, now: Instant) -> Instant:

@@ -8,6 +8,7 @@ from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes import settings as volume_settings
 from swarmlet.model.cron import NEVER
+from swarmlet.model.naming import NO_VOLUME_TARGET
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import main_name
@@ -161,7 +162,7 @@ def progress(view: StoreView, group: VolumeGroup) -> list[str]:
         return [last.message]
     primary = view.node(group.primary)
     limit = " and is not behind NAT too" if primary and primary.behind_nat else ""
-    return [f"waiting for a node that suits its tasks{limit}"]
+    return [f"{NO_VOLUME_TARGET} that suits its tasks{limit}"]
 
 
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:

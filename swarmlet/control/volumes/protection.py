@@ -101,6 +101,9 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
 
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
     """Advice on how to recover when the primary's data is lost or bad."""
+    if settings.is_ready(view, group.found_on):
+        command = takeover_command(view, group, group.found_on)
+        return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
     copies = [*complete_copies(group), *group.copies]
     if copy := next((copy for copy in copies if settings.is_ready(view, copy.node_id)), None):
         command = takeover_command(view, group, copy.node_id)
@@ -240,7 +243,7 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         ):
             target = node_name(view, op.target)
             advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
-        elif view.node(group.primary):
+        elif view.node(group.primary) and not settings.is_ready(view, group.found_on):
             advice = f"start {node} again; only if it is lost for good, {advice}"
         yield Problem(f"its node {node} {state}{doubt}", advice)
     elif group.outdated:

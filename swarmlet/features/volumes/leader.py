@@ -73,6 +73,7 @@ class VolumeController(LeaderTask):
         self._format_of = leader.format_of
         self._dirty: set[str] = set()
         self._has_dirty = Wakeup()
+        self._has_changed_nodes = Wakeup()
         self._wakeups: dict[str, Wakeup] = {}
         self._unlocated: set[str] = set()
         self._lost_since: dict[str, float] = {}
@@ -86,6 +87,8 @@ class VolumeController(LeaderTask):
                 self._lost_since.pop(node_id, None)
         if view.format >= formats.V0_2 and (names := grouping.dirty_volumes(view, change)):
             self._mark_dirty(names)
+        if change.nodes and view.volumes and view.format >= formats.V0_4:
+            self._has_changed_nodes.set()
 
     def metrics(self) -> Iterator[MetricSample]:
         """The age of copies and backups, and failure counts."""
@@ -97,6 +100,7 @@ class VolumeController(LeaderTask):
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._find_lost_data)
             while True:
                 await self._has_dirty.take()
                 while self._dirty:
@@ -142,6 +146,22 @@ class VolumeController(LeaderTask):
                     group = grouping.locate(view, name, survey.listings)
                     if await self._propose(operations.write(group)):
                         self._unlocated.remove(name)
+
+    def _lost_groups(self) -> list[VolumeGroup]:
+        view = self._replica.view
+        return [g for g in view.volumes.ordered() if g.primary and is_lost(view, g.primary)]
+
+    async def _find_lost_data(self) -> None:
+        """Look for the volumes of lost primary nodes on the other nodes, whenever nodes change."""
+        while True:
+            await self._has_changed_nodes.take()
+            if self._lost_groups():
+                survey = await self._client.survey()
+                found = (grouping.with_found_data(g, survey.listings) for g in self._lost_groups())
+                writes = [operations.write(g) for g in found if g != self._group(g.id)]
+                if (writes and not await self._propose(*writes)) or survey.errors:
+                    await self._has_changed_nodes.wait_until(trio.current_time() + _SURVEY_RETRY)
+                    self._has_changed_nodes.set()
 
     def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
         """Plan the next state changes of a group of volumes, and at most one operation to start."""

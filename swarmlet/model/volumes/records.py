@@ -198,6 +198,8 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     verified_at: Instant = Instant(0)
     #: The latest backup, if it failed a manual verification; a scheduled one cannot pass it.
     refuted_id: str = ""
+    #: The node that has the data of a lost primary: usually its machine, which has joined again.
+    found_on: str = ""
 
     @property
     def id(self) -> str:

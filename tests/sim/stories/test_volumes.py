@@ -332,6 +332,27 @@ async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(wo
 
 
 @story(workers=1)
+async def test_the_advice_names_the_newer_data_of_a_machine_that_was_taken_back(world, n2):
+    async def advice():
+        await trio.sleep(10)
+        problems = await world.request("GET", "/swarmlet/problems")
+        return next(p["Reason"] for p in problems if p["Kind"] == "volume-unprotected")
+
+    account = await start_database(world, n2, COPIES | {"swarmlet.volumes.failover-after": "1h"})
+    await world.admin.remove(n2)
+    assert "move data n1 --from n1" in await advice()
+    await world.operator.leave(n2)
+    await world.operator.join(n2, "Worker")
+    text = await advice()
+    assert "newest data, which is on n2: swarmlet volume move data n2 --from n2" in text
+    assert "--from n1" not in text
+    await world.keeper.request("move", {"Node": "n2", "Source": "n2"})
+    await wait_for_write(world, account)
+    assert (account.home, account.expected) == (n2, account.written.keys())
+    assert not account.group.found_on
+
+
+@story(workers=1)
 async def test_the_backup_of_a_volume_whose_disk_is_lost_is_restored_elsewhere(world, n1, n2):
     account = await start_database(world, n2, BACKUPS)
     saved = set(account.expected)

@@ -10,7 +10,7 @@ from swarmlet.api.access import ownership
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
 from swarmlet.control.access.ownership import Owners
-from swarmlet.control.volumes import notes, protection, settings, user_requests
+from swarmlet.control.volumes import notes, operations, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.model.access.grants import VOLUME
@@ -29,8 +29,8 @@ from swarmlet.state.store import StoreView
 #: Attempts at a change, since the leader updates a volume group several times per operation.
 TRIES: Final = 10
 
-#: Seconds in which nodes must name their plain containers, so that none holds up ``doctor``.
-_WRITERS_WITHIN: Final = 3.0
+#: Seconds in which nodes must list their volumes, so that none holds up ``doctor`` or a removal.
+_LIST_WITHIN: Final = 3.0
 
 _LIST_ALL: Final = "swarmlet volume ls lists all volumes"
 
@@ -187,7 +187,9 @@ def _snapshot_role(
     if volume.snapshots and group and settings.is_lost(view, group.primary):
         status = f"to use it: {protection.takeover_command(view, group, node_id)}"
         return "copy", status, volume.snapshots[max(volume.snapshots)]
-    return "partial", "", volume.modified_at
+    if group and any(stale.node_id == node_id for stale in group.stale):
+        return "partial", "", volume.modified_at
+    return "left over", "not refreshed, and not counted as a copy", volume.modified_at
 
 
 def _primary_status(view: StoreView, group: VolumeGroup, volume: NodeVolume) -> str:
@@ -269,7 +271,7 @@ async def list_protection(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volume-protection``: the copies, backups and problems of managed volumes."""
     survey = VolumeSurvey({}, {})
     if (await fresh_view(call)).volumes:
-        survey = await VolumeClient(call.backend.nodes()).survey(seconds=_WRITERS_WITHIN)
+        survey = await VolumeClient(call.backend.nodes()).survey(seconds=_LIST_WITHIN)
     view, now = call.backend.view(), call.backend.now()
     entries = (
         {"Names": group.names, "Node": node_name(view, group.primary)}
@@ -331,6 +333,8 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
     await _remove_from(call, holders[0], name)
     if group and holders[0] in group.candidates:  # the leader looks for the volume again
         await call.backend.propose(ReplaceVolumeGroups(expect={name: group.version}, groups=()))
+    elif group and holders[0] == group.found_on:
+        await call.backend.propose(operations.write(replace(group, found_on="")))
     return ApiResponse(status=204)
 
 
@@ -352,6 +356,8 @@ async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, fo
     backend, view = call.backend, call.backend.view()
     user_requests.require_unused(view, name, force=force)
     others = {copy.node_id for copy in group.copies} | {stale.node_id for stale in group.stale}
+    survey = await VolumeClient(backend.nodes()).survey(name, seconds=_LIST_WITHIN)
+    others.update(n for n, listed in survey.listings.items() if any(v.is_snapshot for v in listed))
     nodes = [group.primary, *sorted(others - {group.primary})]
     lost = [node_id for node_id in nodes if settings.is_lost(view, node_id)]
     if lost and not force:

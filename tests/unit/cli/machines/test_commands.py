@@ -228,10 +228,17 @@ def test_backup_before_an_upgrade_names_its_restore_command(cli, api, tmp_path, 
     monkeypatch.setattr(rolling_upgrade, "save_backup", save := Mock())
     app = cli.app()
     app.note = Mock()
-    rolling_upgrade._back_up(app, "", None, "ssh://root@a")
+    node = ClusterNode("1", "a", manager_address="10.0.0.1:2378")
+    rolling_upgrade._back_up(app, "", None, node, "ssh://root@a")
     _, backup, get_passphrase = save.call_args.args
-    *_, command, option, file, path = shlex.split(app.note.call_args.args[0])
-    assert (command, option, path) == ("restore", "--passphrase-file", str(backup))
+    preparation, _, restore = app.note.call_args.args[0].partition(", then run: ")
+    assert "set the state of a aside" in preparation
+    *words, file, path = shlex.split(restore)
+    assert " ".join(words) == (
+        "swarmlet -H ssh://root@a system restore --advertise-addr 10.0.0.1:2378 "
+        "--listen-addr 0.0.0.0:2378 --passphrase-file"
+    )
+    assert path == str(backup)
     assert rolling_upgrade.read_passphrase(file, confirm=False) == get_passphrase()
 
 

@@ -3,14 +3,14 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.problems.listing import find_problems
+from swarmlet.control.volumes import grouping, operations, protection, user_requests
 from swarmlet.control.volumes import notes as volume_notes
-from swarmlet.control.volumes import operations, protection, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.leader import VOLUME_AT_RISK, volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
-from swarmlet.model.volumes.records import BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import (
@@ -591,3 +591,21 @@ def test_a_service_that_lost_its_volume_labels_is_warned_of_aging_copies():
     world.service(with_volumes("web", "data"))
     world.rest()
     assert "its copies grow old" in problems(world)
+
+
+@pytest.mark.parametrize(
+    ("stamps", "half_installed", "found_on"),
+    [
+        ({"n2": 4}, "", ""),
+        ({"n2": 4, "n3": 5}, "", "n3"),
+        ({"n2": 6, "n3": 5}, "", "n2"),
+        ({"n2": 6, "n3": 5}, "n2", "n3"),
+    ],
+)
+def test_only_volumes_with_the_clusters_stamp_count_as_a_lost_nodes_data(
+    stamps, half_installed, found_on
+):
+    group = VolumeGroup(names=("data",), stamp=5, stale=(StaleData(half_installed, ("data",)),))
+    listings = {node: [NodeVolume(name="data", stamp=stamp)] for node, stamp in stamps.items()}
+    assert grouping.with_found_data(group, listings).found_on == found_on
+    assert not grouping.with_found_data(VolumeGroup(names=("data",)), listings).found_on

@@ -11,6 +11,7 @@ from swarmlet.cli.system.doctor import ALIVE_WITHIN
 from swarmlet.control.volumes import operations
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node.server import VolumeServer
+from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.model.volumes.records import VolumeGroup
@@ -153,6 +154,24 @@ async def test_removing_a_same_named_volume_on_another_node_spares_the_managed_o
     await cluster.create("data", "n3")
     assert (await cluster.remove("data?node=n3")).status == 204
     assert (cluster.holders("data"), cluster.world.group().primary) == (["n1"], "n1")
+
+
+async def test_a_copy_that_the_cluster_has_forgotten_is_shown_and_goes_with_its_volume(cluster):
+    cluster.stop_service()
+    snapshot = await VolumeStorage(cluster.engines["n3"], None).data("data", 7)
+    snapshot.mkdir(parents=True)
+    locations = (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json["Locations"]
+    assert [at["Role"] for at in locations if at["NodeID"] == "n3"] == ["left over"]
+    assert (await cluster.remove("data?force=1")).status == 204
+    assert not snapshot.exists()
+
+
+async def test_data_of_a_lost_node_is_not_offered_once_it_is_removed(cluster):
+    await cluster.create("data", "n3")
+    cluster.lose("n1")
+    change_group(cluster.world, found_on="n3")
+    assert (await cluster.remove("data?node=n3")).status == 204
+    assert not cluster.world.group().found_on
 
 
 async def test_a_volume_that_several_nodes_have_is_removed_only_on_a_named_node(cluster):

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.routes.cluster_volumes import remove_managed
-from swarmlet.model.volumes.requests import VolumeReply
+from swarmlet.model.volumes.requests import ListVolumes, VolumeReply
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import RoundGate
 
@@ -27,7 +27,13 @@ def world():
 
 async def remove(world, call_node):
     directory = NodeNetwork(None, *(node.id for node in world.store.nodes()))
-    nodes = SimpleNamespace(directory=directory, call=call_node)
+
+    async def call(node, method, request):
+        if isinstance(request, ListVolumes):
+            return VolumeReply()
+        return await call_node(node, method, request)
+
+    nodes = SimpleNamespace(directory=directory, call=call)
     backend = SimpleNamespace(
         view=lambda: world.store,
         nodes=lambda: nodes,
