@@ -28,6 +28,7 @@ from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
 _DIGITS: Final = re.compile(r"\d+")
@@ -115,17 +116,16 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
         return []
     needs_all = timeout is not None and not is_default_timeout
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
-    with _view(app) as view:
-        try:
+    try:
+        with _view(app) as view:
             statuses = watch.run(view, timeout, check)
-        except KeyboardInterrupt:
-            if follow:
-                view.print_line(f"the change continues; follow it with: {follow}")
-            raise
-        except DidNotConverge:
-            for line in failure_log_tail(app, (problem.task_id for problem in watch.problems())):
-                view.print_line(line)
-            raise
+    except KeyboardInterrupt:
+        if follow:
+            app.note(f"the change continues; follow it with: {follow}")
+        raise
+    except DidNotConverge:
+        print_failure_log(app, (problem.task_id for problem in watch.problems()))
+        raise
     for name in in_release(statuses) if until is None and not scaling else ():
         app.note(f"to go on with the release: swarmlet service promote {name}")
     return statuses
@@ -167,6 +167,12 @@ def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
     lines = last_lines(app, task, LAST_LINES) if task else []
     hint = f"  (end of its log; for all lines: swarmlet task logs {task})"
     return [*(f"  | {line}" for line in lines), hint] if lines else []
+
+
+def print_failure_log(app: App, task_ids: Iterable[str]) -> None:
+    """Print the end of a failed task's log. It explains an error, so ``--quiet`` keeps it."""
+    for line in failure_log_tail(app, task_ids):
+        console.echo(one_line(line), err=True)
 
 
 def _view(app: App) -> AbstractContextManager[ProgressView]:

@@ -10,7 +10,7 @@ from swarmlet.cli.common.message_codes import blames_service
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
-from swarmlet.cli.service.wait import failure_log_tail
+from swarmlet.cli.service.wait import print_failure_log
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.history import stack_path
@@ -18,7 +18,6 @@ from swarmlet.client.api import Json, RemoteError, encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.paths import name_first
-from swarmlet.runtime.plain_text import one_line
 
 #: Seconds between heartbeats while services are being sent. The leader tolerates three periods.
 HEARTBEAT: Final = 10.0
@@ -179,8 +178,7 @@ class RecordedDeployment:
                 and (created := datetime.fromisoformat(task.created_at))
                 >= datetime.fromisoformat(record["StartedAt"])
             )
-            for line in failure_log_tail(self._app, (task_id for *_, task_id in ranked)):
-                self._app.note(one_line(line))
+            print_failure_log(self._app, (task_id for *_, task_id in ranked))
 
     def _explain(self, error: SwarmletError) -> None:
         try:

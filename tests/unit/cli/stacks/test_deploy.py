@@ -444,12 +444,13 @@ def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task_once(
     api.on(f"GET {path}/d", failed)
     api.refuse(f"GET {path}", 500, "the rollback is no part of this test")
     words = ("--atomic", "--resolve-image", "never", "-c", "-", "shop")
-    result = cli("stack", "deploy", *words, stdin=ORDERED)
+    result = cli("--quiet", "stack", "deploy", *words, stdin=ORDERED)
     assert result.status == 9
     assert [line[4:] for line in result.err.splitlines() if line.startswith("  | ")] == shown
 
 
-def test_failed_dependency_shows_its_log_and_leaves_dependents_unchanged(api, cli):
+@pytest.mark.parametrize("options", [(), ("--quiet",)])
+def test_failed_dependency_shows_its_log_and_leaves_dependents_unchanged(api, cli, options):
     web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
     db["Spec"]["TaskTemplate"]["RestartPolicy"] = {"Condition": "none"}
     _running(api, web, db)
@@ -457,7 +458,8 @@ def test_failed_dependency_shows_its_log_and_leaves_dependents_unchanged(api, cl
     api.on("GET /tasks", lambda r: [bad] if r.filters.get("service") == [db["ID"]] else [])
     _serve_log(api, bad, "no space left")
     text = ORDERED.replace('17"}', '17", deploy: {restart_policy: {condition: none}}}')
-    result = cli("stack", "deploy", "--resolve-image", "never", "-c", "-", "shop", stdin=text)
+    words = ("--resolve-image", "never", "-c", "-", "shop")
+    result = cli(*options, "stack", "deploy", *words, stdin=text)
     assert result.status == 9
     assert "  | no space left" in result.err.splitlines()
     assert "shop_web depends on it and was not changed" in result.err
