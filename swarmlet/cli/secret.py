@@ -2,8 +2,8 @@
 
 import base64
 import sys
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -28,7 +28,8 @@ from swarmlet.cli.common.pretty import describe_file_object
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
-from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.errors import AlreadyExists, InvalidInput, SwarmletError
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
@@ -90,6 +91,17 @@ def get_file_object(app: App, kind: FileObjectKind, name: str) -> Json:
     return stored
 
 
+@contextmanager
+def _advising(kind: type[SwarmletError], advice: str) -> Generator[None]:
+    """Add advice to a manager's error of this kind, if it has none."""
+    try:
+        yield
+    except RemoteError as error:
+        if error.remote_code == kind.code:
+            error.advice = error.advice or advice
+        raise
+
+
 def _create(kind: FileObjectKind) -> click.Command:
     @click.command(
         "create",
@@ -136,7 +148,8 @@ def _create(kind: FileObjectKind) -> click.Command:
                 app.note("type the data, then press ctrl-d on an empty line")
             data = read_data(file)
         body = create_body(name, data, labels, template_driver)
-        created = app.client.post(f"{kind.path}/create", body)
+        with _advising(AlreadyExists, f"a {kind.noun} cannot change; create one with another name"):
+            created = app.client.post(f"{kind.path}/create", body)
         warn_of_ignored_labels(app, labels, kind.noun)
         app.out(str(created["ID"]))
 
@@ -210,8 +223,12 @@ def _rm(kind: FileObjectKind) -> click.Command:
     @_names(kind)
     @pass_app
     def rm(app: App, names: tuple[str, ...]) -> None:
+        def remove(name: str) -> None:
+            with _advising(InvalidInput, f"first deploy or update the services without {name}"):
+                remove_object(app, app.client, kind.noun, name)
+
         require_allowed(app, **{f"{kind.noun.title()}s": names})
-        for_each_name(app, names, partial(remove_object, app, app.client, kind.noun))
+        for_each_name(app, names, remove)
 
     return rm
 

@@ -52,6 +52,14 @@ def test_secret_create_refuses_data_given_as_an_argument(api, cli):
     assert not api.sent("POST /secrets/create")
 
 
+def test_a_secret_that_exists_or_is_in_use_gets_advice_that_can_be_followed(api, cli):
+    api.refuse("POST /secrets/create", 409, "secret key already exists", code="exists")
+    assert "a secret cannot change" in cli("secret", "create", "key", "-", stdin="x").err
+    api.refuse("DELETE /secrets/key", 400, "secret 'key' is in use", code="invalid")
+    assert "update the services without key" in cli("secret", "rm", "key").err
+    assert "update the services" not in cli("secret", "rm", "missing").err
+
+
 def test_endless_file_is_refused_as_too_large(api, cli):
     assert "too large" in cli("config", "create", "zero", "/dev/zero").err
     assert not api.sent("POST /configs/create")
