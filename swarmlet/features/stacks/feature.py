@@ -20,7 +20,7 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_f
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
 from swarmlet.model.https.routes import route_secrets
-from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
@@ -312,6 +312,8 @@ def _warnings(
 def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     image = spec.task_template.container.image
     name = spec.labels.get(IMAGE_LABEL, image)
+    if IMAGE_ID.fullmatch(image):
+        return
     if "@" not in image:
         yield f"{image} was deployed without a digest, so tasks get what this name means now"
     elif (tagged := view.images.resolve(name)) and not image.endswith(tagged.digest):

@@ -148,3 +148,13 @@ async def test_a_rollback_to_a_removed_network_names_the_way_out(shop):
     assert reply.status == 404
     assert "the earlier version of shop_web has a network that was removed" in reply.message
     assert b"swarmlet service history shop_web" in reply.body
+
+
+@pytest.mark.parametrize(("image", "can_change"), [("shop:1", True), (DIGEST, False)])
+async def test_a_rollback_warns_of_a_tag_but_not_of_an_images_id(shop, image, can_change):
+    first = shop_json()
+    first["TaskTemplate"]["ContainerSpec"]["Image"] = image
+    await deploy(shop, first)
+    await deploy(shop, shop_json())
+    plan = await shop.ok("POST", f"{STACK}/rollback", {"To": 1, "DryRun": True}, as_admin=True)
+    assert any("without a digest" in warning for warning in plan["Warnings"]) == can_change
