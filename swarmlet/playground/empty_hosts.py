@@ -46,6 +46,7 @@ cd "$data/root"
 for folder in docker containerd; do
   mkdir -p "$data/$folder" var/lib/$folder; mount --bind "$data/$folder" var/lib/$folder
 done
+mkdir -p "$data/../shared-backups" srv/backups; mount --bind "$data/../shared-backups" srv/backups
 mount --bind "$run" run
 mount -t proc proc proc
 mount --bind proc/sys/net proc/sys/net; mount --rbind proc/sys proc/sys

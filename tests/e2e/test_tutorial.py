@@ -44,6 +44,7 @@ CHECKS = (
     Step("stat -c %a backup.env", ["600"]),
     Step("swarmlet client whoami", ["deployer"]),
     Step("swarmlet volume backups -q guestbook_data | grep .", []),
+    *(Step(f'ssh root@{host} ls "$BACKUPS"', ["snapshots"]) for host in "abc"),
 )
 
 
