@@ -10,7 +10,6 @@ from swarmlet.control.volumes import settings as volume_settings
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import NO_VOLUME_TARGET
 from swarmlet.model.objects import Service, TaskState
-from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import labels
@@ -192,17 +191,9 @@ def _waiting_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
 
 
 def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
-    settings = volumes.group_labels(view, group)
-    copies = protection.complete_copies(group)
-    for copy in copies:
+    for copy in protection.complete_copies(group):
         node = node_name(view, copy.node_id)
         state = " (down)" if volume_settings.is_lost(view, copy.node_id) else ""
         yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
-    may_take_over = any(not protection.needs_decision(view, group, c, c.data_at) for c in copies)
-    if (
-        labels.COPIES.get(settings, 1) > 1
-        and may_take_over
-        and volume_settings.is_lost(view, group.primary)
-    ):
-        after = labels.FAILOVER_AFTER.get(settings, labels.DEFAULT_FAILOVER_AFTER)
-        yield f"a copy on an active node takes over after {format_duration(after)}"
+    if note := protection.takeover_note(view, group):
+        yield note

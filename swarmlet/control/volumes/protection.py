@@ -99,6 +99,16 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
     return command
 
 
+def takeover_note(view: StoreView, group: VolumeGroup) -> str:
+    """Says that a copy will replace a lost primary by itself, and when; or "" if none will."""
+    wanted, copies = volumes.group_labels(view, group), complete_copies(group)
+    may_take_over = any(not needs_decision(view, group, copy, copy.data_at) for copy in copies)
+    if labels.COPIES.get(wanted, 1) > 1 and may_take_over and settings.is_lost(view, group.primary):
+        after = labels.FAILOVER_AFTER.get(wanted, labels.DEFAULT_FAILOVER_AFTER)
+        return f"a copy on an active node takes over after {format_duration(after)}"
+    return ""
+
+
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
     """Advice on how to recover when the primary's data is lost or bad."""
     if settings.is_ready(view, group.found_on):
@@ -245,6 +255,8 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
             advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
         elif view.node(group.primary) and not settings.is_ready(view, group.found_on):
             advice = f"start {node} again; only if it is lost for good, {advice}"
+        if not op and (note := takeover_note(view, group)):
+            advice = f"unless you act, {note}; {advice}"
         yield Problem(f"its node {node} {state}{doubt}", advice)
     elif group.outdated:
         yield Problem(

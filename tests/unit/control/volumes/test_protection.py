@@ -264,6 +264,19 @@ def test_an_old_copy_takes_over_only_if_the_settings_allow_its_age(settings, pri
     assert world.group().primary == primary
 
 
+@pytest.mark.parametrize(("age", "takes_over"), [(60, True), (3600, False)])
+def test_the_advice_for_a_lost_node_says_whether_a_copy_will_take_over(age, takes_over):
+    world = deployed(**COPIES)
+    world.failing = {Kind.COPY}
+    wait(world, age)
+    world.node_state("n1", NodeState.DOWN)
+    world.rest()
+    announcement = "unless you act, a copy on an active node takes over after 5m"
+    assert (announcement in problems(world)) is takes_over
+    wait(world, 300)
+    assert (world.group().primary == "n2") is takes_over
+
+
 def note_copy(world, *, is_there, image_error):
     copy = world.group().copies[0]
     found = replace(copy, image_error=image_error) if is_there else None
