@@ -120,7 +120,7 @@ def _accept_primary(view: StoreView, group: VolumeGroup, choice: DataChoice) -> 
             f"node {node_name(view, group.primary)} does not list volume {min(missing)}",
             advice=protection.recovery_advice(view, group),
         )
-    if all(volume.stamp >= group.stamp for volume in own):
+    if not any(volume.is_older_than(group.stamp) for volume in own):
         return group
     if group.copies and not choice.force:
         raise FailedPrecondition(

@@ -8,12 +8,19 @@ from typing import Final, NamedTuple
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.volumes.messages import VOLUME, ManagerRequest, require_success
-from swarmlet.model.volumes.requests import FencedRequest, ListVolumes, NodeVolume, VolumeReply
+from swarmlet.model.volumes.requests import (
+    UNKNOWN_STAMP,
+    FencedRequest,
+    ListVolumes,
+    NodeVolume,
+    VolumeReply,
+)
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.legacy import ENGINE
@@ -89,4 +96,4 @@ class VolumeClient:
             volumes = [*map(parse_volume, msgspec.json.decode(answer.body)["Volumes"] or ())]
         except (ValueError, LookupError, TypeError, AttributeError) as exc:
             raise Unavailable("its list of volumes cannot be read") from exc
-        return [volume for volume in volumes if request.name in {"", volume.name}]
+        return [replace(v, stamp=UNKNOWN_STAMP) for v in volumes if request.name in {"", v.name}]

@@ -22,6 +22,9 @@ VERIFY_LABEL: Final = "swarmlet.verifies"
 #: The folder of snapshots. An engine lists it as a volume if it is in the engine's volume folder.
 SNAPSHOTS: Final = "swarmlet-snapshots"
 
+#: The stamp of a volume whose node has not answered, or for which only its engine has.
+UNKNOWN_STAMP: Final = -1
+
 #: Names become paths, so they are checked when a request is decoded.
 VolumeName = Annotated[str, msgspec.Meta(pattern=rf"\A{VOLUME_NAME}\Z")]
 
@@ -161,6 +164,10 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: None if it was not measured. A volume without any entry has 0 in either case.
     size: int | None = None
     modified_at: Instant = Instant(0)
+
+    def is_older_than(self, stamp: int) -> bool:
+        """Whether the node has reported older data than the cluster has recorded."""
+        return self.stamp != UNKNOWN_STAMP and self.stamp < stamp
 
 
 class ListedBackup(msgspec.Struct, frozen=True):

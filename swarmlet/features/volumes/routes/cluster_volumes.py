@@ -18,7 +18,13 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
-from swarmlet.model.volumes.requests import ASIDE_LABEL, VERIFY_LABEL, NodeVolume, RemoveVolumes
+from swarmlet.model.volumes.requests import (
+    ASIDE_LABEL,
+    UNKNOWN_STAMP,
+    VERIFY_LABEL,
+    NodeVolume,
+    RemoveVolumes,
+)
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.runtime.pacing import run_steps
@@ -172,7 +178,8 @@ def _entries(
         copies = ((copy.node_id, True) for copy in group.copies if name in copy.names)
         for node_id, is_snapshot in [(group.primary, False), *copies]:
             if (name, node_id, is_snapshot) not in seen:
-                volume = NodeVolume(name=name, is_snapshot=is_snapshot)
+                stamp = 0 if node_id in survey.listings else UNKNOWN_STAMP
+                volume = NodeVolume(name=name, is_snapshot=is_snapshot, stamp=stamp)
                 entry = _entry(view, survey, node_id, volume, now)
                 status = "not listed by its node" if node_id in survey.listings else "node is away"
                 yield entry | {"Status": status}
@@ -193,7 +200,7 @@ def _snapshot_role(
 
 
 def _primary_status(view: StoreView, group: VolumeGroup, volume: NodeVolume) -> str:
-    if volume.stamp < group.stamp:
+    if volume.is_older_than(group.stamp):
         return "not the cluster's data"
     results = (r for r in group.results if r.failures and r.kind is not OperationKind.FAILOVER)
     return next(iter([*notes.progress(view, group), *(f"{r.kind} failed" for r in results)]), "")
@@ -234,7 +241,7 @@ def _entry(
     if group and role in {"primary", "copy"}:
         services.update(service.spec.name for service in settings.services_of(view, group))
     is_main = group and not volume.is_snapshot and group.primary in {"", node_id}
-    if group and role == "primary" and volume.stamp < group.stamp:
+    if group and role == "primary" and volume.is_older_than(group.stamp):
         group = replace(group, outdated=True)  # the leader detects it at the next task or copy
     return {
         "Name": volume.name,

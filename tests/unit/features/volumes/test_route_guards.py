@@ -9,13 +9,16 @@ import trio
 from swarmlet.api.backend import LocalState
 from swarmlet.cli.system.doctor import ALIVE_WITHIN
 from swarmlet.control.volumes import operations
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.requests import ASIDE_LABEL
+from swarmlet.rpc.channel import ConnectionLost
 
 from tests.fakes.engine import VERSION
 from tests.fakes.nodes import NodeNetwork
@@ -102,6 +105,25 @@ async def test_an_empty_volume_of_the_same_name_is_not_offered_for_a_restore(clu
     statuses = {at["Node"]: at["Status"] for at in locations if at["Role"] == "local"}
     assert statuses["host-n2"].startswith("to use it")
     assert statuses["host-n3"] == "empty"
+
+
+@pytest.mark.parametrize("node_says", ["no stamp", "an error", "only its engine's list"])
+async def test_data_is_called_lost_only_if_its_node_has_said_so(cluster, monkeypatch, node_says):
+    async def call(*_):
+        raise FailedPrecondition("busy") if node_says == "an error" else ConnectionLost("closed")
+
+    async def list_in_engine(*_, **__):
+        return SimpleNamespace(body=b'{"Volumes": [{"Name": "data"}]}')
+
+    change_group(cluster.world, stamp=7)
+    if node_says != "no stamp":
+        monkeypatch.setattr(VolumeClient, "call", call)
+        monkeypatch.setattr(EngineHttpClient, "request", list_in_engine)
+    listing = (await ask(cluster.api, "GET", "/swarmlet/volumes")).json["Volumes"]
+    (primary,) = (entry for entry in listing if entry["Role"] == "primary")
+    is_lost = node_says == "no stamp"
+    assert ("has lost the data" in str(primary["Protection"])) is is_lost
+    assert (primary["Status"] == "not the cluster's data") is is_lost
 
 
 async def test_a_backup_without_its_secret_says_how_to_create_it(cluster):
