@@ -217,6 +217,8 @@ def _volume_role(
         return "local", "on several nodes; choose one with volume move --from"
     if former := volume.labels.get(ASIDE_LABEL):
         return "set aside", f"to use it: swarmlet volume restore {former} --from {volume.name}"
+    if group and any(s.node_id == node_id and volume.name in s.volumes for s in group.stale):
+        return "local", "replaced by the primary's data; being cleaned up"
     if group and group.primary:
         name, node = volume.name, node_name(view, node_id)
         command = f"swarmlet volume restore {name} --from {name} --node {node}"

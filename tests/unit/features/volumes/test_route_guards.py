@@ -16,7 +16,7 @@ from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Role
-from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.records import StaleData, VolumeGroup
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 from swarmlet.rpc.channel import ConnectionLost
 
@@ -105,6 +105,14 @@ async def test_an_empty_volume_of_the_same_name_is_not_offered_for_a_restore(clu
     statuses = {at["Node"]: at["Status"] for at in locations if at["Role"] == "local"}
     assert statuses["host-n2"].startswith("to use it")
     assert statuses["host-n3"] == "empty"
+
+
+async def test_data_that_a_move_has_left_behind_is_not_offered_for_a_restore(cluster):
+    await cluster.create("data", "n3")
+    change_group(cluster.world, stale=(StaleData("n3", ("data",), moved_as=1),))
+    locations = (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json["Locations"]
+    (status,) = (at["Status"] for at in locations if at["Role"] == "local")
+    assert "being cleaned up" in status
 
 
 @pytest.mark.parametrize("node_says", ["no stamp", "an error", "only its engine's list"])
