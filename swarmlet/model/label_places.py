@@ -40,6 +40,8 @@ _HOW_TO_SET: Final = {
     Place.CONTAINER: "set it on the containers of a service (--container-label, labels)",
     Place.CLUSTER: "set it for the cluster (swarmlet update)",
 }
+#: By the label's name. Of several places, the first one above is advised.
+_ADVICE: Final = {n: _HOW_TO_SET[place] for place in reversed(_HOW_TO_SET) for n in SETTINGS[place]}
 
 #: Maximum labels of one object that get a spelling suggestion, which takes up to 1 ms each.
 _MAX_HINTS: Final = 20
@@ -97,8 +99,12 @@ def describe(names: Iterable[str], place: Place) -> list[str]:
 
 def is_ignored(name: str, place: Place) -> bool:
     """Whether a label looks like swarmlet's, but has no effect on this kind of object."""
-    if unnumbered(name) in SETTINGS[place] or name in WRITTEN.get(place, ()):
-        return False
+    return _is_meant_for_swarmlet(name) and not (
+        unnumbered(name) in SETTINGS[place] or name in WRITTEN.get(place, ())
+    )
+
+
+def _is_meant_for_swarmlet(name: str) -> bool:
     if how_to_set(name):
         return True
     parts = _PARTS.match(name.casefold())
@@ -124,8 +130,7 @@ def explain(name: str, place: Place, *, with_hint: bool = True) -> str:
 
 def how_to_set(name: str) -> str:
     """Where a label belongs, as advice; "" if swarmlet does not read it."""
-    places = (place for place in _HOW_TO_SET if unnumbered(name) in SETTINGS[place])
-    return next((_HOW_TO_SET[place] for place in places), "")
+    return _ADVICE.get(unnumbered(name), "")
 
 
 def similar_label(setting: str) -> str:
