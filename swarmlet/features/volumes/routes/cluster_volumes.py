@@ -217,13 +217,20 @@ def _volume_role(
         return "local", "on several nodes; choose one with volume move --from"
     if former := volume.labels.get(ASIDE_LABEL):
         return "set aside", f"to use it: swarmlet volume restore {former} --from {volume.name}"
-    if group and any(s.node_id == node_id and volume.name in s.volumes for s in group.stale):
-        return "local", "replaced by the primary's data; being cleaned up"
     if group and group.primary:
-        name, node = volume.name, node_name(view, node_id)
-        command = f"swarmlet volume restore {name} --from {name} --node {node}"
-        return "local", "empty" if volume.size == 0 else f"to use it: {command}"
+        return "local", _status_beside_primary(view, group, node_id, volume)
     return "local", "verifies a backup" if VERIFY_LABEL in volume.labels else ""
+
+
+def _status_beside_primary(
+    view: StoreView, group: VolumeGroup, node_id: str, volume: NodeVolume
+) -> str:
+    """The status of a volume that has a managed volume's name, but is on another node."""
+    name, node = volume.name, node_name(view, node_id)
+    if any(stale.node_id == node_id and name in stale.volumes for stale in group.stale):
+        return "replaced by the primary's data; being cleaned up"
+    command = f"swarmlet volume restore {name} --from {name} --node {node}"
+    return "empty" if volume.size == 0 else f"to use it: {command}"
 
 
 def _entry(
