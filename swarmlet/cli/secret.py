@@ -93,7 +93,7 @@ def get_file_object(app: App, kind: FileObjectKind, name: str) -> Json:
 
 @contextmanager
 def _advising(kind: type[SwarmletError], advice: str) -> Generator[None]:
-    """Add advice to a manager's error of this kind, if it has none."""
+    """If the API answers with an error of ``kind`` that names no fix, give it ``advice``."""
     try:
         yield
     except RemoteError as error:

@@ -65,7 +65,10 @@ def candidate_nodes(view: StoreView, spec: ServiceSpec) -> list[Node]:
 
 
 def volume_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> set[str]:
-    """The IDs of the nodes to which volumes bind a service's tasks after an update to ``spec``."""
+    """The IDs of the nodes that hold a service's volumes, where its tasks must keep running.
+
+    A volume does not count if ``spec`` changes the mounts, or has the volume policy ``none``.
+    """
     tasks = view.active_tasks(old.id) if old and not is_opted_out(spec.labels) else ()
     staying = (t for t in tasks if t.spec.container.mounts == spec.template.container.mounts)
     return {group.primary for task in staying for group in groups_of(view, task)}

@@ -40,7 +40,7 @@ _HOW_TO_SET: Final = {
     Place.CONTAINER: "set it on the containers of a service (--container-label, labels)",
     Place.CLUSTER: "set it for the cluster (swarmlet update)",
 }
-#: By the label's name. Of several places, the first one above is advised.
+#: Where to set each known label. If several places fit, the first in ``_HOW_TO_SET`` wins.
 _ADVICE: Final = {n: _HOW_TO_SET[place] for place in reversed(_HOW_TO_SET) for n in SETTINGS[place]}
 
 #: Maximum labels of one object that get a spelling suggestion, which takes up to 1 ms each.

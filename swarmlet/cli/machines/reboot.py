@@ -205,7 +205,7 @@ class RollingReboot:
         return sorted(order, key=lambda node: not _is_in_turn(node))
 
     def _check_machine(self, node: ClusterNode, machine: Machine) -> None:
-        """Refuse to reboot the user's own computer, or a machine that is not this active node."""
+        """Refuse to reboot the user's computer, or a machine that does not run as ``node``."""
         with suppress(OSError):  # not Linux
             if machine.system.boot_id == _BOOT_ID.read_text().strip():
                 raise _runs_here(node)

@@ -176,7 +176,7 @@ def with_listing(
 def with_found_data(
     group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
-    """Record which node lists the lost primary's volumes, known by their version stamps."""
+    """Record which node now has the volumes of a lost node, judging by their version stamps."""
     stamps = {}
     half_installed = {stale.node_id for stale in group.stale if stale.volumes}
     for node_id in sorted(listings.keys() - half_installed):

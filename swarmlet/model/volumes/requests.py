@@ -22,7 +22,7 @@ VERIFY_LABEL: Final = "swarmlet.verifies"
 #: The folder of snapshots. An engine lists it as a volume if it is in the engine's volume folder.
 SNAPSHOTS: Final = "swarmlet-snapshots"
 
-#: The stamp of a volume whose node has not answered, or for which only its engine has.
+#: Stands in for a volume's version stamp when the node's daemon has not reported one.
 UNKNOWN_STAMP: Final = -1
 
 #: Names become paths, so they are checked when a request is decoded.

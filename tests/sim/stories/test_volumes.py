@@ -332,7 +332,7 @@ async def test_a_node_that_was_removed_and_joins_again_brings_back_all_writes(wo
 
 
 @story(workers=1)
-async def test_the_advice_names_the_newer_data_of_a_machine_that_was_taken_back(world, n2):
+async def test_status_advises_a_rejoined_machines_volume_instead_of_an_older_copy(world, n2):
     async def advice():
         await trio.sleep(10)
         problems = await world.request("GET", "/swarmlet/problems")

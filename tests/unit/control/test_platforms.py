@@ -1,4 +1,4 @@
-"""An update to an image for another processor is refused where a volume binds the service."""
+"""An update is refused if its image cannot run on the node that has the service's volume."""
 
 import pytest
 from msgspec.structs import replace
@@ -31,12 +31,12 @@ def test_an_image_that_cannot_run_on_the_node_of_the_volume_is_refused():
 
 
 @pytest.mark.parametrize("policy", ["none", "move"])
-def test_a_service_that_can_leave_its_node_may_change_its_processor(policy):
+def test_an_arm_image_is_accepted_if_the_volume_policy_lets_tasks_change_nodes(policy):
     world = with_arm_node(policy)
     assert not check_platform(world.store, only_for_arm(world.found().spec), world.found())
 
 
-def test_a_service_that_already_cannot_run_on_its_node_can_still_be_changed():
+def test_an_update_is_accepted_if_the_image_was_already_wrong_for_the_volumes_node():
     world = with_arm_node("stay")
     stuck = replace(world.found(), spec=only_for_arm(world.found().spec))
     assert not check_platform(world.store, stuck.spec, stuck)

@@ -615,7 +615,7 @@ def test_a_service_that_lost_its_volume_labels_is_warned_of_aging_copies():
         ({"n2": 6, "n3": 5}, "n2", "n3"),
     ],
 )
-def test_only_volumes_with_the_clusters_stamp_count_as_a_lost_nodes_data(
+def test_only_a_complete_and_current_volume_counts_as_a_lost_nodes_data(
     stamps, half_installed, found_on
 ):
     group = VolumeGroup(names=("data",), stamp=5, stale=(StaleData(half_installed, ("data",)),))

@@ -116,7 +116,7 @@ async def test_data_that_a_move_has_left_behind_is_not_offered_for_a_restore(clu
 
 
 @pytest.mark.parametrize("node_says", ["no stamp", "an error", "only its engine's list"])
-async def test_data_is_called_lost_only_if_its_node_has_said_so(cluster, monkeypatch, node_says):
+async def test_volume_ls_reports_no_data_loss_for_a_silent_node(cluster, monkeypatch, node_says):
     async def call(*_):
         raise FailedPrecondition("busy") if node_says == "an error" else ConnectionLost("closed")
 
@@ -186,7 +186,7 @@ async def test_removing_a_same_named_volume_on_another_node_spares_the_managed_o
     assert (cluster.holders("data"), cluster.world.group().primary) == (["n1"], "n1")
 
 
-async def test_a_copy_that_the_cluster_has_forgotten_is_shown_and_goes_with_its_volume(cluster):
+async def test_an_untracked_copy_is_listed_as_left_over_and_volume_rm_deletes_it(cluster):
     cluster.stop_service()
     snapshot = await VolumeStorage(cluster.engines["n3"], None).data("data", 7)
     snapshot.mkdir(parents=True)
@@ -196,7 +196,7 @@ async def test_a_copy_that_the_cluster_has_forgotten_is_shown_and_goes_with_its_
     assert not snapshot.exists()
 
 
-async def test_data_of_a_lost_node_is_not_offered_once_it_is_removed(cluster):
+async def test_a_volume_found_after_a_node_loss_is_forgotten_once_it_is_deleted(cluster):
     await cluster.create("data", "n3")
     cluster.lose("n1")
     change_group(cluster.world, found_on="n3")
