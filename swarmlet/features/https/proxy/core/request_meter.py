@@ -89,6 +89,8 @@ class _Row:
         self.counters, self.task_id = counters, task_id
         # Negative while requests that have an answer are still active, such as WebSockets.
         self._remainder = -counters.active
+        #: The failures of the last reading that no row of the same backend had as well.
+        self.unmatched = 0
 
     def advance(self, counters: _Counters) -> tuple[RequestCounts, int]:
         """The new requests and answers, and the number that has ended without an answer."""
@@ -200,16 +202,25 @@ class RequestMeter:
     def _task_requests(
         self, backend: str, whole: _Counters, servers: Mapping[str, _Counters], names: ProxyNames
     ) -> Iterator[tuple[str, RequestCounts]]:
-        """The new requests of each task in a backend. An attempt that was repeated is no error."""
+        """The new requests of each task in a backend. An attempt that was repeated is no error.
+
+        So an error must show in the rows of both the server and the backend. HAProxy updates
+        them one after the other, so one may show it a reading later.
+        """
         if not servers:
             return
         answers = sum(counters.answers for counters in servers.values())
         _, lost = self._advance((backend, _ALL_SERVERS), whole._replace(answers=answers))
+        unmatched = lost + self._rows[backend, _ALL_SERVERS].unmatched
         for server, counters in servers.items():
             task_id = names.tasks.get((backend, server), "")
-            counts, failed_attempts = self._advance((backend, server), counters, task_id)
-            yield task_id, _with_lost(counts, min(lost, failed_attempts))
-            lost = max(0, lost - failed_attempts)
+            counts, failed = self._advance((backend, server), counters, task_id)
+            row = self._rows[backend, server]
+            errors = min(unmatched, failed + row.unmatched)
+            row.unmatched = min(failed, failed + row.unmatched - errors)
+            unmatched -= errors
+            yield task_id, _with_lost(counts, errors)
+        self._rows[backend, _ALL_SERVERS].unmatched = min(lost, unmatched)
 
     def _advance(
         self, key: RowKey, counters: _Counters, task_id: str = ""

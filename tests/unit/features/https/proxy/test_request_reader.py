@@ -1,5 +1,6 @@
 """What a node reports of the requests that a real HAProxy serves."""
 
+import csv
 import os
 import signal
 from contextlib import suppress
@@ -14,7 +15,7 @@ from swarmlet.obs import exposition
 from swarmlet.rpc.core.messages import RequestReport
 
 from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
-from tests.waiting import eventually
+from tests.waiting import eventually, eventually_async
 
 pytestmark = NEEDS_HAPROXY
 
@@ -32,6 +33,16 @@ async def start_release(rig):
     await rig.add_service("web", rig.route("a.test"), release=2, canary_header=CANARY[0])
     await rig.add_task("web.2", weight=0, canary_weight=1)
     await rig.settle()
+
+
+async def no_active_requests(rig):
+    """Wait until HAProxy has ended all requests. A client has its answer a moment earlier."""
+
+    async def is_idle():
+        table = await rig.controller.haproxy.ask("show stat -1 6 -1")
+        return all(row["scur"] == "0" for row in csv.DictReader(table.splitlines()))
+
+    await eventually_async(is_idle)
 
 
 async def figures(rig):
@@ -83,13 +94,15 @@ async def test_the_canary_of_a_login_service_gets_login_checks_and_is_measured(r
 
 @pytest.mark.parametrize("method", ["GET", "POST"])
 @pytest.mark.parametrize("is_reused", [False, True])
-async def test_a_request_that_a_task_closes_is_one_error(rig, method, is_reused):
+async def test_a_request_that_a_task_closes_is_one_error(rig, method, is_reused, monkeypatch):
+    monkeypatch.setattr(request_reader, "READ_EVERY", 3600)
     await start_release(rig)
     async with rig.connect() as client:
         if is_reused:
             await client.send("a.test")
         with suppress(h11.RemoteProtocolError, trio.BrokenResourceError):
             await client.send("a.test", "/crash/web.2", CANARY, method)
+    await no_active_requests(rig)
     counts = await figures(rig)
     assert counts["web.2"][1:] == (1, 1)
     assert counts["route"] == (1 + is_reused, 1 + is_reused, 1)
@@ -104,6 +117,7 @@ async def test_a_request_that_another_task_answers_instead_is_no_error(rig, faul
         rig.close("web.2")
     for _ in range(4):
         assert await rig.served_by("a.test", "/crash/web.2", headers=CANARY) == "web.3"
+    await no_active_requests(rig)
     assert await figures(rig) == {"web.3": (4, 4, 0), "route": (4, 4, 0)}
 
 

@@ -15,15 +15,21 @@ class Proxy:
         self.meter, self.now, self.counters = RequestMeter(), 0.0, dict.fromkeys(COLUMNS, 0)
         self.names = ProxyNames(1, {"b": ROUTE}, {("b", "s0"): "t1"})
 
-    def read(self, **growth):
-        """Add to the counters, and let the meter read them two seconds later."""
+    def read(self, still_active_in=None, **growth):
+        """Add to the counters, and let the meter read them two seconds later.
+
+        The row ``still_active_in`` was written a moment before the last request ended.
+        """
         self.now += 2
         fields = [""] * 90
         for name, position in COLUMNS.items():
             self.counters[name] += growth.get(name, 0)
             fields[position] = str(self.counters[name])
         servers = [BACKEND, *(server for _, server in self.names.tasks)]
-        table = "\n".join(["# pxname,svname", *(",".join(["b", s, *fields[2:]]) for s in servers)])
+        rows = {server: ["b", server, *fields[2:]] for server in servers}
+        if still_active_in:
+            rows[still_active_in][COLUMNS["scur"]] = str(self.counters["scur"] + 1)
+        table = "\n".join(["# pxname,svname", *map(",".join, rows.values())])
         list(self.meter.add_reading(table, self.names, self.now))
         list(self.meter.expire(self.now))
         return self.meter.report(self.now)
@@ -118,6 +124,22 @@ def test_only_requests_that_a_task_ended_without_an_answer_are_errors(proxy, rea
         proxy.read(**growth)
     proxy.read()
     assert proxy.read().tasks["t1"].errors == errors
+
+
+@pytest.mark.parametrize("row", [BACKEND, "s0"])
+def test_a_request_that_fails_while_the_rows_are_written_is_an_error_of_its_task(proxy, row):
+    proxy.read(stot=1, still_active_in=row)
+    reports = [proxy.read() for _ in range(4)]
+    assert reports[-1].tasks["t1"] == RequestCounts(started=1, finished=1, errors=1)
+
+
+@pytest.mark.parametrize("row", [BACKEND, "s0"])
+def test_a_failed_attempt_and_a_failed_request_that_are_far_apart_are_unrelated(proxy, row):
+    proxy.read(stot=1, still_active_in=row)
+    for _ in range(4):
+        proxy.read(still_active_in=row)
+    reports = [proxy.read() for _ in range(4)]
+    assert reports[-1].tasks["t1"].errors == 0
 
 
 def test_latency_comes_from_the_present_process_and_not_from_quick_failures(proxy):
