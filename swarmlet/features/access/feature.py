@@ -50,7 +50,7 @@ class GrantsBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class StackCheckBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """All that a deployment would write, push and remove. Services refer to the rest by name."""
+    """What a deployment would write, push or remove. Its services refer to objects by name."""
 
     services: Annotated[tuple[ServiceSpec, ...], _LIMITED] = ()
     networks: Annotated[tuple[NetworkSpec, ...], _LIMITED] = ()
@@ -155,7 +155,7 @@ async def check_stack(call: ApiCall) -> ApiResponse:
 
 
 def _taken_denials(view: StoreView, service: Service) -> Iterator[Denial]:
-    """The ports and routes that the stack was granted, but that another stack holds."""
+    """Denials for the service's ports and routes that a service of another stack already uses."""
 
     def is_own(other: Service) -> bool:
         return stack_of(other.spec) == stack_of(service.spec)
@@ -172,7 +172,7 @@ def _taken_denials(view: StoreView, service: Service) -> Iterator[Denial]:
 
 
 def _planned(view: StoreView, spec: ServiceSpec) -> Service:
-    """The service during its update to a spec. A service of another stack is left out of it."""
+    """The service as during an update to ``spec``; new if no service in its stack has the name."""
     old = view.service_by_name(spec.name)
     if old is None or stack_of(old.spec) != stack_of(spec):
         return Service(id="", spec=spec)

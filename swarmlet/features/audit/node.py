@@ -25,7 +25,7 @@ FAILING: Final = Metric("swarmlet_audit_log_failing", "1 while the audit log can
 
 
 class AuditPage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A part of a node's entries. The last page has none; its ``error`` is why some may lack."""
+    """A page of audit entries. The last page is empty; its ``error`` is why any are missing."""
 
     entries: list[AuditEntry] = []
     error: str = ""

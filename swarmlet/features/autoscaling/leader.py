@@ -69,7 +69,7 @@ SCALE_PROBLEM: Final = Metric(
 
 
 def _missing_history(policy: ScalingPolicy, history: autoscaler.LoadHistory) -> str:
-    """The kinds of traffic that a policy needs and a history lacks, as text; or ""."""
+    """The names of the metrics that the policy needs and the history lacks, or ""."""
     missing = ["connections"] if policy.needs_traffic and not history.get("rate") else []
     missing += ["requests"] if policy.needs_requests and not history.get("requests") else []
     return " and ".join(missing)

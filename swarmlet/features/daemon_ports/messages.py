@@ -17,9 +17,9 @@ class DaemonPortsRequest(msgspec.Struct, frozen=True):
 
 
 class DaemonPortState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One port of one node. ``address`` is "" unless the node listens.
+    """The state of one daemon port on one node. ``address`` is "" unless the node listens.
 
-    ``is_own``: a setting of the node's daemon decides, not the cluster.
+    ``is_own``: the daemon's local configuration sets the port, and overrides the cluster's setting.
     """
 
     address: str = ""

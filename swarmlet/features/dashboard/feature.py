@@ -79,7 +79,7 @@ class RouteFactCollector:
         self._has_names = trio.Event()
 
     async def collect(self) -> RouteFacts:
-        """The present facts. A cluster without routes causes no call."""
+        """The load and DNS results of routes. Sends no request if the cluster has no routes."""
         hosts = frozenset(self._backend.view().routes.hosts())
         if not hosts:
             return RouteFacts()

@@ -82,7 +82,7 @@ class NodeImages(NodePart):
         ]
 
     def lost_blobs(self) -> list[str]:
-        """The blobs that could not be repaired, and that no push has brought since. It blocks."""
+        """The blobs that could not be repaired and were not pushed again since. Blocks."""
         store = self.running.store if self.running else None
         return store.blobs.not_persisted(store.unrepaired) if store else []
 

@@ -80,7 +80,7 @@ def serve_registry(
 ) -> None:
     """Serve one connection. Each request needs this ``Authorization`` header, unless it is "".
 
-    ``require`` raises a SwarmletError for what the client may not do; ``record`` hears of changes.
+    ``require`` raises a SwarmletError for a forbidden action; ``record`` is called for each change.
     """
     with suppress(OSError):
         sock.settimeout(IDLE_TIMEOUT)

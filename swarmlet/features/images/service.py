@@ -254,7 +254,7 @@ class ImageService:
             raise Unavailable(f"the image store needs the managers: {exc.message}") from exc
 
     def _record(self, action: str, image: str) -> None:
-        """Audit a change that a local engine makes. An earlier entry names the admin's login."""
+        """Audit a local engine's change. The admin is named in the earlier entry of the login."""
         entry = AuditEntry(
             time=to_datetime(self._context.now()),
             client="image store",

@@ -134,7 +134,7 @@ class ClusterLog:
     async def _send_earlier(
         self, nodes: list["_NodeLog"], send: Callable[[list[LogEntry]], Awaitable[None]]
     ) -> bytes:
-        """Send the lines up to now; return the time before which ``last`` has left lines out."""
+        """Send the existing lines; return the time before which the ``last`` limit cut them."""
         sources = [(BEGINNING, node.earlier_lines()) for node in nodes]
         if (count := self.request.filter.last) is None:
             await merge_logs(sources, send)
@@ -295,7 +295,7 @@ class _NodeLog:
                     self._hidden_ids.add(task_id)
 
     async def _pass_on(self, entries: list[LogEntry]) -> None:
-        """Hand lines to the merge. An empty list wakes the sender of notices."""
+        """Pass lines to the merge. An empty list only wakes the task that sends notices."""
         await (self._earlier if self._is_earlier else self._new_lines).send(entries)
 
     def _end_earlier(self) -> None:

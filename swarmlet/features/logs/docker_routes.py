@@ -141,7 +141,7 @@ class _DockerLog:
             await self._call.exchange.send(data)
 
     def _announce(self, task: LoggedTask) -> None:
-        """Prepare the details of a task's lines, and the answer to the client's inspection."""
+        """Prepare the details for a task's log lines, and a stub for ``GET /tasks/{id}``."""
         if not self._has_details:
             return
         call, origin = self._call, task.origin

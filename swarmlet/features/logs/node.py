@@ -138,7 +138,7 @@ class _NodeCatalog:
         return logs + parts + await run_steps(map(self._container_log, containers.values()))
 
     def _unseen_parts(self, *, is_new: bool = False) -> list[TaskLog]:
-        """The selected logs of requests that are still in memory."""
+        """The selected in-memory parts of the proxy's request log that were not returned yet."""
         parts = self._requests.parts
         unseen = [part for ident, part in parts.items() if ident not in self._seen_ids]
         self._seen_ids |= parts.keys()
@@ -158,7 +158,7 @@ class _NodeCatalog:
             yield record if is_selected and any(selection.overlaps(*s) for s in spans) else None
 
     def _start_of_last_lines(self, records: list[ArchivedLog]) -> LogTime:
-        """A time after which the archives alone have enough lines for ``last``."""
+        """A start time from which the archived logs alone have at least ``last`` lines."""
         selection = self._request.filter
         needed = selection.last
         if needed is None or selection.tail is not None or not selection.passes_last_lines:

@@ -30,7 +30,7 @@ class LogCatalog(Protocol):
 
 
 def filter_for_task(request: LogRequest, task_id: str, *, is_new: bool = False) -> LogFilter:
-    """The filter of a request for one task. All lines of a new task are new."""
+    """The request's filter for one task. ``tail`` and ``last`` do not apply to a new task."""
     selection = replace(request.filter, tail=None, last=None) if is_new else request.filter
     if (resume := request.resume.get(task_id, b"")) > selection.since:
         return replace(selection, since=resume)

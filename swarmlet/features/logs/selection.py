@@ -64,7 +64,7 @@ def _stack_services(view: StoreView, stack: str) -> list[Service]:
 
 
 def may_read(call: ApiCall, origin: LogOrigin) -> bool:
-    """Whether a caller may read a log: by its service's stack, or else the one that it had."""
+    """Whether the caller sees the service of a log or, if that was removed, its former stack."""
     service = call.unfiltered.view().service(origin.service_id.removesuffix(REQUESTS))
     return (
         call.caller.sees(service.spec.labels) if service else call.caller.sees_stack(origin.stack)

@@ -251,7 +251,7 @@ class TaskLog:
 
 
 def _without_first(lines: list[LogEntry], count: int) -> list[LogEntry]:
-    """Drop lines, and mark the next if it is only the rest of one that came in parts."""
+    """Drop the first ``count`` lines. Mark the next as cut if it continues a dropped long line."""
     if 0 < count < len(lines) and len(text := lines[count - 1].text) >= MAX_ENTRY:
         mark = b"" if text.endswith(b"\n") else "[cut] … ".encode()
         lines[count] = replace(lines[count], text=mark + lines[count].text)

@@ -17,7 +17,7 @@ class _Stub(NamedTuple):
 
 
 class TaskStubs:
-    """The tasks in logs that were sent. Each answers one request of the client that got the log."""
+    """Stubs of the tasks in logs sent to clients. Each answers one inspect by its client."""
 
     def __init__(self) -> None:
         self._stubs: dict[tuple[str, str], _Stub] = {}

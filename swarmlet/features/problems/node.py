@@ -91,7 +91,7 @@ class ProblemFinder(NodePart):
         return [problem for problem in problems if not (has_older and problem.kind.is_new)]
 
     def _known(self, view: StoreView) -> list[ClusterProblem]:
-        """The measured problems. Without a leader, this manager judges the quorum itself."""
+        """The last fetched problems. Without a leader, the quorum is checked locally."""
         known, manager = self._measured or [], self._context.manager()
         if manager is None or manager.member.leadership.leader is not None:
             return known

@@ -58,7 +58,7 @@ _NO_VERDICT: Final = frozenset({ProxyState.UNKNOWN, ProxyState.DOWN, ProxyState.
 
 
 class NodeSurvey:
-    """The findings of one leadership. Only an answer of a node ends a problem, never silence."""
+    """The problems found on nodes in one leader term. A node's problems stay while it is silent."""
 
     def __init__(self, context: FeatureContext, term: int) -> None:
         self.term = term
@@ -175,7 +175,7 @@ class NodeSurvey:
         await run_steps(map(check, [service.id for service in view.services()]))
 
     def _check_requests(self, view: StoreView, service: Service, loads: RouteLoads | None) -> None:
-        """Judge the last minute, if a task has served through it and a route was open."""
+        """Check the last minute's errors, unless it had no serving task or was in maintenance."""
         ident = ProblemKind.ROUTE_FAILING.id_for(service.spec.name)
         is_open = any(not MAINTENANCE.read(route.labels) for route in view.routes.of(service.id))
         if not is_open or not any(task.serves for task in view.active_tasks(service.id)):

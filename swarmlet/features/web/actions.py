@@ -21,10 +21,10 @@ PLACEHOLDER: Final = "REPLICAS"
 
 
 class ActionRequest(msgspec.Struct, frozen=True):
-    """An action on an object, by its ID; a stack's is its name.
+    """An action on the object whose ID is ``target``; for a stack, its name.
 
-    ``version`` is that of the plan: the service's, or the one to which a stack returns.
-    ``digest`` identifies the steps that the plan of a stack's rollback had.
+    ``version`` is the service's version when the action was planned, or a stack's rollback target.
+    ``digest`` identifies the planned steps of a stack's rollback.
     """
 
     action: Literal["scale", "force", "back", "release", "run", "drain", "activate", "stack back"]
@@ -50,7 +50,7 @@ class ActionPlan(NamedTuple):
 
     @property
     def is_dangerous(self) -> bool:
-        """Whether the action stops running tasks, whatever is typed."""
+        """Whether the action stops running tasks, regardless of the value that the user enters."""
         return self.request.action in {"force", "back", "drain", "stack back"}
 
 
@@ -109,9 +109,9 @@ def _step_effect(step: Json) -> str:
 
 
 async def perform_action(api: LocalApi, request: ActionRequest) -> list[str]:
-    """Carry out an action, and return what was checked, then warnings. Raises SwarmletError.
+    """Perform an action; return a result message, then any warnings. Raises SwarmletError.
 
-    The API decides on the caller's rights, so that the audit log has a refusal too.
+    Permissions are left to the API, so that a refusal is in the audit log too.
     """
     try:
         return await _PERFORMERS.get(request.action, _update_service)(api, request)

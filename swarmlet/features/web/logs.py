@@ -21,9 +21,9 @@ _LOG_TASKS: Final = 10_000
 
 
 class PageLine(NamedTuple):
-    """A line as the browser gets it. ``task`` is an ID, and ``name`` that task's name.
+    """A log line as sent to the browser. ``task`` is an ID, and ``name`` that task's name.
 
-    ``place`` tells apart a task's lines of one time: Podman gives a burst of lines the same.
+    ``place`` numbers a task's lines with equal timestamps, which Podman gives to a burst of lines.
     """
 
     time: str

@@ -55,7 +55,7 @@ class PageRenderer:
         self._resume_at = float("-inf")
 
     async def render(self, template: str, /, **values: object) -> str:
-        """Render one template, after the pause that earlier ones have earned."""
+        """Render a template, after a pause proportional to the duration of the last render."""
         async with self._lock:
             await trio.sleep_until(self._resume_at)
             compiled = self._environment.get_template(f"{template}.html")

@@ -304,9 +304,9 @@ _HOSTS_REUSE: Final = 30.0
 
 
 class WebCertificates:
-    """Serves a route's certificate under its name, and else one of the routes' own CA.
+    """Serves a route's certificate for its host name, else a default signed by the routes' CA.
 
-    That one is kept as long as possible, because a browser's exception holds for one certificate.
+    The default is rarely replaced, because a browser's security exception covers one certificate.
     """
 
     def __init__(self, backend: Backend, hosts: Callable[[], Iterable[str]]) -> None:

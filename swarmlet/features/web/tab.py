@@ -66,7 +66,7 @@ def _source(place: PagePlace) -> _Source | None:
 
 
 class _Visit:
-    """A tab's stay at one address, with the latest result of that view's request."""
+    """The state of a tab while it shows one address, with the latest API result for that view."""
 
     def __init__(self, address: str) -> None:
         self.address = address

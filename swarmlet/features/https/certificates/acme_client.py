@@ -103,7 +103,7 @@ class _Renewal(messages.NewOrder):
 
 
 class _Network(client.ClientNetwork):
-    """Keeps the last response, which the library's errors lack, and the nonce of a refusal."""
+    """Saves the last response, which the library's errors lack, and an error reply's nonce."""
 
     response: requests.Response | None = None
 
@@ -280,7 +280,7 @@ class AcmeSession:
 
     @contextmanager
     def _unless(self, code: str) -> Iterator[None]:
-        """Suppress one type of the CA's errors."""
+        """Suppress the ACME error with this code."""
         try:
             yield
         except messages.Error as error:

@@ -1,4 +1,4 @@
-"""The values that pass between the leader and its ACME client, which loads late."""
+"""The types shared by the leader and its ACME client, which is imported lazily."""
 
 from typing import Final, NamedTuple
 

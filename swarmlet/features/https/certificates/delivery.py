@@ -34,7 +34,7 @@ MAX_REQUEST: Final = 4 << 20
 
 
 class _Recipient:
-    """The deliveries to one node. A node without a proxy gets none, and so deletes its keys."""
+    """The delivery state of one node. Without a proxy it gets no certificates, and deletes keys."""
 
     def __init__(self, *, is_proxy: bool) -> None:
         self.is_proxy = is_proxy

@@ -47,7 +47,7 @@ class CertificateLeader(LeaderTask):
         self.courier.on_progress = self._orderer.changed.set
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Wake the parts that a change concerns."""
+        """Wake the signer, the orderer and the courier if a state change affects them."""
         if not (view.routes or view.certificates):
             return
         if change.cluster or change.of(view.routes) or change.of(view.certificates):

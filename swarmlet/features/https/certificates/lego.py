@@ -112,9 +112,9 @@ def _read_chain(folder: Path) -> str:
 
 
 def _last_words(output: str, variables: Mapping[str, str]) -> str:
-    """The last entry of lego's log, with each variable's name in place of its value.
+    """The last entry of lego's log, with secret values replaced by their variables' names.
 
-    Providers put credentials into URLs, also one of several that a variable lists.
+    DNS providers put credentials into URLs, so URL-encoded values and parts are masked too.
     """
     names = {
         spelling: f"${name}"

@@ -136,7 +136,7 @@ class CertificateOrderer:
                 await self.changed.wait_until(trio.current_time() + seconds)
 
     def _start_due(self, nursery: trio.Nursery) -> float:
-        """Start the most urgent work, and return the seconds until the next look."""
+        """Start the most urgent due orders and checks; return the seconds until the next pass."""
         directory, digest, now = self._rows.settings.directory, self._digest(), self.now()
         rows = {
             host: row
@@ -169,7 +169,7 @@ class CertificateOrderer:
         return seconds
 
     def _take_turn(self, host: str) -> bool:
-        """Whether a name's challenge can be answered now: by the proxies, or by lego."""
+        """Whether a host's challenge can be answered now. Claims the single slot for a DNS one."""
         if not self._rows.settings.dns_of(host):
             return self._is_answered(host)
         self._dns_host = self._dns_host or host
@@ -258,7 +258,7 @@ class CertificateOrderer:
         return True
 
     async def _place_order(self, session: "AcmeSession", host: str) -> AcmeOrder | None:
-        """The name's order with its stored URL. The CA gets the order unless it has it already."""
+        """Place a host's order unless the CA has it, and store its URL. None if it has changed."""
         begun = self._order_of(host)
         if begun is None or begun.url:
             return begun
@@ -325,7 +325,7 @@ class CertificateOrderer:
     async def _change_order(
         self, host: str, order: AcmeOrder, edit: Callable[[HostCertificate], HostCertificate]
     ) -> None:
-        """Change a row, unless another leader has changed its order."""
+        """Apply ``edit`` to a host's record, unless another leader has changed its order."""
         await self._rows.change(host, lambda row: edit(row) if row.order == order else row)
 
     async def _record_failure(
@@ -410,7 +410,7 @@ class CertificateOrderer:
     # --- names that do not reach the cluster ----------------------------------------------------
 
     def _start_check(self, nursery: trio.Nursery, host: str) -> float:
-        """Check a misdirected name if that is due, and return the seconds until it is."""
+        """Recheck, if due, a host that pointed away from the proxies; return seconds until due."""
         failure = self._rows.view.certificates[host].failure
         if failure is None or not failure.misdirected or host in self._checking:
             return math.inf

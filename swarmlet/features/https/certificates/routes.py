@@ -79,7 +79,7 @@ async def renew_certificate(call: ApiCall) -> ApiResponse:
 async def _change(
     call: ApiCall, edit: Callable[[StoreView, str, HostCertificate], HostCertificate]
 ) -> ApiResponse:
-    """Store an edit that makes a name's next attempt due, unless the CA has set a limit."""
+    """Store an edit that makes a host's next order due. Refused during a CA's rate limit."""
     try:
         host = parse_host(call.params["host"])
     except ValueError as error:

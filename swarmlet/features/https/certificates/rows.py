@@ -12,7 +12,7 @@ from swarmlet.state.store import StoreView
 
 
 class CertificateRows:
-    """Reads and changes rows. A change is repeated on the new row after a conflicting write."""
+    """Reads and updates the certificate record (row) of each host. Retries after a conflict."""
 
     def __init__(self, leader: LeaderContext, default_directory: str) -> None:
         self._replica = leader.replica

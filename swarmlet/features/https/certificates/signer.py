@@ -49,7 +49,7 @@ class CertificateSigner:
             await self.changed.wait_until(trio.current_time() + seconds)
 
     async def _update_all(self) -> float:
-        """Update all rows, and return the seconds until the next look."""
+        """Update all certificate records, and return the seconds until the next pass."""
         view, now, settings = self._rows.view, self._now(), self._rows.settings
         hosts = sorted({*view.routes.hosts(), *view.certificates})
         sources = {host: settings.source_of(host, view.routes.tls_of(host)) for host in hosts}
@@ -107,14 +107,14 @@ class CertificateSigner:
         return (name != row.source and self._rows.view.secrets.names.owner(name)) or ""
 
     def _unread_secret(self, row: HostCertificate) -> tuple[str, bytes] | None:
-        """The ID and the data of the secret that a row needs, unless it was read before."""
+        """The ID and data of the secret that a certificate record needs, unless already parsed."""
         secret = self._rows.view.secrets.get(self._secret_id(row))
         if secret is None or secret.id in self._bundles or not upkeep.needs_secret(row, secret.id):
             return None
         return secret.id, secret.data
 
     def _with_secret(self, host: str, row: HostCertificate, now: Instant) -> HostCertificate:
-        """The row with the certificate of its secret, if it has one, and with its warning."""
+        """A host's record, updated with the certificate in its secret and with any warning."""
         secret_id = self._secret_id(row)
         if upkeep.needs_secret(row, secret_id):
             bundle = self._bundles.get(secret_id, "it does not exist")

@@ -1,4 +1,4 @@
-"""Counts the requests that policies forbid, and ends those that outlast a tightened policy."""
+"""Counts requests denied by network policies, and ends open ones when a policy gets stricter."""
 
 import re
 from collections import Counter
@@ -56,7 +56,7 @@ class AccessKeeper:
         ]
 
     async def around_load(self, load: Callable[[], Awaitable[RunningProxy]]) -> RunningProxy:
-        """Call ``load``, and keep the counts of the policies that it leaves unchanged."""
+        """Reload the proxy through ``load``, and keep the refusal counts of unchanged policies."""
         totals = self._earlier
         with suppress(ProxyFailed):
             totals = await self._totals()
@@ -68,9 +68,9 @@ class AccessKeeper:
         return running
 
     async def end_old_requests(self, peers: Collection[tuple[str, int]]) -> None:
-        """After a grace period, close the connections of replaced processes with these peers.
+        """After a grace period, close these peers' connections to old HAProxy processes.
 
-        A replaced process takes no commands, and would serve a WebSocket for another day.
+        A process that a reload replaced takes no commands, and would serve a WebSocket for a day.
         """
         await trio.sleep(GRACE)
         try:

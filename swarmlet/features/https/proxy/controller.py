@@ -270,7 +270,7 @@ class ProxyController:
         return access.plan_access(tables, [route for route in routes if route.record.hosts])
 
     def _removed(self) -> set[str]:
-        """Removed services keep their tasks until the reload, since their names may have moved."""
+        """Removed services still in HAProxy. Their tasks stay until a reload: hosts may move."""
         if self.loaded is None or self._problem:
             return set()
         services = self._last_records[1].services

@@ -97,7 +97,7 @@ class HaProxy:
 
     @property
     def jail(self) -> Path:
-        """The root folder of the processes. It stays in memory once it had to be made there."""
+        """HAProxy's chroot directory. If it had to be created in memory, it stays there."""
         return fallback.locate(self.directory / JAIL)
 
     async def load(self, files: Mapping[str, bytes]) -> RunningProxy:
@@ -148,7 +148,7 @@ class HaProxy:
             raise _start_failure(result.stdout.decode(errors="replace"), result.returncode)
 
     def _write_anywhere(self, files: Mapping[str, bytes], cleanup: ExitStack) -> Path:
-        """Write the files and return their folder, on the disk or in memory. Raises OSError."""
+        """Write the files to disk, or else to memory; return their folder. Raises OSError."""
         if self.jail.parent == self.directory:
             with suppress(DiskFailed):
                 self._write(files)

@@ -36,7 +36,7 @@ class PortProbes:
         self._limiter = trio.CapacityLimiter(_PARALLEL)
 
     def watch(self, wanted: AbstractSet[Listener]) -> None:
-        """Probe the new ones of these listeners. Others are dropped, and start anew next time."""
+        """Start probing newly wanted listeners, and forget those that are no longer wanted."""
         self.listening &= wanted
         for listener in self._probes.keys() - wanted:
             self._probes.pop(listener)[0].cancel()

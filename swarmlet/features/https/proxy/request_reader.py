@@ -137,7 +137,7 @@ class RequestReader:
                 self._keep(*request)
 
     def _note_dropped(self, table: str, names: ProxyNames) -> None:
-        """Say in the logs that should have all requests how many lines found the pipe full."""
+        """Note in each full request log how many lines HAProxy dropped because of a full pipe."""
         match = re.search(r"^DroppedLogs: (\d+)", table, re.MULTILINE)
         if match and (count := int(match[1]) - self._dropped):
             self._dropped += count

@@ -92,7 +92,7 @@ HOST_TIMEOUT: Final = 2.0
 
 
 async def check_host(check: ProxyCheck) -> ProxyCheck:
-    """Add the facts about this host to the check of its proxy."""
+    """Add this host's addresses, and its firewall blocks or HAProxy version, to a proxy check."""
     with trio.move_on_after(HOST_TIMEOUT):
         own = await trio.to_thread.run_sync(lambda: {*own_addresses(), *own_ipv6_addresses()})
         check = replace(check, addresses=tuple(sorted(map(str, own))))

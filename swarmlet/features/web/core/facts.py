@@ -42,7 +42,7 @@ def node_link(cluster: ClusterModel, row: NodeRow) -> str:
 
 
 def service_status(cluster: ClusterModel, row: ServiceRow) -> Span:
-    """The dashboard's cell for a service's state, with words for its bar and its empty cell."""
+    """A service's state as on the dashboard, with text in place of a progress bar or a blank."""
     state = services.service_state(cluster, row)
     severity = services.service_severity(cluster, row)
     if row.update in UPDATING:
@@ -160,7 +160,7 @@ def _tiles(cluster: ClusterModel, rows: list[TaskRow], *, is_merged: bool) -> li
 
 
 def volume_protection(cluster: ClusterModel, volume: Mapping[str, Any]) -> Span:
-    """What protects an entry of ``/swarmlet/volumes``. Only a copy or backup that exists counts."""
+    """The protection status of a ``/swarmlet/volumes`` entry. Only existing copies count."""
     protection = volume["Protection"]
     if protection is None:
         return Span("none" if volume["Role"] == "local" else volume["Role"], "dim")

@@ -48,7 +48,7 @@ async def test_service_why_leaves_the_figures_out_if_the_leader_refuses(network)
     assert await reports_on(network, "m1").service_notes(SERVICE) == []
 
 
-async def test_the_error_is_about_the_leader_and_not_about_a_follower(network):
+async def test_an_unreachable_leader_is_named_in_the_error_of_a_report_request(network):
     del network.nodes["m2"]
     with pytest.raises(Unavailable, match="m2 is off"):
         await reports_on(network, "m1").fetch("web")

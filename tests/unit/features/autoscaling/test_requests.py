@@ -60,7 +60,7 @@ async def test_missing_figures_let_a_service_grow_but_not_shrink(autojump_clock)
         assert scene.service.spec.replicas == 4
 
 
-async def test_a_worker_of_an_older_version_has_no_proxy_to_wait_for(autojump_clock):
+async def test_scaling_down_does_not_wait_for_request_figures_from_an_older_worker(autojump_clock):
     async with routed(3, reads=6, requests=50) as scene:
         await trio.sleep(20)
         assert scene.service.spec.replicas == 1

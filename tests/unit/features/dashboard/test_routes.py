@@ -343,7 +343,7 @@ def test_a_join_event_without_a_name_shows_the_current_node_name(backend):
         ("app:1@sha256:" + "a" * 64, "app:1", "image app:1@aaaaaaa → no digest"),
     ],
 )
-def test_an_event_tells_two_images_of_one_name_apart(old, new, expected):
+def test_an_event_distinguishes_two_versions_of_an_image_with_the_same_name(old, new, expected):
     assert list(api_board._changes({"image.old": old, "image.new": new})) == [expected]
 
 
@@ -367,7 +367,9 @@ def test_the_row_of_a_sidecar_names_its_main_service(backend):
 
 
 @pytest.mark.parametrize(("version", "count"), [(1, 1), (2, 2)])
-async def test_an_older_dashboard_gets_no_kind_that_it_cannot_read(backend, api, version, count):
+async def test_an_older_dashboard_gets_no_problem_kind_that_it_cannot_decode(
+    backend, api, version, count
+):
     kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED)
     found = tuple(ClusterProblem.of(kind, "a", "") for kind in kinds)
     backend.parts[ProblemFinder] = mock.Mock(ProblemFinder, find=mock.AsyncMock(return_value=found))

@@ -208,7 +208,7 @@ def test_a_sweep_spares_a_file_that_is_being_written(blobs):
         assert (blobs.ingest / "upload").exists()
 
 
-def test_a_false_damage_report_leaves_the_blob(blobs):
+def test_an_intact_blob_that_is_reported_as_damaged_is_kept(blobs):
     assert not blobs.remove_if_damaged(DIGEST)
     assert blobs.size(DIGEST) == len(LAYER)
 

@@ -327,7 +327,7 @@ async def test_a_worker_cannot_make_another_node_give_up_its_images(rig):
         await rig.nodes["w1"].hand_over("m1", 60, force=True)
 
 
-async def test_the_tag_of_an_image_in_use_is_removed_unless_a_service_has_no_digest(rig):
+async def test_a_tag_cannot_be_removed_while_a_service_uses_it_without_a_digest(rig):
     await rig.push(LAYER)
     image, catalog = rig.view.images.find("app", "1"), rig.nodes["m1"].catalog()
     rig.view.put_service(a_service(image="app:1"))

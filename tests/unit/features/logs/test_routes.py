@@ -162,7 +162,7 @@ async def test_a_removed_task_is_found_by_its_id_its_name_or_its_slot(api, nodes
     ]
 
 
-async def test_a_tail_of_matches_larger_than_the_buffer_is_read_twice(api, nodes, monkeypatch):
+async def test_a_filtered_tail_is_complete_even_if_it_exceeds_the_buffer(api, nodes, monkeypatch):
     monkeypatch.setattr(task_log, "TAIL_BUFFER", 200)
     await nodes.one.run_and_remove("web", *((n, f"hit {n}") for n in range(1, 20)), (20, "miss"))
     log = await read(api, "service=web&grep=hit&tail=10")
@@ -193,7 +193,7 @@ async def test_a_bad_request_is_refused(api, web, query, status):
     assert (await ask(api, "GET", f"/swarmlet/logs?{query}")).status == status
 
 
-async def test_expired_lines_are_reported_only_for_their_time(api, nodes):
+async def test_expired_lines_get_a_notice_only_if_the_query_covers_their_time(api, nodes):
     await nodes.one.run_and_remove("web", (1, "old"), (2, "old"))
     nodes.one.configure(retention=1)
     await eventually(lambda: nodes.one.archive.gaps)
@@ -214,7 +214,7 @@ async def test_a_listed_task_whose_log_is_lost_gets_a_notice(api, backend, nodes
     assert "--log-retention 0" in notice
 
 
-async def test_a_rotated_log_is_reported_only_for_its_time(api, nodes):
+async def test_rotated_lines_get_a_notice_only_if_the_query_covers_their_time(api, nodes):
     task = await nodes.one.start()
     nodes.one.write(task, 50, "oldest that is left")
     assert (await read(api, "service=web")).notices == []
@@ -228,7 +228,9 @@ async def test_a_rotated_log_is_reported_only_for_its_time(api, nodes):
             await nodes.one.remove(task)
 
 
-async def test_an_unreadable_driver_fails_only_while_its_container_exists(api, nodes):
+async def test_an_unreadable_log_driver_counts_as_a_failure_only_while_the_container_exists(
+    api, nodes
+):
     task = await nodes.one.start(log_driver=Driver(name="none"))
     assert [n["Failed"] for n in (await read(api, "service=web")).of("Missing")] == [True]
     await nodes.one.remove(task)
@@ -265,7 +267,7 @@ async def test_the_notice_of_a_removed_node_does_not_call_it_down(api, backend, 
     assert (await read(api, "service=shop_web")).notices == ["node n2 is no longer in the cluster"]
 
 
-async def test_a_name_includes_earlier_services_and_an_id_does_not(api, nodes):
+async def test_a_service_name_also_selects_logs_of_earlier_services_but_an_id_does_not(api, nodes):
     await nodes.one.run_and_remove("shop_web", (1, "former"), stack="shop")
     ident = await create(api)
     await nodes.two.run_and_remove("shop_web", (2, "present"), stack="shop", service_id=ident)
@@ -397,7 +399,7 @@ async def test_a_slow_client_gets_the_last_lines_after_until_has_passed(
     assert log.texts == ["earlier", "new"]
 
 
-async def test_each_node_lets_its_stream_stall_for_a_client_with_a_pager(api, web):
+async def test_each_node_allows_its_log_stream_to_stall_for_a_slow_reader(api, web):
     with mock.patch.object(PlainStream, "allow_stalls") as allow_stalls:
         await read(api, "service=web")
     assert allow_stalls.call_count == 2
@@ -450,7 +452,7 @@ async def test_a_damaged_log_says_that_lines_are_missing(api, nodes, damage):
 
 
 @pytest.mark.parametrize("sent", ["abbbb", "ad"], ids=["repeats", "skips"])
-async def test_a_followed_log_has_each_line_once_whatever_a_rotation_does(api, nodes, sent):
+async def test_a_followed_log_has_each_line_once_across_a_rotation(api, nodes, sent):
     engine, task = nodes.one.engine, await nodes.one.start(service_id=await create(api))
     container = engine.of(task.task_id)
     file, lines = Path(container["LogPath"]), engine.lines

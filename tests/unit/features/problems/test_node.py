@@ -28,7 +28,9 @@ def finder_of(path, options, now, lost=()):
 @pytest.mark.parametrize(
     ("options", "sizes"), [({}, [3]), ({"max-size": "900000g"}, [3]), ({"max-size": "1k"}, [])]
 )
-async def test_a_log_is_measured_unless_its_limit_fits_its_disk(tmp_path, options, sizes):
+async def test_a_log_size_is_reported_unless_the_logs_limit_fits_on_its_disk(
+    tmp_path, options, sizes
+):
     (path := tmp_path / "log").write_text("abc")
     finder = finder_of(path, options, lambda: 1)
     assert [log.size for log in (await finder._findings(None, "m1")).logs] == sizes
@@ -44,7 +46,7 @@ async def test_an_old_log_that_suddenly_grows_is_measured_by_its_recent_growth(t
     assert [(log.size, log.age // SECOND) for log in recent] == [(500, 60), (500, 660), (0, 660)]
 
 
-async def test_a_node_reports_the_ages_of_its_kills_for_memory(tmp_path):
+async def test_a_node_reports_how_long_ago_its_tasks_were_oom_killed(tmp_path):
     assert (await finder_of(tmp_path, {}, lambda: 7)._findings(None, "m1")).memory_kills == {"t": 7}
 
 
@@ -59,7 +61,9 @@ async def test_a_node_reports_the_blobs_that_its_store_has_lost(tmp_path):
 
 
 @pytest.mark.parametrize(("level", "count"), [(formats.V0_3, 1), (formats.V0_4, 2)])
-async def test_an_older_manager_gets_no_kind_that_it_cannot_read(monkeypatch, level, count):
+async def test_an_older_manager_gets_no_problem_kind_that_it_cannot_decode(
+    monkeypatch, level, count
+):
     kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED)
     found = [ClusterProblem.of(kind, "a", "") for kind in kinds]
     monkeypatch.setattr(survey.NodeSurvey, "problems", mock.AsyncMock(return_value=found))

@@ -62,7 +62,9 @@ async def test_a_new_leader_keeps_a_full_disk_until_the_node_reports_room(autoju
     assert await surveyor(world, mock.AsyncMock(side_effect=Unavailable("no")))() == []
 
 
-async def test_a_route_without_a_proxy_follows_from_it_and_ends_only_when_served(autojump_clock):
+async def test_an_unserved_route_is_blamed_on_the_missing_proxy_and_listed_until_served(
+    autojump_clock,
+):
     world = routing_world()
     node = a_node("a")
     world.nodes(replace(node, description=replace(node.description, network_version=1)))
@@ -102,7 +104,9 @@ async def test_a_finding_stays_listed_while_its_node_does_not_answer(autojump_cl
     assert kinds == [[kind], [kind], []]
 
 
-async def test_a_node_without_its_python_is_not_advised_to_restart(autojump_clock):
+async def test_a_daemon_that_could_not_start_again_is_advised_to_upgrade_instead_of_restart(
+    autojump_clock,
+):
     world = World()
     world.nodes(a_node("a"))
     findings = mock.Mock(return_value=NodeFindings(restart_reason=RestartNeeded.CANNOT_START))
@@ -110,7 +114,9 @@ async def test_a_node_without_its_python_is_not_advised_to_restart(autojump_cloc
     assert problem.advice == "swarmlet upgrade"
 
 
-async def test_errors_from_the_time_without_a_task_are_no_problem_of_the_route(autojump_clock):
+async def test_errors_during_maintenance_or_without_a_task_do_not_mark_a_route_as_failing(
+    autojump_clock,
+):
     world = routing_world()
     world.service(routed("web", "shop.test"))
     world.pass_time(60)

@@ -84,7 +84,9 @@ async def test_a_download_breaks_off_when_its_session_ends(browser, monkeypatch)
         await browser.call("log", address="/services/web/logs")
 
 
-async def test_why_has_the_last_lines_of_the_failing_task_as_text(browser, api, backend, nodes):
+async def test_the_service_page_shows_the_escaped_last_log_lines_of_the_failing_task(
+    browser, api, backend, nodes
+):
     backend.works = False
     service = (await ask(api, "POST", "/services/create", service_body("shop"))).json["ID"]
     task = backend.start(backend.store.service(service), 1, nodes.one.id)

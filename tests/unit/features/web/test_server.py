@@ -165,7 +165,7 @@ async def test_a_view_follows_changes_and_reports_old_data(browser, api, backend
     assert message["stale"] == "no quorum"
 
 
-async def test_the_history_of_a_removed_service_leaves_an_open_tab(browser, api, ids):
+async def test_an_open_history_tab_shows_not_found_once_its_service_is_removed(browser, api, ids):
     await browser.log_in(VIEWER)
     async with browser.tab() as tab:
         await tab.view("/services/shop_web/history", "Env")
@@ -184,7 +184,7 @@ async def test_the_overview_counts_services_whose_tasks_do_not_run_yet(browser, 
         assert "1 service not ready yet" in await tab.view("/", "shop_web")
 
 
-async def test_all_is_not_called_well_before_the_leader_has_answered(browser, finder):
+async def test_the_overview_says_not_checked_yet_until_the_leader_has_answered(browser, finder):
     finder.answers = False
     await browser.log_in()
     async with browser.tab() as tab:
@@ -248,7 +248,7 @@ async def test_a_lost_quorum_is_the_first_heading_of_a_view(browser, finder, add
     assert all(text in heading for text in ("lost its quorum", "m2, m3", "start them"))
 
 
-async def test_users_text_stays_text(browser, api, finder):
+async def test_html_in_user_supplied_text_is_escaped(browser, api, finder):
     kind = ProblemKind.SERVICE_UNHEALTHY
     finder.problems = [problem(kind, MARKUP, service="shop_web", headline=MARKUP, advice=MARKUP)]
     body = service_body("shop")
@@ -314,7 +314,7 @@ async def test_a_rollback_that_is_confirmed_twice_happens_once(browser, backend,
     assert env == (f"PASSWORD=old-{VALUE}",)
 
 
-async def test_a_stack_is_not_rolled_back_after_a_change_that_the_dialog_lacks(
+async def test_a_stack_rollback_is_refused_if_the_stack_changed_after_the_dialog_opened(
     browser, api, backend, ids
 ):
     await browser.log_in()

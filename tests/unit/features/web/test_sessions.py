@@ -36,7 +36,7 @@ async def test_a_link_expires_after_a_minute(browser, backend):
     assert (await browser.call("login", code=code)).status == 403
 
 
-async def test_a_link_and_a_session_from_a_clock_far_ahead_end_with_its_correction(
+async def test_links_and_sessions_created_under_a_fast_clock_are_invalid_once_it_is_corrected(
     browser, backend
 ):
     backend._time += 100 * SESSION_LIFETIME
@@ -86,7 +86,7 @@ async def test_the_state_has_no_code_cookie_or_key(browser, backend):
         assert secret.rpartition(".")[2].encode() not in state
 
 
-async def test_the_code_of_an_unused_link_is_no_cookie(browser):
+async def test_a_login_code_is_not_accepted_as_a_session_cookie(browser):
     await browser.log_in()
     browser.key = (await browser.link()).json["Code"]
     browser.cookie = f"{browser.cookie.partition('=')[0]}={browser.key}"
@@ -176,7 +176,7 @@ async def test_many_links_neither_fill_the_state_nor_end_a_session(browser, back
     assert (await browser.call("session")).status == 200
 
 
-async def test_a_lagging_manager_does_not_call_an_unknown_session_ended(browser, backend):
+async def test_a_lagging_manager_answers_503_for_an_unknown_session(browser, backend):
     await browser.log_in()
     browser.cookie = browser.cookie.replace("=", "=x")
     backend.behind = "this manager is catching up"

@@ -43,7 +43,7 @@ _FORBIDDEN: Final = (
 
 
 class RouteClients(NamedTuple):
-    """The only clients of a route: ``names`` of services (None for all containers), and ranges."""
+    """The allowed clients of a route: services by name (None: all containers), and IP ranges."""
 
     route: str
     service_id: str
@@ -53,7 +53,7 @@ class RouteClients(NamedTuple):
 
 
 class ClosedRoute(NamedTuple):
-    """A route that the destinations of the service ``client`` leave out, and its counter's key."""
+    """A route that the policy of service ``client`` forbids it to call. ``key`` counts refusals."""
 
     route: str
     client: str
@@ -62,10 +62,10 @@ class ClosedRoute(NamedTuple):
 
 
 class ProxyAccess(NamedTuple):
-    """The limits of routes and of their clients, and the addresses of the nodes.
+    """The network policy rules that the proxy enforces, and the addresses of the nodes.
 
-    The containers of ``redirecting`` nodes use their own node's proxy, so only programs of these
-    nodes connect to ``own`` from there. Any container may be behind the addresses of ``others``.
+    ``own`` is this node. ``redirecting`` nodes send containers to their local proxy, so only host
+    processes connect from them. A connection from ``others`` may come from any container.
     """
 
     guarded: tuple[RouteClients, ...]
@@ -209,7 +209,7 @@ def access_files(access: ProxyAccess, clients: Mapping[str, str]) -> dict[str, l
 
 
 def tightened(old: ProxyAccess | None, new: ProxyAccess) -> tuple[set[str], set[str]]:
-    """The routes that have lost clients, and the names of the services that have lost routes."""
+    """The routes that now allow fewer clients, and the services newly denied a route."""
     before = {g.route: g for g in (old.guarded if old else ()) if g.is_enforced}
     routes = {
         g.route for g in new.guarded if g.is_enforced and _is_stricter(before.get(g.route), g)

@@ -227,7 +227,7 @@ backend next-{scheme}
 
 
 def _login_frontend(layout: ProxyLayout, host: ProxyHost) -> Iterator[str]:
-    """Where :data:`LOGIN_SCRIPT` sends its questions, so that they reach a task that serves."""
+    """The frontend that passes :data:`LOGIN_SCRIPT`'s auth requests to a serving login task."""
     yield f"frontend login\n  bind unix@{JAIL}/login.sock uid {host.uid} mode 600"
     client = "set-var(txn.client) req.hdr_ip(x-real-ip)"
     yield from _dispatch(("set-var(txn.route) req.hdr(x-swarmlet-login)", client), layout)
@@ -368,7 +368,7 @@ def _task_rules(route: PlannedRoute, backend: str) -> Iterator[str]:
 
 
 def _waiting_rules(route: PlannedRoute) -> Iterator[str]:
-    """Only the connection is repeated, to the virtual address. That wakes a sleeping service."""
+    """Rules that hold a request by retrying the virtual IP, which wakes a sleeping service."""
     yield f"  http-request deny deny_status 503 if {{ be_conn gt {MAX_WAITING} }}"
     yield f"  timeout connect {_WAIT_STEP}ms"
     yield f"  retries {(WAKE_WAIT if route.on_demand else TASK_WAIT) * 1000 // _WAIT_STEP}"

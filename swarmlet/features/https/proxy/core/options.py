@@ -51,7 +51,7 @@ def _literal(text: str) -> str:
 
 
 def _refuse(reason: str, *conditions: str, reply: str = "") -> Iterator[str]:
-    """Rules that answer a request if it meets any of the conditions, and note why for the log."""
+    """Rules that refuse a request if it meets any condition, and record the reason for the log."""
     status, text = REFUSALS[reason]
     yield f"http-request set-var(txn.why) str({reason}) if {' || '.join(conditions)}"
     page = "" if "content-type" in reply else f'content-type text/plain string "{text}\\n"'

@@ -41,10 +41,10 @@ _CREDENTIALS: Final = frozenset({"authorization", "cookie"})
 
 
 class PlannedRoute(NamedTuple):
-    """A route with all that HAProxy can change only by a reload.
+    """A route's settings that HAProxy can change only by a reload.
 
     ``name`` is that of its main backend: the service's ID and the route's position in the service.
-    A route without host names leads to a login service, for the proxy's own questions.
+    A route without host names is internal: it carries the proxy's auth requests to a login service.
     """
 
     name: str
@@ -65,7 +65,7 @@ class PlannedRoute(NamedTuple):
 
     @property
     def is_readable(self) -> bool:
-        """Whether this node understands all options. An unknown one may be a guard."""
+        """Whether this node understands all options. An unknown one may restrict access."""
         labels = self.record.labels
         known = (ROUTE_LABELS.get(name.removeprefix(PREFIX)) for name in labels)
         return all(label and not label.problem(labels) for label in known)
@@ -116,7 +116,7 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
 
 
 def _login_route(routes: list[PlannedRoute], port: int) -> PlannedRoute:
-    """The way to a port of a login service, past the options of its own routes."""
+    """An internal route to a login service's port, without the options of its public routes."""
     port = port or routes[0].record.port
     like = next((route for route in routes if route.record.port == port), routes[0])
     protocol = tuple(item for item in like.record.options if item[0] == PROTOCOL.name)

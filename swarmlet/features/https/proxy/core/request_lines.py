@@ -29,7 +29,7 @@ _REASONS: Final = {
 
 
 def describe_request(line: str, logged: Collection[str]) -> tuple[str, int, str] | None:
-    """The service, time and text of a request that is ``logged`` or that the proxy failed."""
+    """Parse a log line to service, time and text; None unless ``logged`` or a proxy error."""
     if (match := _LINE.match(line)) is None:
         return None
     status, end = match["status"], match["end"]

@@ -47,9 +47,9 @@ RowKey = tuple[str, str]
 
 
 class ProxyNames(NamedTuple):
-    """What the names of one HAProxy process stand for.
+    """Maps the backend and server names of one HAProxy process to routes and tasks.
 
-    ``tasks`` has the slots of services in a release; "" for one that never had a task.
+    ``tasks`` covers only services in a release; a server slot that never had a task maps to "".
     """
 
     pid: int
@@ -202,10 +202,10 @@ class RequestMeter:
     def _task_requests(
         self, backend: str, whole: _Counters, servers: Mapping[str, _Counters], names: ProxyNames
     ) -> Iterator[tuple[str, RequestCounts]]:
-        """The new requests of each task in a backend. An attempt that was repeated is no error.
+        """The new requests of each task in a backend. A retried attempt is not an error.
 
-        So an error must show in the rows of both the server and the backend. HAProxy updates
-        them one after the other, so one may show it a reading later.
+        So an error counts only if it is in both the server's and the backend's statistics. HAProxy
+        updates these one after the other, so one may show it a reading later.
         """
         if not servers:
             return
@@ -225,7 +225,7 @@ class RequestMeter:
     def _advance(
         self, key: RowKey, counters: _Counters, task_id: str = ""
     ) -> tuple[RequestCounts, int]:
-        """Advance a row. It starts anew if its requests since the last reading may be another's."""
+        """A row's counts since the last reading, or zero if they may belong to another task."""
         row = (
             _Row(_Counters(), task_id)
             if self._previous_rows is None

@@ -116,7 +116,7 @@ def _assign(
 
 
 def _sticky_entries(slots: Sequence[ServerSlot]) -> dict[str, str]:
-    """The slot for each hash of a client's address. The task in it is the same on all nodes."""
+    """Map each client hash bucket to a server slot. All nodes choose the same task for a bucket."""
     names = {slot.address: server_name(i) for i, slot in enumerate(slots) if slot.weight}
     backends = sorted(WeightedBackend(slot.address, slot.weight) for slot in slots if slot.weight)
     winners = rendezvous(backends, SLOTS)

@@ -88,7 +88,9 @@ def test_thumbprint_is_that_of_the_library():
 
 
 @pytest.mark.parametrize("retry_after", ["7200", "Tue, 01 Jan 2030 02:00:00 GMT"])
-def test_rate_limit_has_the_cas_wait_and_its_words_as_plain_text(server, retry_after):
+def test_a_rate_limit_error_has_the_retry_time_and_the_sanitized_message_of_the_ca(
+    server, retry_after
+):
     assert server.session.read_directory() == DATE_AT
     body = error("rateLimited", "too many\n\x1b[2Jorders" + "!" * 5000)
     server.replies["newOrder"] = 429, {"Retry-After": retry_after}, body
@@ -123,7 +125,7 @@ def test_only_a_verdict_of_the_ca_ends_an_order(server, reply, ends_order):
 
 
 @pytest.mark.parametrize("body", ["<html>", {"name": "a web site"}, [1]])
-def test_url_of_something_else_is_reported(server, body):
+def test_a_url_that_is_not_an_acme_directory_is_reported(server, body):
     server.replies["dir"] = 200, {}, body
     assert "/dir cannot be used" in problem_of(server.session.read_directory).message
 
@@ -174,7 +176,7 @@ def test_a_ca_without_renewal_info_is_not_told_of_the_replaced_certificate(serve
     assert server.session.renewal_window(CHAIN) == (None, 0)
 
 
-def test_bad_nonce_is_replaced_by_that_of_the_refusal_and_an_invalid_one_is_ignored(server):
+def test_a_bad_nonce_is_retried_with_the_nonce_of_the_error_and_invalid_nonces_are_ignored(server):
     server.session.read_directory()
     refusal = 400, {"Replay-Nonce": "ZnJlc2g"}, error("badNonce", "stale")
     server.replies["newOrder"] = [refusal, (201, PLACED[1] | {"Replay-Nonce": "x"}, {})]
@@ -189,7 +191,7 @@ def test_requests_name_the_software_and_the_language(server):
     assert ("python-requests/" in headers["User-Agent"], headers["Accept-Language"]) == (True, "en")
 
 
-def test_long_link_for_the_user_is_shown_whole(server):
+def test_a_long_link_in_an_error_of_the_ca_is_not_truncated(server):
     server.session.read_directory()
     page = f"https://ca.test/terms?jwt={'x' * 800}"
     server.replies["newOrder"] = 403, {}, error("userActionRequired", "agree") | {"instance": page}

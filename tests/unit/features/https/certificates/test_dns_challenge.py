@@ -80,7 +80,9 @@ async def test_a_renewal_or_a_new_setting_ends_a_run_of_lego_that_hangs(
     assert dns.status(WILDCARD).state == "ready"
 
 
-async def test_revoked_credential_is_a_warning_until_a_new_secret_is_named(dns, autojump_clock):
+async def test_a_revoked_dns_credential_causes_a_warning_until_a_new_secret_is_configured(
+    dns, autojump_clock
+):
     await dns.route(WILDCARD)
     await trio.sleep(100)
     first, dns.lego.token = dns.served(WILDCARD), "new"
@@ -141,7 +143,7 @@ async def failure(**variables):
     return raised.value.problem
 
 
-async def test_missing_program_is_named_with_the_way_out(install):
+async def test_missing_lego_is_reported_with_its_install_command(install):
     problem = await failure()
     assert ("apt-get install lego" in problem.message, problem.is_refusal) == (True, False)
 

@@ -77,7 +77,7 @@ async def test_order_waits_for_all_proxies_and_then_goes_on_without_a_failing_on
     await acme.wait_state("b.example.com")
 
 
-async def test_leader_that_was_replaced_places_no_order(acme, autojump_clock, monkeypatch):
+async def test_a_deposed_leader_places_no_order(acme, autojump_clock, monkeypatch):
     spend = certificate_orders.spend_budget
 
     async def barrier():
@@ -244,7 +244,9 @@ async def test_early_renewal_replaces_an_order_that_the_ca_never_finishes(acme, 
     assert len(acme.ca.orders) == 2
 
 
-async def test_next_attempt_is_not_announced_before_the_accounts_limit_ends(acme, autojump_clock):
+async def test_the_reported_next_attempt_waits_for_the_rate_limit_of_the_account(
+    acme, autojump_clock
+):
     acme.ca.problems["new_order"] = AcmeProblem("the CA says: no (caa)", is_refusal=True)
     await acme.route(HOST)
     await acme.wait_state(HOST, "failed")
@@ -254,7 +256,9 @@ async def test_next_attempt_is_not_announced_before_the_accounts_limit_ends(acme
     assert f"next attempt at {format_time(acme.issuers.paused_until)}" in acme.status(HOST).message
 
 
-async def test_renewal_window_decides_but_causes_no_loop(acme, autojump_clock):
+async def test_renewal_follows_the_window_of_the_ca_and_a_past_window_causes_no_order_loop(
+    acme, autojump_clock
+):
     await acme.route(HOST)
     acme.ca.window = acme.now() + 70 * DAY
     await trio.sleep(65 * DAYS)
@@ -277,7 +281,9 @@ async def test_renewal_uses_the_acme_server_clock_if_the_leader_clock_is_wrong(
     assert acme.ca.issued() == {HOST: count}
 
 
-async def test_renewal_that_failed_under_a_wrong_clock_is_forgotten(acme, autojump_clock):
+async def test_a_renewal_failure_under_a_wrong_clock_is_cleared_once_the_clock_is_corrected(
+    acme, autojump_clock
+):
     await acme.route(HOST)
     ready = await acme.wait_state(HOST)
     acme.ca.problems["read_directory"] = AcmeProblem("the CA's own certificate has expired")
@@ -290,7 +296,7 @@ async def test_renewal_that_failed_under_a_wrong_clock_is_forgotten(acme, autoju
 
 
 @pytest.mark.parametrize("message", [f"too many for {HOST}", "too many for this account"])
-async def test_limit_that_a_wrong_clock_dated_ends_with_its_correction(
+async def test_a_rate_limit_recorded_under_a_wrong_clock_ends_once_the_clock_is_corrected(
     acme, autojump_clock, message
 ):
     acme.ca.problems["read_directory"] = rate_limit(message, 48)
@@ -303,7 +309,7 @@ async def test_limit_that_a_wrong_clock_dated_ends_with_its_correction(
 
 
 @pytest.mark.parametrize("field", ["renew_at", "check_at"])
-async def test_times_of_a_certificate_that_a_wrong_clock_set_are_corrected(
+async def test_certificate_timestamps_that_a_wrong_clock_set_far_ahead_are_corrected(
     acme, autojump_clock, field
 ):
     await acme.route(HOST)
@@ -316,7 +322,7 @@ async def test_times_of_a_certificate_that_a_wrong_clock_set_are_corrected(
     assert getattr(acme.served(HOST), field) < acme.now() + 61 * DAY
 
 
-async def test_failed_validations_stay_below_the_limit_through_leaders_and_removals(
+async def test_failed_validations_stay_limited_across_leader_changes_and_route_removals(
     acme, autojump_clock, misdirection
 ):
     acme.ca.validates = lambda _: False
@@ -330,7 +336,7 @@ async def test_failed_validations_stay_below_the_limit_through_leaders_and_remov
     assert sum(f"{HOST} did not answer" in event for event in acme.events()) == 4
 
 
-async def test_misdirected_name_is_tried_rarely_and_ordered_once_it_points_here(
+async def test_a_host_that_points_elsewhere_is_rarely_ordered_until_it_points_to_the_cluster(
     acme, autojump_clock, misdirection
 ):
     acme.ca.validates, misdirection[0] = lambda _: False, f"{HOST} points to 192.0.2.9"
@@ -343,14 +349,18 @@ async def test_misdirected_name_is_tried_rarely_and_ordered_once_it_points_here(
     assert acme.status(HOST).state == "ready"
 
 
-async def test_wrong_check_of_the_leader_does_not_block_a_name(acme, autojump_clock, misdirection):
+async def test_a_host_is_still_ordered_if_the_leader_wrongly_finds_it_unreachable(
+    acme, autojump_clock, misdirection
+):
     acme.ca.validates, misdirection[0] = lambda _: len(acme.ca.orders) > 2, "no hairpin NAT"
     await acme.route(HOST)
     await trio.sleep(3 * HOURS)
     assert acme.status(HOST).state == "ready"
 
 
-async def test_limit_of_a_name_outlasts_leaders_removal_retry_and_settings(acme, autojump_clock):
+async def test_a_hosts_rate_limit_survives_leader_change_route_removal_retry_and_new_settings(
+    acme, autojump_clock
+):
     acme.ca.problems["new_order"] = rate_limit('too many certificates for "example.com"', 34)
     await acme.route(HOST)
     await acme.wait_state(HOST, "failed")
@@ -370,7 +380,7 @@ async def test_limit_of_a_name_outlasts_leaders_removal_retry_and_settings(acme,
     assert acme.status(HOST).state == "ready"
 
 
-async def test_limit_of_the_account_pauses_all_names_also_under_a_new_leader(acme, autojump_clock):
+async def test_an_account_rate_limit_pauses_all_hosts_even_under_a_new_leader(acme, autojump_clock):
     acme.ca.problems["new_order"] = rate_limit("too many new orders from this account", 2)
     await acme.route(HOST)
     await acme.wait_state(HOST, "failed")
@@ -385,7 +395,9 @@ async def test_limit_of_the_account_pauses_all_names_also_under_a_new_leader(acm
     assert len(acme.ca.issued()) == 2
 
 
-async def test_many_names_keep_to_the_budget_and_the_concurrency(acme, autojump_clock, monkeypatch):
+async def test_orders_for_many_hosts_respect_the_rate_and_concurrency_limits(
+    acme, autojump_clock, monkeypatch
+):
     monkeypatch.setattr(certificate_orders, "ORDER_BURST", 20)
     open_orders = []
     acme.ca.on_step = lambda _: open_orders.append(sum(not o.chain for o in acme.ca.orders))
@@ -400,7 +412,7 @@ async def test_many_names_keep_to_the_budget_and_the_concurrency(acme, autojump_
     assert min(b - a for a, b in itertools.pairwise(times)) > 39 * SECOND
 
 
-async def test_new_directory_replaces_certificates_and_the_way_back_needs_no_order(
+async def test_a_new_acme_directory_replaces_certificates_and_switching_back_needs_no_order(
     acme, autojump_clock
 ):
     await acme.route(HOST)
@@ -447,7 +459,9 @@ async def test_early_renewal_gives_one_new_certificate_and_key(acme, autojump_cl
     assert len(acme.ca.orders) == (2 if tls == "auto" else 0)
 
 
-async def test_stalled_leader_does_not_finalize_its_late_order(acme, autojump_clock, monkeypatch):
+async def test_a_stalled_former_leader_does_not_finalize_the_order_that_it_placed_late(
+    acme, autojump_clock, monkeypatch
+):
     new_order = orderer.CertificateOrderer._new_order
 
     async def stall_once(*arguments):

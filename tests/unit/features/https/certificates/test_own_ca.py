@@ -72,7 +72,9 @@ async def test_own_certificate_is_renewed_after_two_thirds(rig, autojump_clock):
 
 
 @pytest.mark.parametrize("years", [-30, 3])
-async def test_leader_with_a_wrong_clock_leaves_a_valid_certificate(rig, autojump_clock, years):
+async def test_a_certificate_signed_by_a_leader_with_a_wrong_clock_is_still_valid(
+    rig, autojump_clock, years
+):
     await rig.route(HOST)
     first = await rig.wait_state(HOST)
     rig.skew = years * 365 * DAY
@@ -82,7 +84,9 @@ async def test_leader_with_a_wrong_clock_leaves_a_valid_certificate(rig, autojum
     verify(rig.issuers.root.cert, rig.served(HOST).chain, HOST, rig.now())
 
 
-async def test_certificate_outlives_its_route_for_a_day_but_leaves_the_nodes(rig, autojump_clock):
+async def test_a_removed_routes_certificate_is_deleted_from_nodes_but_stored_for_a_day(
+    rig, autojump_clock
+):
     await rig.route(HOST)
     first = await rig.wait_state(HOST)
     await rig.remove()
@@ -109,7 +113,9 @@ async def test_joining_restarted_and_failing_nodes_get_the_certificates(rig, aut
     await eventually(lambda: rig.is_delivered("b.test") and not rig.leader.courier.errors())
 
 
-async def test_only_new_certificates_travel_also_under_a_new_leader(rig, autojump_clock):
+async def test_only_new_certificates_are_sent_to_nodes_even_after_a_leader_change(
+    rig, autojump_clock
+):
     await rig.route(HOST)
     await trio.sleep(5)
     rig.elect()
@@ -134,7 +140,9 @@ async def test_node_without_a_proxy_loses_its_keys_and_gets_no_new_ones(rig, aut
     assert not any(request.pems for request in rig.proxies["w2"].requests)
 
 
-async def test_secret_serves_until_another_replaces_it_and_is_in_use_meanwhile(rig, autojump_clock):
+async def test_a_certificate_secret_cannot_be_deleted_until_another_replaces_it(
+    rig, autojump_clock
+):
     await rig.secret("one", own_pem(rig, "*.example.com"))
     await rig.secret("two", own_pem(rig, HOST))
     await rig.route(HOST, tls="secret:one")
@@ -176,7 +184,7 @@ async def test_expiry_of_a_secret_is_announced_in_events_and_notes(rig, autojump
     assert rig.status(HOST).state == "failed"
 
 
-async def test_certificate_that_expired_by_a_wrong_clock_is_ready_after_its_correction(
+async def test_a_certificate_that_seemed_expired_is_ready_again_once_the_clock_is_corrected(
     rig, autojump_clock
 ):
     await rig.secret("site", own_pem(rig, HOST))

@@ -58,7 +58,9 @@ def cluster(nursery, tmp_path, monkeypatch):
     return start
 
 
-async def test_leaders_lost_after_each_request_and_commit_leave_one_order(cluster, monkeypatch):
+async def test_losing_the_leader_after_each_step_of_an_order_still_places_only_one_order(
+    cluster, monkeypatch
+):
     async with cluster() as (rig, pebble):
         token, losses = trio.lowlevel.current_trio_token(), []
 

@@ -53,7 +53,7 @@ def routed(hosts=HOST, **more):
     return spec(Labels=route_labels(hosts, tls="secret:site") | more)
 
 
-async def test_list_and_root_have_no_key(api, backend):
+async def test_the_certificate_list_and_the_root_endpoint_expose_no_private_key(api, backend):
     assert (await ask(api, "GET", f"{PATH}/root")).status == 404
     await store_failure(backend)
     listed, root = await ask(api, "GET", PATH), await ask(api, "GET", f"{PATH}/root")
@@ -77,7 +77,7 @@ async def test_renew_makes_the_certificate_due(api, backend):
 
 
 @pytest.mark.parametrize("verb", ["retry", "renew"])
-async def test_limit_of_the_ca_refuses_an_earlier_attempt(api, backend, verb):
+async def test_a_manual_attempt_is_refused_during_a_rate_limit_of_the_ca(api, backend, verb):
     await store_failure(backend, limit=HOUR)
     assert "accepts no order" in (await ask(api, "POST", f"{PATH}/{HOST}/{verb}")).message
 

@@ -76,7 +76,7 @@ async def test_new_routes_certificates_and_daemons_lose_no_request_and_cut_no_tu
     assert len(pids) == 10
 
 
-async def test_name_of_a_removed_service_is_served_until_its_new_owner_is_loaded(rig):
+async def test_a_host_name_moves_from_a_removed_service_to_a_new_one_without_failed_requests(rig):
     await rig.add_service("old", rig.route("shop.test"))
     await rig.settle()
     await rig.listen("new")
@@ -117,7 +117,7 @@ async def test_service_that_outgrows_its_slots_uses_all_its_tasks(rig):
     assert len({await rig.served_by("shop.test") for _ in range(36)}) == 12
 
 
-async def test_idle_client_of_a_replaced_process_reaches_the_present_tasks(rig):
+async def test_an_idle_connection_from_before_a_reload_reaches_the_current_tasks(rig):
     await rig.add_service("web", rig.route("shop.test"))
     await rig.certify("shop.test")
     await rig.settle()
@@ -181,7 +181,7 @@ async def test_proxy_that_dies_or_hangs_is_replaced(rig, monkeypatch, number):
     assert await rig.served_by("shop.test") == "web.1"
 
 
-async def test_https_returns_from_the_files_after_a_power_cut(rig):
+async def test_https_is_restored_from_saved_certificates_after_a_power_cut(rig):
     await rig.add_service("web", rig.route("shop.test", plain=False))
     await rig.certify("shop.test")
     await rig.settle()
@@ -226,7 +226,7 @@ async def test_a_failing_disk_stops_no_reload_and_no_restart(rig, fault):
         assert await rig.served_by("api.test", tls=True) == "api.1"
 
 
-async def test_a_proxy_that_began_on_a_disk_without_room_goes_on_when_there_is_room(rig):
+async def test_a_proxy_started_on_a_full_disk_reloads_without_loss_once_space_is_freed(rig):
     async with own_disk(rig) as disk:
         disk.fail("out of inodes")
         await rig.add_service("web", rig.route("shop.test"))
@@ -251,7 +251,9 @@ async def test_taken_port_is_reported_and_used_once_it_is_free(rig):
     assert not rig.controller.status().problem
 
 
-async def test_failed_reload_leaves_the_old_routes_and_their_tasks_current(rig, monkeypatch):
+async def test_after_a_failed_reload_the_old_routes_stay_and_still_get_task_updates(
+    rig, monkeypatch
+):
     await rig.add_service("web", rig.route("shop.test"))
     await rig.settle()
     monkeypatch.setattr(haproxy, "find_haproxy", lambda: None)

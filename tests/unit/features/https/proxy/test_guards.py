@@ -64,7 +64,7 @@ async def test_a_range_of_a_network_policy_matches_only_addresses_of_its_ip_vers
         assert await rig.served_by("all.test", **sent) == "all.1"
 
 
-async def test_password_admits_its_user_and_a_missing_secret_nobody(rig):
+async def test_basic_auth_admits_valid_users_and_nobody_if_its_secret_is_missing(rig):
     digests = password_digests("ann:pä ss:$1\r\nbob:x\n".encode(), "web")
     await rig.add_service(
         "web",
@@ -111,7 +111,7 @@ async def test_no_spelling_of_a_guarded_path_reaches_an_open_route(rig, guarded,
     assert "/admin" not in json.dumps(seen)
 
 
-async def test_guard_of_one_name_leaves_the_same_path_of_other_names_open(rig):
+async def test_an_allowlist_on_one_hosts_path_leaves_that_path_open_on_other_hosts(rig):
     await rig.add_service("web", rig.route("*.test"), rig.route("a.test", path="/x", allow=INSIDE))
     await rig.settle()
     assert await rig.served_by("b.test", "/x") == "web.1"
@@ -183,7 +183,7 @@ async def test_the_login_service_gets_no_forged_header_and_names_the_user(rig):
 
 
 @pytest.mark.parametrize("name", ["authorization", "cookie"])
-async def test_credential_that_the_login_service_replaces_still_reaches_the_guards(rig, name):
+async def test_the_login_service_gets_the_clients_credential_header_and_may_replace_it(rig, name):
     await add_login(rig)
     digests = password_digests(b"ann:x", "web")
     rig.set_service(
@@ -213,7 +213,7 @@ async def test_cookies_that_the_login_service_renews_reach_the_client_and_no_cac
     assert not {"set-cookie", "cache-control"} & (await rig.get("a.test")).headers.keys()
 
 
-async def test_sticky_login_service_is_asked_at_the_task_where_the_client_has_logged_in(rig):
+async def test_auth_requests_to_a_sticky_login_service_go_to_the_clients_own_task(rig):
     await rig.add_service("sso", rig.route("sso.test"), sticky=True)
     await rig.add_task("sso.2")
     await rig.add_service("web", rig.route("a.test", login="sso/"))
@@ -235,7 +235,7 @@ async def test_refusal_of_the_login_service_goes_to_the_client(rig):
     assert rig.received == ["sso.1"] * 2
 
 
-async def test_nobody_enters_while_the_login_service_cannot_be_asked(rig, monkeypatch):
+async def test_requests_get_503_while_the_login_service_is_unavailable(rig, monkeypatch):
     await add_login(rig)
     assert await rig.served_by("a.test", headers=[("status", "500")]) == 503
     for login in ("sso/crash", "gone/verify"):

@@ -55,7 +55,7 @@ async def test_tasks_that_speak_https_are_reached_with_any_certificate(rig):
     assert await rig.served_by("a.test") == "web.1"
 
 
-async def test_cookie_keeps_a_client_at_its_task_until_that_leaves(rig):
+async def test_a_sticky_cookie_pins_a_client_to_its_task_until_the_task_stops_serving(rig):
     await rig.add_service("web", rig.route("a.test", sticky_cookie="true"))
     await rig.settle()
     await rig.add_task("web.2")
@@ -119,7 +119,7 @@ async def test_maintenance_page_is_answered_as_written_without_any_task_and_is_n
     assert (counts.finished, counts.errors) == (1, 0)
 
 
-async def test_compressed_answer_that_its_task_cuts_is_an_error_for_the_client(rig):
+async def test_a_compressed_response_truncated_by_its_task_is_an_error_for_the_client(rig):
     await rig.add_service("web", rig.route("a.test", compress="true"))
     await rig.certify("a.test")
     await rig.settle()

@@ -48,7 +48,7 @@ async def test_the_proxys_own_errors_are_always_logged_and_other_requests_by_opt
     assert all(0 < stamp <= time.time_ns() for _, stamp, _ in rig.lines)
 
 
-async def test_all_requests_are_logged_also_those_while_no_daemon_ran(rig):
+async def test_requests_served_while_the_daemon_is_down_are_still_logged(rig):
     await rig.add_service("web", rig.route("a.test", log="true"))
     await rig.settle()
     earlier = rig.controller.haproxy

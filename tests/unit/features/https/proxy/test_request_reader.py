@@ -172,7 +172,9 @@ async def test_a_node_without_a_proxy_reports_no_requests(rig):
     assert all(report == RequestReport() for report in rig.reports)
 
 
-async def test_a_proxy_that_the_daemon_cannot_replace_has_unknown_requests(rig, monkeypatch):
+async def test_request_reports_are_marked_incomplete_while_the_daemon_cannot_reload_the_proxy(
+    rig, monkeypatch
+):
     await start_release(rig)
     monkeypatch.setattr(haproxy, "find_haproxy", lambda: None)
     rig.start_daemon()

@@ -212,7 +212,7 @@ async def test_large_upload_arrives(rig):
     assert b'"size": 20000000' in result.stdout
 
 
-async def test_answer_that_its_task_cuts_is_an_error_for_the_client(rig, nursery):
+async def test_a_response_truncated_by_its_task_is_an_error_for_the_client(rig, nursery):
     await rig.add_service("web", rig.route("shop.test", plain=False))
     await rig.certify("shop.test")
     await rig.settle()
@@ -223,7 +223,7 @@ async def test_answer_that_its_task_cuts_is_an_error_for_the_client(rig, nursery
     assert await curl.wait() != 0
 
 
-async def test_name_of_a_grpc_service_has_http2_with_every_haproxy(rig):
+async def test_the_host_name_of_a_grpc_service_negotiates_http2(rig):
     rig.set_service("rpc", rig.route("rpc.test", plain=False, h2c=True), stopped=True)
     await rig.certify("rpc.test")
     await rig.settle()
@@ -241,7 +241,9 @@ async def test_many_large_cookies_pass_both_ways_and_too_large_ones_get_431(rig)
     assert await rig.served_by("shop.test", headers=[("cookie", "x" * 70_000)]) == 431
 
 
-async def test_only_named_balancers_speak_the_proxy_protocol_and_their_clients_forge_nothing(rig):
+async def test_proxy_protocol_is_accepted_only_from_listed_balancers_and_overrides_forged_headers(
+    rig,
+):
     rig.set_peer(balancers=("127.0.0.9/32",), trusted_proxies=("127.0.0.9/32",))
     await rig.add_service("web", rig.route("shop.test"))
     await rig.certify("shop.test")
@@ -267,7 +269,7 @@ async def test_a_request_that_crashes_its_task_is_retried_only_once(rig):
     assert len(rig.received) == 2
 
 
-async def test_paths_and_header_values_stay_text(rig):
+async def test_special_characters_in_paths_and_header_values_are_matched_literally(rig):
     path, value = "/a'b\"c$HOME%25[x]{y}\\,;)(", 'a "b" #c $HOME \\ %[src] }'
     route = rig.route("shop.test", path=path, strip_path=True)
     await rig.add_service("web", route, release=2, canary_header=("X-Try", value))

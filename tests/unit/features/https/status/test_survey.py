@@ -75,7 +75,7 @@ def test_node_that_does_not_serve_is_named_with_its_reason(world, check, fault):
     assert fault in line
 
 
-def test_tasks_from_before_the_first_route_are_not_ready_without_a_network():
+def test_tasks_that_predate_the_first_route_and_have_no_network_are_not_ready():
     world = World()
     world.nodes(node("a", "10.0.0.1"), node("b", "10.0.0.2"))
     world.networks(a_network("ingress"))
@@ -117,7 +117,7 @@ def test_certificate_that_a_proxy_refuses_is_a_fault(world):
     assert survey(world, check)[0].problems == ("the proxy on a refuses its certificate: weak",)
 
 
-def test_firewall_that_only_may_refuse_clients_is_a_hint():
+def test_a_firewall_that_might_block_clients_gives_a_hint_and_not_a_problem():
     report = check_report("a", replace(SERVING, suspects=("ufw",)))
     assert (report.state, report.problem) == (ProxyState.RUNNING, "")
     assert (report.hint[:7], report.advice[:21]) == ("ufw may", "sudo ufw allow 80/tcp")
@@ -179,7 +179,7 @@ def test_guards_are_listed_and_a_node_that_cannot_serve_them_needs_an_upgrade(wo
         ({"password": "secret:users", "login": "name-web/"}, None),
     ],
 )
-def test_guard_that_cannot_be_checked_is_an_outage(world, guard, reason):
+def test_a_route_whose_authentication_cannot_work_is_reported_as_an_outage(world, guard, reason):
     for secret in (a_secret("key"), a_secret("users", data=b"ann:x")):
         world.do(PutSecret(secret=secret, expect=0))
     world.update(routed("web", SHOP, redirect_from="www.example.com", **guard))
@@ -207,6 +207,6 @@ def test_a_broken_login_service_is_an_outage_also_for_a_sleeping_service(
     assert problem.reason == f"nobody can enter: login service name-sso {reason}"
 
 
-def test_why_says_that_a_route_is_in_maintenance(world):
+def test_service_why_says_that_a_route_is_in_maintenance(world):
     world.update(routed("web", SHOP, redirect_from="www.example.com", maintenance="true"))
     assert dict(service_notes([survey(world)[0]], []))["route"].endswith("guarded by maintenance")

@@ -127,7 +127,7 @@ def test_only_requests_that_a_task_ended_without_an_answer_are_errors(proxy, rea
 
 
 @pytest.mark.parametrize("row", [BACKEND, "s0"])
-def test_a_request_that_fails_while_the_rows_are_written_is_an_error_of_its_task(proxy, row):
+def test_a_failure_seen_in_server_and_backend_stats_at_different_readings_counts_once(proxy, row):
     proxy.read(stot=1, still_active_in=row)
     reports = [proxy.read() for _ in range(4)]
     assert reports[-1].tasks["t1"] == RequestCounts(started=1, finished=1, errors=1)
