@@ -46,8 +46,8 @@ def watched_ports(rule: ServingRule, container: Container) -> frozenset[int]:
 class ServingJudge:
     """Decides whether one process serves. Times are seconds since it was first watched.
 
-    A process that has served stays in the balancers until two checks in a row have failed.
-    ``status`` is what the node last reported of the task.
+    A process that has served stays in the load balancers until two checks in a row have failed.
+    ``status`` is the task's last reported status.
     """
 
     def __init__(self, container: Container, status: TaskStatus | None, *, has_check: bool) -> None:
@@ -69,10 +69,10 @@ class ServingJudge:
         return not self._closed
 
     def see_ports(self, rule: ServingRule, seen: OpenPorts | None, *, runs: bool) -> None:
-        """Take in the open ports; None if they are unknown. ``runs``: the task is past its start.
+        """Record the open ports; None if unknown. ``runs``: the task has reached RUNNING.
 
         A running task needs only the ports at which it has listened before. So a new route with a
-        wrong port does not take it out of the balancers.
+        wrong port does not take it out of the load balancers.
         """
         watched = watched_ports(rule, self._container)
         if not watched:

@@ -40,7 +40,7 @@ class MainTask(NamedTuple):
         return None if self.halted or self.observed.state(self.task).ended else container
 
     def needs(self, sidecar: Assignment) -> bool:
-        """Whether the main task is ending but still runs, and this is its companion."""
+        """Whether ``sidecar`` is a companion and its main task is ending but still running."""
         container = self.observed.container
         if container is None or not container.running or self.halted:
             return False
@@ -49,7 +49,7 @@ class MainTask(NamedTuple):
 
 
 def has_lost_namespace(main: MainTask | None, container: Container, joined: Instant) -> bool:
-    """Whether the main process that a sidecar's container has joined is gone or unhealthy.
+    """Whether the main process whose network namespace a sidecar shares is gone or unhealthy.
 
     ``joined`` is the start time of that process; 0 if the record is lost.
     """
@@ -60,11 +60,11 @@ def has_lost_namespace(main: MainTask | None, container: Container, joined: Inst
 
 
 def may_start(task: Assignment, main: MainTask | None) -> bool:
-    """Whether a main task is far enough for its sidecar to start.
+    """Whether a sidecar may start, given the state of its main task.
 
-    A main task that can change its routes may be a VPN, so its sidecars wait until it is healthy.
-    The check of any other may need its sidecars, so they start when half of its retries are used,
-    and companions at once.
+    A main task that can change IP routes may be a VPN, so its sidecars wait until it is healthy.
+    Any other's health check may depend on its sidecars, so they start once the check has used half
+    of its retries. Companions start at once.
     """
     live = main.live_container if main else None
     if main is None or live is None or main.task.desired > TaskState.RUNNING:
@@ -118,10 +118,10 @@ def sidecar_step(
 
 
 def main_step(step: LifecycleStep, *, sidecars_run: bool, sidecars_exist: bool) -> LifecycleStep:
-    """A main task's step, delayed until its sidecars have stopped or are removed.
+    """Delay a main task's stop or removal until its sidecars have stopped or are removed.
 
-    A VPN that stops restores the direct route. Podman removes no container that others depend on.
-    ``sidecars_run`` does not count companions.
+    Sidecar traffic would bypass a stopped VPN, and Podman removes no container that others depend
+    on. ``sidecars_run`` does not count companions.
     """
     waits = sidecars_run if step.action is TaskAction.STOP else sidecars_exist
     is_ending = step.action in {TaskAction.STOP, TaskAction.REMOVE}

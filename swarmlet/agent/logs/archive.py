@@ -47,7 +47,7 @@ class _GapsFile(msgspec.Struct):
 
 
 class LogArchive:
-    """The archived logs by the IDs of their tasks, and the times of which logs were deleted.
+    """The archived logs by task ID, and the time spans of the deleted ones.
 
     ``has_container``: whether a task's log is still in the engine, so that no line is lost yet.
     """
@@ -251,7 +251,7 @@ class LogArchive:
 
 
 def _spans(record: ArchivedLog) -> list[tuple[bytes, bytes]]:
-    """The times in which a task wrote lines, those that its archived log lacks included."""
+    """The time spans in which a task wrote lines, including the gaps in its archived log."""
     spans = [(gap.first, gap.last) for gap in record.gaps]
     return [*spans, (record.first, record.last)] if record.lines else spans
 

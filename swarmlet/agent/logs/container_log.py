@@ -40,7 +40,7 @@ _FILE_START: Final = 32 * 1024
 
 
 class _RotatedError(Exception):
-    """A followed log has a new file, so its stream is given up for a read of all files.
+    """A followed log was rotated, so the stream is abandoned and all files are read instead.
 
     Docker 20.10 sends the start of a new file twice, and every version skips whole files.
     """
@@ -145,7 +145,7 @@ class ContainerLog:
         return gaps
 
     async def _rotation_gap(self) -> LogGap | None:
-        """The time before the log's first line, if the engine may have dropped lines."""
+        """The gap before the log's first line, if the engine may have rotated lines away."""
         rotation, details = self._rotation, self._inspected
         if rotation is None:
             return None
@@ -193,7 +193,7 @@ class _StoredLine(msgspec.Struct, gc=False):
 
 
 def _time_of_damage(paths: list[str]) -> str | None:
-    """The time of the line before the first damaged one, where Docker stops without a word."""
+    """The timestamp of the line before the first corrupt one, where Docker silently stops."""
     decode, time = msgspec.json.Decoder(_StoredLine).decode, ""
     for path in paths:
         with suppress(OSError), Path(path).open("rb") as file:

@@ -143,7 +143,7 @@ class LogFileWriter:
         return self._file
 
     def _close_hole(self) -> None:
-        """Move the blocks that are kept over those that were dropped."""
+        """Compact the file: move the remaining blocks into the space of the dropped ones."""
         file = self._open()
         shift = self._blocks[0][0].offset - _BLOCK_HEADER.size - len(SIGNATURE)
         for block, _ in self._blocks if shift else ():

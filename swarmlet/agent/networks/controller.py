@@ -136,7 +136,7 @@ SWEEP_TIMEOUT: Final = Seconds(10.0)
 
 
 class RecordFollower(Protocol):
-    """A program that sends requests to tasks, and so must follow the records as the kernel does."""
+    """A program that sends requests to tasks (the HTTP proxy), and so needs forwarding updates."""
 
     def set_tables(self, tables: ForwardingTables) -> None: ...
 

@@ -72,7 +72,7 @@ async def check_networking(
 
 
 def session_problem(disconnected_for: float) -> str:
-    """Why this node gets no changes of its records, or ""."""
+    """A warning if this node has had no leader for a while, and so gets no updates; else ""."""
     if disconnected_for < SESSION_GRACE:
         return ""
     return (

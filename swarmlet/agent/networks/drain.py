@@ -86,7 +86,7 @@ def falls_asleep(tables: ForwardingTables, task: Assignment) -> bool:
 
 
 class RoutedServices:
-    """The services whose tasks may have requests of a proxy: they have a route, or just had one."""
+    """The services whose tasks may be handling proxied requests: they have or just had a route."""
 
     def __init__(self) -> None:
         self._services: Mapping[str, ServiceRecord] = {}

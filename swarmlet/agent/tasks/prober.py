@@ -87,7 +87,7 @@ class HealthChecker:
         )
 
     def _probe_of(self, container: Container) -> "_CheckedContainer | None":
-        """The checks of the process that a container runs now."""
+        """The health check state of a container's current process; None if it has none."""
         probe = self._probes.get(container.id)
         is_same = probe and container.running and container.started_at == probe.container.started_at
         return probe if is_same else None

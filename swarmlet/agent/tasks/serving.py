@@ -133,7 +133,7 @@ class ServingWatcher:
 
 
 def _needs_watching(handle: TaskHandle, container: Container) -> bool:
-    """Whether a process runs and is to stay, and its task has a port or a check."""
+    """Whether a task has a port or readiness check to watch, and runs without being stopped."""
     task = handle.task
     if task.serving is None or task.desired > TaskState.RUNNING or not handle.runs(container):
         return False
@@ -170,7 +170,7 @@ def open_ports(container: Container) -> OpenPorts | None:
 
 
 async def _connect(address: str, port: int) -> trio.SocketStream:
-    """Open a connection that sleep, autoscaling and releases do not take for a client's."""
+    """Open a connection, marked so that sleep, autoscaling and releases count it as no client."""
     sock = trio.socket.socket()
     try:
         with suppress(PermissionError):

@@ -293,7 +293,7 @@ class TaskHandles:
 
 
 def _has_lost_member(sidecars: Collection[TaskHandle]) -> bool:
-    """Whether a sidecar is down, and no manager has reacted to that."""
+    """Whether a sidecar that has served is down, while its desired state is still running."""
     for handle in sidecars:
         task, status = handle.task, handle.observed.status
         is_wanted = task.desired is TaskState.RUNNING and handle.has_served

@@ -189,7 +189,7 @@ class Worker:
         }
 
     async def alive(self) -> tuple[str, ...]:
-        """The IDs of the tasks that have a process, also of those that are missing on the disk.
+        """The IDs of the tasks that have a process, including orphans missing from the task file.
 
         Waits for the first resync with the engine.
         """

@@ -56,7 +56,7 @@ async def test_the_viewer_socket_replaces_a_socket_with_all_rights(sockets, moun
     assert sockets.directory.stat().st_mode & 0o777 == 0o700
 
 
-async def test_a_task_without_the_label_costs_no_file(sockets):
+async def test_a_task_without_the_label_gets_no_viewer_socket(sockets):
     task = assignment(task_spec((DOCKER_SOCKET, DOCKER_SOCKET), label="false"))
     assert await sockets.provide(task) is task
     assert not sockets.directory.exists()
@@ -76,7 +76,7 @@ def test_a_mounted_folder_with_a_socket_gets_a_warning():
 
 
 @pytest.mark.parametrize(("version", "reason"), [(0, FilterReason.VIEWER_SOCKET), (1, None)])
-def test_a_node_with_an_older_version_gets_no_such_task(version, reason):
+def test_a_task_with_a_viewer_socket_is_not_scheduled_on_an_older_node(version, reason):
     node = a_node("w1")
     node = replace(node, description=replace(node.description, network_version=version))
     task = Task(

@@ -43,13 +43,13 @@ def test_a_task_must_listen_at_routed_ports_and_at_declared_ports_of_its_predece
     assert look(new_judge(), rule=rule).unready == unready
 
 
-def test_a_quick_start_reports_no_reason_and_only_declared_ports():
+def test_a_starting_task_reports_nothing_at_first_and_then_only_its_declared_ports():
     judge = new_judge()
     assert look(judge, now=0) is None
     assert look(judge, 80, 1234, now=0) == Serving((80,))
 
 
-def test_a_listener_at_a_loopback_address_does_not_count_and_is_named():
+def test_a_loopback_listener_leaves_a_task_unready_with_advice_to_listen_on_all_addresses():
     assert "let it listen at 0.0.0.0" in look(new_judge(), local=(80,)).unready
 
 

@@ -63,7 +63,9 @@ def step(main_task, state, *, labels=None, joined=STARTED_AT, **fields):
     ],
 )
 @pytest.mark.parametrize("state", ["created", "exited"])
-def test_sidecar_starts_only_when_its_main_task_is_far_enough(main_task, condition, starts, state):
+def test_a_sidecar_starts_only_when_its_main_task_meets_the_start_condition(
+    main_task, condition, starts, state
+):
     labels = {START.name: condition} if condition else {}
     decided = step(main_task, state, labels=labels, joined=1)
     assert decided.action is (TaskAction.START if starts else TaskAction.WAIT)

@@ -164,7 +164,7 @@ async def test_logs_expire_and_their_times_are_recorded_across_a_restart(machine
 
 
 @pytest.mark.parametrize(("ahead_at_end", "ahead_later"), [(0, 365), (365, 0)])
-async def test_a_log_is_kept_for_its_retention_whatever_the_clock_does(
+async def test_log_retention_is_not_affected_by_clock_jumps(
     tmp_path, nursery, autojump_clock, monkeypatch, ahead_at_end, ahead_later
 ):
     day, days_ahead = 86_400, ahead_at_end
@@ -195,7 +195,7 @@ async def test_a_retention_of_zero_deletes_logs_and_reads_no_more(node):
     assert losses(node) == {("web", GapReason.NOT_KEPT), ("db", GapReason.NOT_KEPT)}
 
 
-async def test_logs_give_way_on_a_nearly_full_disk(node, monkeypatch):
+async def test_archived_logs_are_deleted_when_the_disk_is_nearly_full(node, monkeypatch):
     await node.run_and_remove("old", (1, "one"))
     monkeypatch.setattr(os, "statvfs", lambda _: os.statvfs_result((1, 1, 1000, 99, 99, *[0] * 5)))
     task = await node.run_and_remove("new", (2, "two"))
@@ -204,7 +204,7 @@ async def test_logs_give_way_on_a_nearly_full_disk(node, monkeypatch):
     assert losses(node) == {("old", GapReason.DISK_FULL), ("new", GapReason.DISK_FULL)}
 
 
-async def test_a_flood_on_a_small_disk_keeps_its_end_and_the_logs_of_others(node, monkeypatch):
+async def test_a_huge_log_on_a_small_disk_keeps_its_tail_and_evicts_no_other_log(node, monkeypatch):
     def statvfs(_):
         free = 1024 * KIB - sum(path.stat().st_size for path in node.directory.glob("logs/*"))
         return os.statvfs_result((1, 1, 1024 * KIB, free, free, *[0] * 5))
@@ -234,7 +234,7 @@ def log_config(node, task):
     return node.engine.of(task.task_id)["HostConfig"]["LogConfig"]
 
 
-async def test_tasks_get_a_rotation_after_one_probe_of_the_engine(node):
+async def test_tasks_get_default_log_rotation_and_the_engine_is_probed_only_once(node):
     tasks = [await node.start(slot=slot) for slot in (1, 2)]
     expected = {"Type": "json-file", "Config": {"max-size": "10485760", "max-file": "5"}}
     assert [log_config(node, task) for task in tasks] == [expected] * 2

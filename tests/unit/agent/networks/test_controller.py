@@ -598,7 +598,7 @@ async def test_a_node_with_a_full_disk_removes_deleted_networks(node, monkeypatc
         await eventually(lambda: not node.engine.networks)
 
 
-async def test_a_network_check_names_a_full_disk_until_the_records_are_on_it(
+async def test_a_network_check_reports_a_full_disk_until_the_records_are_saved(
     fake, directory, monkeypatch
 ):
     monkeypatch.setattr(controller, "TRY_AGAIN", 0.01)
@@ -842,7 +842,7 @@ async def test_only_a_task_that_scales_to_zero_waits_for_idle_connections(
         ("10.9.1.77", (), 0),
     ],
 )
-async def test_routed_task_waits_for_the_silent_connections_of_proxies(
+async def test_draining_a_routed_task_waits_for_idle_connections_from_proxies(
     node, autojump_clock, client, others, seconds
 ):
     assignment = stopping(node)

@@ -76,7 +76,7 @@ def test_a_partial_probe_round_keeps_the_state_of_other_peers():
         pytest.param({2}, {}, {"weight": 0}, {"api2", "api3"}, id="no-weight"),
     ],
 )
-def test_probes_never_take_the_last_backends_of_a_service(silent, peer, task, expected):
+def test_failed_probes_never_remove_the_last_backends_of_a_service(silent, peer, task, expected):
     peers = {f"n{n}": PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2, 3)}
     tasks = {
         name: TaskRecord(id=name, service_id=name[:-1], name=name, node=int(name[-1]), serving=True)

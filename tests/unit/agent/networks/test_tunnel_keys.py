@@ -265,7 +265,7 @@ async def test_a_key_rotation_announces_the_new_key_then_uses_it_then_deletes_th
     assert [keys.lane for keys in rig.announced if keys] == [0, 0, 1, 1]
 
 
-async def test_a_rotation_waits_for_a_full_disk_and_says_so(
+async def test_a_full_disk_delays_a_key_rotation_and_is_reported(
     rig, nursery, autojump_clock, monkeypatch
 ):
     """After a boot, the node could not use a key that it has announced."""

@@ -437,7 +437,9 @@ async def test_the_agent_runs_no_early_check_without_need(
     assert not agents_check.called
 
 
-async def test_the_agents_early_checks_end_once_the_engines_passes(agents_check, rig, fake):
+async def test_the_agents_early_health_checks_stop_once_the_engine_reports_healthy(
+    agents_check, rig, fake
+):
     assignment = task(healthcheck=EARLY)
     rig.assign(assignment)
     await eventually(lambda: agents_check.called)
@@ -587,7 +589,7 @@ async def test_a_task_is_on_disk_before_its_container_starts(rig, fake, director
     assert disk.writes - before < len(tasks)
 
 
-async def test_a_disk_that_hangs_keeps_no_task_from_running(rig, disk, monkeypatch):
+async def test_a_task_starts_even_if_the_disk_hangs(rig, disk, monkeypatch):
     monkeypatch.setattr(store, "PERSIST_TIMEOUT", 0.02)
     assignment = task()
     with disk.closed():
