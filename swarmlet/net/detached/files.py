@@ -70,7 +70,7 @@ class WatchedFile:
         return fallback.locate(self.path).read_bytes()
 
     def exists(self) -> bool:
-        """Whether the file exists, also while it returns from memory to its disk."""
+        """Whether the file exists in memory or on disk, even while it moves back to the disk."""
         return fallback.locate(self.path).exists() or self.path.exists()
 
 

@@ -87,7 +87,7 @@ async def _run(options: argparse.Namespace) -> int:
 
 
 def _take_over(record: Path, version: str) -> process.PidFile:
-    """Write the pid file, and end the former resolver: an older one sees no file in memory."""
+    """Write the pid file, and stop the old resolver: old versions miss a pid file in memory."""
     predecessor = read_record(record)
     own_record = process.PidFile(record, version)
     if predecessor is not None:

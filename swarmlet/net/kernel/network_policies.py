@@ -34,7 +34,7 @@ _ROUND: Final = 1.0
 async def concerned_ends(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
 ) -> list[ConnectionTuple]:
-    """The ends of the connections that changed policies may forbid. Raises ForwardingFailed."""
+    """The TCP endpoints of connections that a policy change may forbid. Raises ForwardingFailed."""
     if new.policies is None or (old.policies and old.policies.chains is new.policies.chains):
         return []
     members = new.policies.members
@@ -51,7 +51,7 @@ async def concerned_ends(
 
 
 async def end_forbidden(commands: CommandRunner, ends: list[ConnectionTuple]) -> None:
-    """Make these ends send a packet, at which the rules reset them if they are forbidden."""
+    """Probe these TCP endpoints, so that the rules see a packet and reset forbidden connections."""
     for _ in range(2):
         await probe_clients(commands, ends)
         await trio.sleep(_ROUND)
@@ -85,7 +85,7 @@ _SEAL_COMMANDS: Final = (
 
 
 async def seal(commands: CommandRunner, old: ForwardingPlan | None, new: ForwardingPlan) -> str:
-    """Give new bridge ports a filter that outlasts ``nft flush ruleset``, and then passes nothing.
+    """Add a tc filter to new bridge ports that blocks their traffic after ``nft flush ruleset``.
 
     Returns a failure's message, or "". After a failure ``old`` is None, so all ports are retried.
     """
@@ -163,7 +163,7 @@ def _samples(elements: list[Any]) -> Iterator[tuple[str, str, int]]:
 
 
 def of_service(totals: RefusalTotals, plan: ForwardingPlan, service_id: str) -> list[RefusalCount]:
-    """The counts of a service's present policy."""
+    """The refusal counts of a service's current network policy."""
     service = plan.tables.services.get(service_id)
     sides = {counter_name(service, side): side for side in PolicySide} if service else {}
     return [

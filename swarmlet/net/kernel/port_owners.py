@@ -38,7 +38,7 @@ class PortOwners:
         ports: Mapping[str, BridgePort],
         namespaces: Iterable[tuple[int, Mapping[str, PortOwner]]],
     ) -> bool:
-        """Match bridge ports to containers by network namespace; return whether one is new."""
+        """Match bridge ports to containers by network namespace; return whether any is new."""
         owner_by_link = {
             (number, bridge): owner
             for number, owners in namespaces

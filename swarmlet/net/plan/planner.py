@@ -274,7 +274,7 @@ _MARK: Final = NftChain(
 
 
 def entry_marks(topology: Topology) -> NftTable:
-    """The map and the chain that set the marks of version 0.2; empty once all nodes are upgraded.
+    """The nft map and chain for version 0.2's connection marks; empty once all are upgraded.
 
     A node that is still joining has no hostname, and has not reported its version yet.
     """

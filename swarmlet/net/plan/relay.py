@@ -27,7 +27,7 @@ class RelayPort(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def target(self) -> tuple[str, int]:
-        """The IPv4 address and port that the relay connects to, where the kernel balances."""
+        """The IPv4 address and port that the relay connects to; the kernel load-balances it."""
         return RELAY_TARGET, self.port
 
     def __str__(self) -> str:
@@ -60,7 +60,7 @@ def unlimited_ports(tables: ForwardingTables) -> dict[RelayPort, str]:
 
 
 def _ipv6_ranges(service: ServiceRecord, port: PublishedPort) -> tuple[str, ...] | None:
-    """The clients that a port and its policy allow. The relay resets the connections of others."""
+    """The IPv6 ranges that a port and its policy allow; None for all. The relay resets the rest."""
     allowed = None if port.allowed is None else tuple(text for text in port.allowed if ":" in text)
     policy = service.policy
     if not policy or policy.sources is None or policy.counts_only or port.protocol != "tcp":

@@ -37,7 +37,7 @@ class NftType(enum.StrEnum):
 
 
 class SetOption(enum.StrEnum):
-    """An option of a set. Rules fill a dynamic set: fully, as a sample, or for a second."""
+    """An option of an nft set. Rules fill the dynamic ones: unbounded, up to 256, or for 1 s."""
 
     INTERVAL = "flags interval"
     DYNAMIC = "flags dynamic"

@@ -157,7 +157,7 @@ def _tunnels(topology: Topology, own_tunnel: LocalTunnel) -> Iterator[tuple[str,
 
 
 def lanes_across_nat(topology: Topology) -> list[str]:
-    """The addresses inside the tunnels of peers, where one of the two ends is behind NAT."""
+    """The peers' inner WireGuard addresses, for tunnels with at least one end behind NAT."""
     return [
         node_address(n, kind)
         for n, peer in topology.keyed.items()

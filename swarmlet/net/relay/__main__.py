@@ -47,7 +47,7 @@ class RelayProcess:
         self._socket_file = table.parent / control.SOCKET
 
     def start(self, record: Path) -> None:
-        """Take the sockets of a running relay, and open the others."""
+        """Take over the sockets of any running relay, and open the remaining ones."""
         if predecessor := files.read_record(record):
             self._take_over(predecessor.pid)
         self._read_table()

@@ -1,4 +1,4 @@
-"""How the daemon and a successor talk to the relay: a table of ports, and a control socket."""
+"""The relay's interface to the daemon and to its successor: port table and control socket."""
 
 import socket
 from typing import Final

@@ -280,7 +280,7 @@ async def test_a_failed_kernel_change_is_retried_until_it_succeeds(
 
 
 @pytest.mark.parametrize("policy", [None, NetworkPolicy(sources=())])
-async def test_rules_that_cannot_be_applied_leave_policies_unenforced(
+async def test_a_failure_to_apply_rules_is_reported_as_a_policy_problem(
     rig, nursery, autojump_clock, policy
 ):
     rig.nft.refuse, plain = lambda _: True, tables()

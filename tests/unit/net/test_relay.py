@@ -194,7 +194,7 @@ async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task
             pass
 
 
-async def test_the_relay_reports_another_programs_port_and_leaves_it_free_for_a_restart(
+async def test_the_relay_reports_a_port_used_by_another_program_and_does_not_take_it_later(
     directory, task, port
 ):
     other = socket.create_server(("::1", port), family=socket.AF_INET6, reuse_port=True)

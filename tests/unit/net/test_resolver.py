@@ -424,7 +424,7 @@ async def test_publish_times_out_if_the_resolver_cannot_start(
         assert trio.current_time() < 60
 
 
-async def test_names_follow_the_cluster_whatever_is_wrong_with_the_disk(tmp_path):
+async def test_dns_updates_reach_the_resolver_despite_disk_faults(tmp_path):
     port, counts = dns_lab.free_port(), itertools.count(2)
 
     async def follows() -> None:
@@ -450,7 +450,7 @@ async def test_names_follow_the_cluster_whatever_is_wrong_with_the_disk(tmp_path
                 await supervisor.stop()
 
 
-async def test_a_resolver_is_told_of_a_table_in_memory(tmp_path, monkeypatch):
+async def test_the_resolver_is_signalled_when_its_table_is_written_to_memory(tmp_path, monkeypatch):
     """Otherwise it would find the table only at its next check, seconds later."""
     monkeypatch.setattr(fallback, "MEMORY", tmp_path / "memory")
     (tmp_path / TABLE).mkdir()
@@ -463,7 +463,9 @@ async def test_a_resolver_is_told_of_a_table_in_memory(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("fault", ["full", "read-only"])
-def test_a_new_resolver_ends_one_that_sees_no_pid_file_in_memory(tmp_path, fault):
+def test_a_new_resolver_stops_the_old_one_if_the_pid_file_cannot_be_written_to_disk(
+    tmp_path, fault
+):
     """Releases up to 0.3 read the disk only, and remove their pid file there if they can."""
     record = tmp_path / RECORD
     with small_disk(tmp_path) as disk, subprocess.Popen(["cat"], stdin=subprocess.PIPE) as old:
@@ -479,7 +481,7 @@ def test_a_new_resolver_ends_one_that_sees_no_pid_file_in_memory(tmp_path, fault
         assert pid_file.is_owned()
 
 
-async def test_a_table_that_does_not_reach_the_resolver_is_a_problem_until_it_does(
+async def test_a_missing_unwritable_or_corrupt_name_table_is_reported_until_it_is_repaired(
     directory, monkeypatch
 ):
     monkeypatch.setattr(fallback, "MEMORY", Path(os.devnull))

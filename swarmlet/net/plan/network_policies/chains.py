@@ -82,7 +82,7 @@ class PolicyChains(NamedTuple):
 
 
 class _Entrance(NamedTuple):
-    """A port of the nodes that leads to a service, and the match for the nodes that have it."""
+    """A service's published port. ``where`` is the nft match for the nodes that publish it."""
 
     service: ServiceRecord
     port: PublishedPort
@@ -186,7 +186,7 @@ class ChainBuilder:
         yield self._refusal(service, PolicySide.TO)
 
     def _containers(self, field: str, rules: Iterable[PolicyRule]) -> Iterator[tuple[str, Party]]:
-        """The groups of containers that these rules tell apart, each with its match."""
+        """An nft match and its party for any container, then for each service in the rules."""
         yield f"{field} @overlay", UNNAMED
         for name in dict.fromkeys(r.name for r in rules if r.peer is PolicyPeer.SERVICE):
             yield f"{field} {self._set_of(name)}", Party(PartyKind.CONTAINER, name)
@@ -225,7 +225,7 @@ class ChainBuilder:
     # --- clients --------------------------------------------------------------------------------
 
     def _trusted_clients(self) -> Iterator[str]:
-        """Rules for programs of nodes, and for clients that only their own node can identify."""
+        """Rules that admit nodes' own processes, and clients that only their node can identify."""
         from_enforcer = f"ct original zone != {_literal((0, *self._inputs.older))}"
         yield f"{from_enforcer} {_CLIENT} {NODE_POOL} return"
         yield f"{from_enforcer} {_FROM_CONTAINER} {_CLIENT} . ct reply ip saddr != @pairs return"
@@ -262,7 +262,7 @@ class ChainBuilder:
     # --- routes ---------------------------------------------------------------------------------
 
     def _add_proxy(self) -> None:
-        """Add the chains that lead containers to this node's proxy, which can tell them apart."""
+        """Add the chains that redirect containers to the local proxy, which can identify them."""
         guarded = [s for s in self._routed if s.policy and s.policy.sources is not None]
         limited = [s for s in self._inputs.services if s.policy and s.policy.destinations]
         published = {e.port.published for e in self._entrances if e.port.protocol == "tcp"}
@@ -326,7 +326,7 @@ def _literal(items: Iterable[object]) -> str:
 
 
 def _at_port(rules: Sequence[PolicyRule], port: PublishedPort | None) -> Sequence[PolicyRule]:
-    """The rules that allow the target of a published port, without their own ports."""
+    """The rules that allow a published port's target port, with their port lists removed."""
     if port is None:
         return rules
     return [PolicyRule(r.peer, r.name) for r in rules if r.has_port(port.protocol, port.target)]

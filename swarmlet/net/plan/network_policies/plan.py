@@ -38,9 +38,9 @@ _SEAL: Final = replace(
 
 
 class PolicyMember(NamedTuple):
-    """A service's addresses: all of them, the virtual ones included, and those on this node.
+    """A service's addresses, virtual IPs included, and the ``local`` ones on this node.
 
-    ``part`` is the plan that they were taken from.
+    ``part`` is the service's forwarding plan, from which they were taken.
     """
 
     part: ServicePlan
@@ -108,7 +108,7 @@ def _updated(
     old: Mapping[str, PolicyMember],
     new: Mapping[str, PolicyMember],
 ) -> dict[str, NftSet]:
-    """The sets of tasks' addresses, after the members ``old`` have become ``new``."""
+    """The nft sets of task addresses, updated from the members ``old`` to ``new``."""
     changed = [ident for ident in old.keys() | new.keys() if old.get(ident) is not new.get(ident)]
     previous, current = (_elements(rules, members, sorted(changed)) for members in (old, new))
     return sets | {

@@ -76,7 +76,9 @@ def sysctl(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(("value", "is_planned"), [("60", False), ("3600", True), ("86400", True)])
-def test_a_longer_timeout_of_the_operator_counts_as_planned(tmp_path, sysctl, value, is_planned):
+def test_a_sysctl_timeout_above_the_planned_minimum_is_not_drift(
+    tmp_path, sysctl, value, is_planned
+):
     sysctl.write_text(value)
     read = Kernel(FailingRunner(GONE), tmp_path).read_sysctls([CLOSE_WAIT])
     assert (read.items() <= host_sysctls().items()) == is_planned

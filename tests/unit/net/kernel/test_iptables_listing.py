@@ -37,7 +37,9 @@ ALLOW = "-p tcp -m tcp --dport 443 -j ACCEPT"
         (["-j NFQUEUE --queue-num 1", ALLOW], "unknown"),
     ],
 )
-def test_port_is_open_or_closed_only_if_the_rules_decide_it(rules, verdict):
+def test_a_port_is_reported_as_open_closed_or_unknown_according_to_the_iptables_rules(
+    rules, verdict
+):
     ruleset, packets = FirewallRuleset(b'{"nftables": []}'), [client_packet(443, "eth0")]
     ruleset.use_iptables(UFW + "".join(f"-A ufw-user-input {rule}\n" for rule in rules))
     found = bool(ruleset.blocking_chains(packets)), ruleset.suspect_chains(packets)

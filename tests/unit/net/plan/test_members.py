@@ -55,11 +55,11 @@ def reached(request):
 
 
 @pytest.mark.parametrize("node", [1, 2])
-def test_the_name_leads_to_a_member_that_does_not_serve(reached, node):
+def test_the_service_name_reaches_a_member_even_if_it_does_not_serve(reached, node):
     assert reached(member(OLD, node=node)) == {OLD}
 
 
-def test_the_name_prefers_a_serving_task_to_its_starting_successor(reached):
+def test_the_service_name_prefers_a_serving_task_to_its_starting_successor(reached):
     assert reached(member(OLD, serving=True), member(NEW)) == {OLD}
 
 
