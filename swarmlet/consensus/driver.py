@@ -449,8 +449,8 @@ class SyncObjConsensus:
     async def _beat(self) -> None:
         """Send heartbeats during a slow sync, and give up the leadership if the disk hangs.
 
-        The loop then waits for the disk and cannot learn of a successor. Agents would stay with
-        this member, and the successor would declare their nodes down.
+        A hanging disk blocks the Raft loop, so it cannot learn of a new leader. Agents would stay
+        with this member, and the new leader would declare their nodes down.
         """
         reported_sync: float | None = None
         resumed_at = trio.current_time()

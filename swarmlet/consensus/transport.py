@@ -221,7 +221,7 @@ class RaftTransport:
         return peer in self._inbound
 
     def is_reachable(self, peer: str) -> bool:
-        """Whether ``peer`` dialled this member or answered it; a halted manager only accepts."""
+        """Whether ``peer`` dialled or answered. A halted manager accepts but never answers."""
         outbound = self._outbound.get(peer)
         return peer in self._inbound or (outbound is not None and outbound.has_answered)
 

@@ -168,7 +168,7 @@ class MemberRemoved(_Message, frozen=True, tag="removed"):
 
 
 class RemovalRejected(_Message, frozen=True, tag="kept"):
-    """A member's refusal of MemberRemoved: its side of a split cluster has writes of its own."""
+    """Rejects a MemberRemoved: the sender's half of a split cluster has writes of its own."""
 
     term: int
 

@@ -205,7 +205,7 @@ class RaftCore(SyncObjAdapter):
             self.deadline = now - 1.0  # the only member elects itself at once
 
     def _prepare(self, now: float) -> None:
-        """Set the attributes before the library's constructor, which reads all of them."""
+        """Initialize the attributes before PySyncObj's constructor, which reads all of them."""
         self._out: list[OutgoingMessage] = []
         self._progress = defaultdict[RaftPeer, Progress](Progress)
         # For each peer, the send time of the latest message that it answered (ReadIndex).
@@ -313,9 +313,9 @@ class RaftCore(SyncObjAdapter):
         self._reconfigure()
 
     def is_urgent(self, message: RaftMessage) -> bool:
-        """Whether a message needs a round soon. An acknowledgement of the whole log does not.
+        """Whether a message needs a Raft round soon. An ack of a fully committed log does not.
 
-        An idle leader gets one from each follower after each heartbeat.
+        An idle leader gets such an ack from each follower after each heartbeat.
         """
         return not (
             isinstance(message, AppendResponse)
@@ -411,7 +411,7 @@ class RaftCore(SyncObjAdapter):
         return [*jobs, *older_files]  # the segment just written is an older file by then
 
     def _reseal(self) -> list[Callable[[], None]]:
-        """Switch to a new key; return the job that reseals older files. It must run alone."""
+        """Switch to a new key; return the job that re-encrypts old files, which must run alone."""
         self._resealing = self._new_key is not None and not self._snapshotting
         if self._new_key is None or self._snapshotting:
             return []
@@ -979,7 +979,7 @@ class RaftCore(SyncObjAdapter):
         )
 
     def _may_become(self, members: tuple[str, ...]) -> bool:
-        """Whether a change is allowed now: it adds or removes one member, not this leader."""
+        """Whether this member list is allowed now: it differs by one, and keeps this leader."""
         difference = set(members) ^ set(self.configuration.members)
         return len(difference) == 1 and self.me in members and self.may_change
 
@@ -1023,7 +1023,7 @@ class RaftCore(SyncObjAdapter):
         self._update_own_dialability()
 
     def _forget_followers(self) -> None:
-        """Drop what only a leader knows: nothing would correct it, and it is void in a new term."""
+        """Clear leader-only state: a follower never updates it, and a new term invalidates it."""
         for peer in self.learners:
             self._untrack(peer)
         self.learners.clear()

@@ -730,7 +730,7 @@ async def test_a_full_inbox_applies_back_pressure_and_loses_no_message(
     assert three.journals[name].items == [b"x"] * 5
 
 
-async def test_a_follower_whose_disk_hangs_confirms_no_heartbeat_and_still_names_its_leader(
+async def test_a_follower_with_a_hung_disk_acks_no_heartbeat_but_still_knows_its_leader(
     three, autojump_clock
 ):
     """A leader must not keep its lease by members that can store nothing."""

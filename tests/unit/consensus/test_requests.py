@@ -393,7 +393,9 @@ async def test_a_transfer_waits_for_a_successor_that_is_connecting_again(three, 
     assert (await transfer.wait(), a.leadership.leader) == (None, "b")
 
 
-async def test_a_transfer_that_fails_is_reported_when_the_leader_gives_it_up(three, autojump_clock):
+async def test_a_leadership_transfer_fails_in_time_if_the_successor_does_not_take_over(
+    three, autojump_clock
+):
     a = three.members["a"]
     lose_messages(a, lambda m: isinstance(m, TimeoutNow))
     with pytest.raises(Unavailable, match="did not take over"):

@@ -245,7 +245,7 @@ async def test_a_deadline_without_work_costs_one_turn_of_the_event_loop(autojump
     assert steps.before_task_step.mock_calls.count(mock.call(trio.lowlevel.current_task())) == 1
 
 
-async def test_a_caller_counts_as_waiting_until_it_has_run_again(nursery):
+async def test_a_woken_caller_counts_as_a_waiter_until_its_task_has_run(nursery):
     """An acknowledgement that arrives in between must wake the loop: the caller may need it."""
     rounds = RoundNotifier(led("a").cores["a"])
     nursery.start_soon(rounds.wait_round)

@@ -49,7 +49,7 @@ def test_entries_term_and_vote_survive_a_truncation_and_a_restart(tmp_path):
     assert (again.last_term, again.term, again.vote, again.torn) == (7, 7, "b", 0)
 
 
-def test_a_torn_tail_is_dropped_at_every_byte():
+def test_a_last_frame_truncated_at_any_offset_is_dropped():
     """After a power failure anywhere in the last frame, all earlier frames are read."""
     disk = MemoryDisk()
     write(disk, [1, 2], [3, 4])
