@@ -170,7 +170,7 @@ class Agent:
             self.session.refresh_description()
 
     def _obstacle(self, node_id: str) -> str:
-        """Why this node cannot reach a node behind NAT, or ""."""
+        """Why this node cannot reach a peer that is behind NAT, or ""."""
         tables = self.networking.tables
         peer = tables.peers.get(node_id)
         if peer is None or not peer.behind_nat or (own_peer := tables.own_peer) in (None, peer):

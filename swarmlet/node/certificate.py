@@ -229,7 +229,7 @@ class CertificateRenewer:
         return cluster if ca_rotation.may_sign_for_itself(cluster, self.credentials()) else None
 
     def _distrusts(self, agreed: Instant, cluster: Cluster) -> bool:
-        """Whether to ignore, for a while, clocks that agree on a time before the cluster began."""
+        """Whether to ignore, for a while, an agreed time that predates the cluster's creation."""
         if not dates.is_before_cluster(self.own_dates(), agreed, cluster.created_at):
             self._before_cluster_since = None
             return False

@@ -48,7 +48,7 @@ class _OpenPort(NamedTuple):
 
 
 class DaemonPortKeeper:
-    """Keeps this daemon's optional ports as its own settings, or else the cluster's, request."""
+    """Opens and closes the daemon's optional ports. Local settings override the cluster's."""
 
     def __init__(self, config: DaemonConfig) -> None:
         self._config = config
@@ -79,7 +79,7 @@ class DaemonPortKeeper:
         return list(dict.fromkeys(filter(None, hosts)))
 
     async def report(self, request: DaemonPortsRequest, _caller: str) -> dict[str, DaemonPortState]:
-        """Retry failed ports, and return all states. Raises Unavailable if the labels differ."""
+        """Retry failed ports; return all states. Raises Unavailable until the labels arrive."""
         self._changed.set()
         with trio.move_on_after(SETTINGS_WAIT):
             await self._pass_ended.wait()
@@ -98,7 +98,7 @@ class DaemonPortKeeper:
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
-        """Serve until cancelled. Raises InvalidInput at the start if an own setting fails.
+        """Serve until cancelled. Raises InvalidInput at the start if a locally set port fails.
 
         A port counts as open only when its loader, if it has one, has imported its server.
         """

@@ -135,7 +135,7 @@ class JoinResult(msgspec.Struct, frozen=True):
 
 
 async def withdraw(admission: JoinResult) -> None:
-    """Have a manager remove the node of a join that has failed here, also if it is cancelled."""
+    """Ask a manager to remove this node after its join failed. Shielded from cancellation."""
     addrs = filter(None, (admission.admitted_at, *(peer.addr for peer in admission.managers)))
     reason = "no manager answered in time"
 

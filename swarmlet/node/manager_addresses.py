@@ -149,7 +149,7 @@ class ManagerAddresses:
         return any(results) or not results
 
     async def find_nodes(self, manager: Manager) -> None:
-        """Announce this manager's address to nodes without a leader, whose list may be outdated.
+        """Announce this manager's address to leaderless nodes, which may have only old addresses.
 
         Their replies carry the addresses of other managers that have moved.
         """

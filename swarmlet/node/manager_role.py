@@ -174,7 +174,7 @@ class RoleManager:
         self.wake()
 
     def _was_demoted(self) -> bool:
-        """Whether the leader's list of managers lacks this node. Each voter is on that list."""
+        """Whether this node is missing from the leader's list of managers, which has all voters."""
         return not self._node_file.is_manager(self._node_file.node_id)
 
     async def wait_ready(self) -> None:
@@ -405,7 +405,7 @@ class RoleManager:
                 return "this manager is no member of Raft any more"
 
     async def _give_up_vote(self) -> None:
-        """Return once the leader has confirmed that this node is no voter."""
+        """Ask to leave Raft until the leader confirms that this node is not a voter."""
         await self._call_until_done(
             lambda: LeaveRaftRequest(position=self._node_file.last_leader.position),
             "still-a-member",

@@ -212,7 +212,7 @@ class Membership:
         return self.problem
 
     def seeks_leader_at(self) -> tuple[str, ...]:
-        """The manager addresses that the agent tries after a long loss of its leader; else ()."""
+        """The manager addresses being tried, if the agent has long had no leader; else ()."""
         is_lost = self.agent.session.disconnected_for() >= NO_LEADER_AFTER
         return tuple(self._node_file.manager_addrs()) if is_lost else ()
 

@@ -186,9 +186,9 @@ class StateDir:
             )
 
     def keep_manager_identity(self) -> None:
-        """Copy a manager's key and certificate before a worker's replace them.
+        """Save a copy of the manager's key and certificate before a demotion replaces them.
 
-        They are set aside with the log, which is of no use without them. Raises DiskFailed.
+        They are archived with the Raft log, which is of no use without them. Raises DiskFailed.
         """
         durable.save_file(self._manager_pem, self.identity.node.read_bytes())
 
@@ -303,5 +303,5 @@ class NodeFileStore:
         return saved_addrs + [addr for addr in self.configured_addrs if addr not in saved_addrs]
 
     def is_manager(self, node_id: str) -> bool:
-        """Whether a node is in the list of managers. Its certificate would outlive a demotion."""
+        """Whether a node is a listed manager. A certificate is no proof: it outlives a demotion."""
         return any(peer.id == node_id for peer in self.file.managers)

@@ -245,7 +245,7 @@ async def test_certificate_dated_by_a_fast_clock_is_replaced_once_the_clock_is_c
     assert _days(renewer) == (1, 91, False)
 
 
-async def test_a_cluster_that_was_created_in_the_future_gets_right_dates_after_a_day(
+async def test_a_clock_that_predates_the_cluster_is_trusted_for_certificates_after_a_day(
     tmp_path, autojump_clock
 ):
     renewer, transport = _renewer(tmp_path, Role.MANAGER, _day(-365))

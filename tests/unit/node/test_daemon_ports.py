@@ -48,7 +48,7 @@ async def test_a_demoted_manager_closes_the_api_and_keeps_its_metrics(nursery):
     assert (listens(api), listens(metrics)) == (False, True)
 
 
-async def test_a_daemons_own_settings_win(nursery):
+async def test_local_port_settings_override_those_of_the_cluster(nursery):
     own, clusters = free_port(), free_port()
     keeper = await start(nursery, api_addr="off", metrics_addr=f"127.0.0.1:{own}")
     states = await apply(keeper, {API_ADDR.name: f"lo:{clusters}", METRICS_ADDR.name: "off"})
@@ -61,7 +61,7 @@ def test_an_empty_own_setting_keeps_the_port_closed(tmp_path):
     assert (config.api_addr, config.metrics_addr) == ("off", "")
 
 
-async def test_a_taken_port_ends_the_daemon_only_if_it_is_its_own_setting(nursery):
+async def test_a_port_in_use_is_fatal_only_if_it_is_configured_locally(nursery):
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = f"127.0.0.1:{other.getsockname()[1]}"
         state = (await apply(await start(nursery), {API_ADDR.name: address}))[API.name]
@@ -97,7 +97,9 @@ async def test_a_port_whose_server_cannot_be_loaded_is_never_reported_as_open(nu
     assert "no_such_module" in RestartNeeded.last_reason
 
 
-async def test_a_node_without_the_setting_does_not_report_its_old_state(nursery, autojump_clock):
+async def test_a_port_report_fails_until_the_node_has_received_the_requested_setting(
+    nursery, autojump_clock
+):
     keeper = await start(nursery)
     with pytest.raises(Unavailable, match="has not received the setting"):
         await keeper.report(DaemonPortsRequest({API_ADDR.name: "off"}), "m1")

@@ -235,7 +235,7 @@ async def test_a_refused_join_leaves_no_node(hours_behind, advertised, message, 
 
 
 @pytest.mark.parametrize(("behind", "outcome"), [(0, "has arrived"), (DAY, "clock")])
-async def test_join_without_a_dry_run_goes_on_unless_the_managers_certificate_has_not_begun(
+async def test_a_join_without_a_dry_run_fails_only_if_the_managers_certificate_is_not_yet_valid(
     behind, outcome, tmp_path, nursery
 ):
     """Managers of 0.1.0 close the connection on an unknown request."""

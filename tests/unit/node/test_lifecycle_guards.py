@@ -165,7 +165,7 @@ async def test_a_join_that_is_cancelled_after_its_admission_changes_nothing(mana
 
 
 @scenario("")
-async def test_the_manager_removes_a_node_whose_machine_has_given_up_silently(manager, other):
+async def test_the_manager_removes_a_node_whose_join_failed_without_a_withdrawal(manager, other):
     """Machines before 0.4 do not withdraw, and no machine can if the answer is lost."""
     full = mock.patch.object(IdentityFiles, "save", side_effect=DiskFailed("full"))
     for joins_again in (False, True):
