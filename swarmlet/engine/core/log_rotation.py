@@ -22,7 +22,7 @@ _LOCAL_SIZE, _LOCAL_FILES = "20m", "5"
 
 
 def default_rotation(options: Mapping[str, str], size: int, *, has_files: bool) -> dict[str, str]:
-    """Add what limits the log of one of :data:`UNLIMITED_DRIVERS` to ``size`` to its options."""
+    """Add log options that limit a driver in :data:`UNLIMITED_DRIVERS` to ``size`` bytes."""
     if not has_files:  # Podman has one file, which it empties at the limit
         return {**options, "max-size": str(size)}
     text = options.get("max-file", str(FILES))
@@ -87,9 +87,9 @@ _BURST: Final = SECOND // 50
 
 
 def may_have_wrapped(first_lines: Sequence[LogEntry], started_at: Instant, limit: int) -> bool:
-    """Estimate whether a log in one file was emptied at its limit, which leaves no trace.
+    """Estimate whether a single-file log was truncated at its size limit, which leaves no trace.
 
-    It is likely if the pace of its first lines would have filled much of the file before them.
+    That is likely if, at the rate of its first lines, half the limit was written before them.
     """
     first, total = instant_of(first_lines[0].time), len(first_lines)
     for count in (min(2**power, total) for power in range(total.bit_length() + 1)):

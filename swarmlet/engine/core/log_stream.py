@@ -161,10 +161,10 @@ _MAX_DISORDER: Final = SECOND
 
 
 class LogCursor:
-    """The last piece that was read of a container's log, at which another request resumes.
+    """The position of the last piece read from a container's log, to resume a later request.
 
-    Times alone do not identify it: they repeat, and those of the two streams are not in order.
-    ``lost`` is the span of time that was rotated away between two requests.
+    A timestamp is not enough: timestamps repeat, and stdout and stderr are not in order. ``lost``
+    is the span of time that was rotated away between two requests.
     """
 
     def __init__(self) -> None:

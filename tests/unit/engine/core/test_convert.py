@@ -63,7 +63,7 @@ def test_an_empty_spec_leaves_everything_to_the_image_and_the_engine():
         (0, None, 7, {"MemorySwappiness": 7}),
     ],
 )
-def test_swap_comes_on_top_of_the_memory(memory, swap, swappiness, sent):
+def test_the_swap_limit_is_added_to_the_memory_limit(memory, swap, swappiness, sent):
     resources = ResourceRequirements(
         limits=Resources(memory_bytes=memory), swap_bytes=swap, memory_swappiness=swappiness
     )
@@ -168,7 +168,7 @@ def test_only_host_mode_ports_become_port_bindings():
     }
 
 
-def test_a_tmpfs_becomes_options_of_mount():
+def test_a_tmpfs_mount_is_converted_to_a_mount_option_string():
     mount = Mount(
         type="tmpfs",
         target="/t",

@@ -40,7 +40,7 @@ def test_an_error_frame_ends_the_log_after_its_lines():
 
 @pytest.mark.parametrize("size", [1000, 4099, 65_536])
 @pytest.mark.parametrize(("step", "details"), [(0, b"a=b "), (0, b" "), (0.001, b"")])
-def test_a_long_line_of_a_terminal_loses_the_times_of_its_pieces(size, step, details):
+def test_timestamps_between_the_pieces_of_a_long_tty_line_are_removed(size, step, details):
     own = at(0) + b" is the task's own"
     pieces = [b"x" * 16_384] * 40 + [own + b"\r\n"]
     data = b"".join(at(1 + n * step) + b" " + details + piece for n, piece in enumerate(pieces))
@@ -95,7 +95,7 @@ def test_an_engine_that_keeps_one_log_file_gets_the_whole_limit_as_its_size():
     assert default_rotation({"tag": "x"}, 500, has_files=False) == {"tag": "x", "max-size": "500"}
 
 
-def test_a_single_file_has_wrapped_if_its_pace_would_have_filled_it():
+def test_a_single_log_file_counts_as_truncated_if_its_write_rate_would_have_filled_it():
     started = instant_of(at(0))
     steady = [entry(3600 + n, b"x" * 100) for n in range(50)]
     startup = [entry(2 + n / 1000, b"x" * 100) for n in range(50)]
