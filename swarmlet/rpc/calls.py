@@ -461,7 +461,7 @@ class CallRefused(SwarmletError):
         self.leader = error.leader or None
 
     def for_user(self) -> SwarmletError:
-        """The same error with the type that decides its HTTP status and its exit status."""
+        """Convert to the matching error class, which sets the HTTP status and the exit status."""
         return refusal(self.remote_code, self.message, self.advice)
 
 

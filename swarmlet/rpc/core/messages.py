@@ -166,7 +166,7 @@ class Welcome(SessionMessage, frozen=True, kw_only=True, tag="Welcome"):
 
 
 class PositionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Position"):
-    """The leader's new log position. ``orders``: the next messages change the node's tasks."""
+    """The leader's new log position. ``orders``: changes of the node's assignments follow."""
 
     position: LeaderPosition
     orders: bool = False
