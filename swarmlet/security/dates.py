@@ -67,14 +67,14 @@ def expiry_cutoff(own: CertificateDates, now: Instant) -> Instant:
 
 
 def unconfirmed_dates(own: CertificateDates, now: Instant, lifetime: Nanos) -> CertificateDates:
-    """Certificate dates that survive a wrong clock: ``own``, extended if they end soon."""
+    """Certificate dates that are safe if the clock is wrong: ``own``, extended if near expiry."""
     if own.end - now > lifetime // 3:
         return own
     return CertificateDates(own.issued, max(own.end, Instant(now + lifetime)), provisional=True)
 
 
 def dates_to_sign(own: CertificateDates, now: Instant, lifetime: Nanos) -> CertificateDates:
-    """Dates for a new certificate: from now, or from ``own`` while that is due for renewal."""
+    """Dates for a new certificate: from now, or based on ``own`` if the signer's renewal is due."""
     if own.is_due(now):
         return unconfirmed_dates(own, now, lifetime)
     return CertificateDates.beginning(now, lifetime)

@@ -30,7 +30,7 @@ def matches(secret: str, stored_digest: str) -> bool:
 
 
 def valid_session(view: StoreView, session_id: str, now: Instant) -> WebSession | None:
-    """A link or a session, unless it or its client's certificate is invalid at this time."""
+    """The session or login link with this ID; None if it or its client is not valid now."""
     session, cluster = view.web_sessions.get(session_id), view.cluster
     if session is None or cluster is None:
         return None

@@ -59,7 +59,7 @@ class PemBundle(NamedTuple):
             raise BundleError(f"its certificate is for {one_line(names)[:400]}, not for {host}")
 
     def require_serves(self, hosts: Sequence[str]) -> None:
-        """Raise BundleError for a name that is not covered, or without the issuer's certificate."""
+        """Raise BundleError if a host is not covered, or the issuer's certificate is missing."""
         for host in hosts:
             self.require_covers(host)
         if self.missing_issuer:
@@ -142,7 +142,7 @@ def _chain(
 
 
 def _missing_issuer(leaf: x509.Certificate, certificates: Sequence[x509.Certificate]) -> str:
-    """Public CAs put their intermediate's URL into a leaf. Without one, a root may have signed."""
+    """The issuer's name if the leaf has its URL (so it is no root) but the chain lacks it."""
     has_url = any(
         entry.access_method == oid.AuthorityInformationAccessOID.CA_ISSUERS
         for extension in leaf.extensions

@@ -27,7 +27,7 @@ def self_signed(*options):
     return subprocess.run(command, capture_output=True, check=True).stdout
 
 
-def test_any_order_gives_the_leaf_and_its_chain_without_roots_and_strangers(tmp_path):
+def test_pem_blocks_in_any_order_give_the_chain_without_roots_or_unrelated_certificates(tmp_path):
     extra = ROOT.cert_pem.bytes() + OTHER.cert_chain_pems[0].bytes() + LEAF
     orders = itertools.permutations((KEY, LEAF, CHAIN, extra))
     (bundle,) = {read_bundle(b"".join(order)) for order in orders}
