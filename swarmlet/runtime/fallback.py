@@ -1,7 +1,7 @@
 """Keeps a file in memory while its disk is full or read-only, so that a worker can go on.
 
-Writers and readers name the file by its path on the disk. The copy in memory overrides one version
-of that file. So it ends when anybody replaces the file, also a release that knows no such copies.
+Callers name the file by its path on the disk. The copy in memory overrides only one version of that
+file, so it is ignored once the file is replaced, even by a release that knows no such copies.
 """
 
 import os

@@ -73,11 +73,11 @@ async def load(module: ModuleType) -> None:
 
 
 class UpgradeGuard:
-    """An import hook that gives later imports the package as it was when the hook was created.
+    """An import hook that serves later imports from the package as it was at the hook's creation.
 
     An upgrade replaces the files under a running daemon, which must not run parts of two versions.
-    So the sources that are not imported yet are saved in the file ``copy``, which is written only
-    if they differ from it. A changed module is compiled from there, or refused if that fails.
+    So the sources that are not imported yet are saved in the file ``copy``, unless it has them
+    already. A changed module is compiled from that copy, or refused if that fails.
     """
 
     def __init__(self, copy: Path, package: Path = _PACKAGE) -> None:
@@ -119,7 +119,7 @@ class _CopyLoader(SourceFileLoader):
 
 
 def _sources_not_imported(package: Path) -> Iterator[tuple[str, bytes]]:
-    """The sources of a package's other modules, each with its path from the package's parent."""
+    """The path and source of each module of the package that is not imported yet."""
     for path in sorted(package.rglob("*.py")):
         file = str(path.relative_to(package.parent))
         module = file.removesuffix(".py").removesuffix("/__init__").replace("/", ".")

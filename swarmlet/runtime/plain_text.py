@@ -38,7 +38,7 @@ def remove_escape_sequences(text: str) -> str:
 
 
 def shown_text(line: str, *, colours: bool = False) -> str:
-    """The text of a log's line that is shown and searched: of a progress bar, its last state."""
+    """The text of a log line as shown and searched. A progress bar keeps only its last state."""
     line = line.rstrip("\r\n")
     if line.isprintable():
         return line

@@ -37,9 +37,9 @@ async def poll_until(condition: Callable[[], object], *, period: float) -> None:
 
 
 def check_early(seconds: float) -> None:
-    """Check the conditions that are due within this time, unless their period is shorter.
+    """Check now the conditions due within ``seconds``, except those with a shorter period.
 
-    A task that wakes at this interval anyway calls it, which saves the wake-ups for those checks.
+    A task that wakes at this interval anyway calls this, to save the poller's own wake-ups.
     """
     if poller := _poller.get(None):
         poller.check(ahead=seconds)

@@ -47,12 +47,14 @@ async def test_load_imports_outside_of_the_event_loop():
 
 @pytest.mark.parametrize("name", ["cart.py", "prices.py", "__init__.py"])
 @pytest.mark.parametrize("upgrade", [Path.unlink, lambda path: path.write_text("VERSION = 2 // 0")])
-def test_changed_or_removed_file_is_imported_as_it_was(package, name, upgrade):
+def test_a_file_changed_or_removed_by_an_upgrade_is_imported_from_the_saved_copy(
+    package, name, upgrade
+):
     upgrade(package / name)
     assert LazyModule("shop.cart").VERSION == 1
 
 
-def test_removed_package_is_imported_as_it_was(package):
+def test_a_package_removed_by_an_upgrade_is_imported_from_the_saved_copy(package):
     shutil.rmtree(package)
     assert LazyModule("shop.cart").VERSION == 1
 
@@ -65,7 +67,7 @@ def test_removed_package_is_imported_as_it_was(package):
         lambda copy: UpgradeGuard(copy, copy.parent / "shop"),  # the next version's daemon
     ],
 )
-def test_changed_file_is_refused_without_its_copy(package, damage):
+def test_importing_a_changed_file_needs_a_restart_if_the_saved_copy_is_unusable(package, damage):
     (package / "prices.py").write_text("VERSION = 2")
     damage(package.parent / "copy")
     with pytest.raises(RestartNeeded, match=r"needs a restart.*shop/prices\.py"):

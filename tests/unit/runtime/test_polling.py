@@ -46,7 +46,7 @@ async def test_an_error_in_a_polled_condition_reaches_only_its_waiter(autojump_c
     assert trio.current_time() == 2
 
 
-async def test_early_checks_replace_those_of_the_timer_until_they_stop(autojump_clock):
+async def test_check_early_replaces_timer_checks_for_as_long_as_it_is_called(autojump_clock):
     checks = {0.5: [], 1: [], 2: []}
 
     async def wait(period):
