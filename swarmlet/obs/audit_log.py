@@ -98,7 +98,7 @@ class AuditLog:
         self.failure = ""
 
     async def run(self) -> None:
-        """Write the entries of ended requests in batches. Without this task, each is written."""
+        """Write finished requests in batches. Without this task, each is written at once."""
         self._delays = True
         try:
             while True:
@@ -111,7 +111,7 @@ class AuditLog:
                 self.flush()
 
     def begin(self, entry: AuditEntry) -> bool:
-        """Write a request before it acts, or again with more details. False if writing fails."""
+        """Record a request before it runs, or again with more details. False if writing fails."""
         if self.failure:
             self.flush()
         self._running[id(entry)] = entry
@@ -218,7 +218,7 @@ class AuditLog:
         self._running_bytes += len(data)
 
     def _recover(self) -> None:
-        """Keep the requests that ran when the last daemon died, with an unknown result."""
+        """Record the requests that were running when the daemon died, with the result unknown."""
         entries: dict[tuple[bytes, dt.datetime], AuditEntry] = {}
         with suppress(FileNotFoundError):
             for line in self._running_path.read_bytes().splitlines():
@@ -251,7 +251,7 @@ class AuditLog:
         return self._refusals_logged <= _LOGGED_REFUSALS
 
     def _log_entries(self) -> None:
-        """Copy new entries to the daemon's log, several in a line: a line costs more than one."""
+        """Copy new entries to the daemon's log, batched because each log line is expensive."""
         lines, self._unlogged = self._unlogged, []
         start = size = 0
         for end, line in enumerate(lines, start=1):

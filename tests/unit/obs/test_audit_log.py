@@ -43,7 +43,7 @@ async def test_entries_are_read_in_the_order_of_time_whenever_they_ended(log):
     assert seconds(log, results=(AuditResult.RUNNING,)) == [3]
 
 
-def test_a_full_series_drops_its_oldest_entries_and_spares_an_open_snapshot(log, monkeypatch):
+def test_rotation_drops_the_oldest_entries_but_an_open_snapshot_still_reads_them(log, monkeypatch):
     monkeypatch.setattr(audit_log, "FILE_BYTES", 500)
     log.end(entry(1), CHANGES)
     with log.snapshot() as snapshot:
@@ -62,7 +62,7 @@ def test_a_request_that_a_crash_interrupted_is_kept_once_with_an_unknown_result(
         assert [found.result for found in read(AuditLog(log.directory))] == ["unknown", "ok"]
 
 
-def test_a_torn_line_costs_no_other_entry(log):
+def test_a_partly_written_line_does_not_affect_other_entries(log):
     log.end(entry(1), CHANGES)
     with (log.directory / "changes.jsonl").open("ab") as file:
         file.write(b'{"Time":"19\xff\0\0')
@@ -98,7 +98,7 @@ def test_a_failed_write_fails_new_requests_until_the_waiting_entries_are_written
     assert seconds(log, results=("ok",))[:2] == [1, 2]
 
 
-async def test_collected_entries_are_written_soon_and_at_the_stop(log, autojump_clock):
+async def test_batched_entries_are_written_after_a_delay_and_at_shutdown(log, autojump_clock):
     path = log.directory / "changes.jsonl"
     async with trio.open_nursery() as nursery:
         nursery.start_soon(log.run)
