@@ -241,7 +241,7 @@ def test_invalid_services_are_refused_with_a_clear_message(docker, service):
     assert "name conflicts with an existing object: service web already exists" in taken
 
 
-def test_docker_swarm_commands_rotate_tokens_update_and_refuse(docker):
+def test_docker_swarm_rotates_tokens_and_updates_but_refuses_leave_and_init_on_a_manager(docker):
     before = docker("swarm", "join-token", "-q", "worker")
     assert docker("swarm", "join-token", "--rotate", "-q", "worker") != before
     docker("swarm", "update", "--task-history-limit", "2")

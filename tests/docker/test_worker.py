@@ -557,7 +557,7 @@ async def _runs_anew(rig: Rig, name: str, before: Any) -> bool:
 
 
 @pytest.mark.parametrize("how", ["stop", "kill_engine", "kill"])
-async def test_an_engine_that_comes_back_gets_its_tasks_started_again(doomed_host, tmp_path, how):
+async def test_tasks_are_started_again_when_their_engine_comes_back(doomed_host, tmp_path, how):
     """The daemon keeps running while its engine goes down and comes back."""
     quick = task("sh", "-c", TRAP)
     deaf = task(stop_grace_period=1_000_000_000)

@@ -182,7 +182,7 @@ def test_tasks_reach_dns_at_their_gateway_despite_an_iptables_firewall(lan):
     eventually(lambda: host.space.run("iptables", "-S", "INPUT") == before)
 
 
-def test_a_bridge_of_an_older_engine_stays_open_to_other_nodes(lan):
+def test_other_nodes_reach_a_task_despite_the_engines_raw_drop_rule_for_its_bridge(lan):
     """Engines from 28 on close it to all other devices, before connection tracking."""
     host = lan.hosts[1]
     rule = "PREROUTING -d 10.10.9.11 ! -i sl-red -j DROP"

@@ -161,7 +161,7 @@ def test_a_port_published_on_loopback_is_unreachable_from_other_machines(lan):
     assert not served(host, "127.0.0.2", 8081)
 
 
-def test_vxlan_of_strangers_is_dropped_whatever_its_destination(lan):
+def test_vxlan_from_outside_the_cluster_is_dropped_whatever_its_destination(lan):
     host = lan.hosts[1].space
     frame = struct.pack("!II", 8 << 24, 7001 << 8) + bytes.fromhex("0a5864400001" * 2) + bytes(48)
 

@@ -62,7 +62,7 @@ def test_a_node_of_an_older_release_opens_no_way_around_a_policy(lan):
 
 
 @pytest.mark.parametrize("current", [1, 2])
-def test_a_reused_address_has_no_rights_although_one_node_has_old_records(lan, current):
+def test_a_reused_address_inherits_no_access_even_if_one_node_has_stale_records(lan, current):
     tables = with_policy(lan.tables, "api")
     for host in lan.hosts.values():
         host.give(tables)
@@ -73,7 +73,7 @@ def test_a_reused_address_has_no_rights_although_one_node_has_old_records(lan, c
     assert not is_served(lan.containers["api2"].space, DB, 80)
 
 
-def test_changed_policies_match_the_plan_and_the_last_one_leaves_nothing(lan):
+def test_policy_changes_cause_no_drift_and_removing_the_last_policy_removes_its_rules(lan):
     host = lan.hosts[1]
     for rules in ("api", "bad:80,far,outside", "none"):
         host.give(with_policy(lan.tables, rules))
@@ -175,7 +175,7 @@ def test_a_tightened_policy_resets_client_and_server_of_each_forbidden_connectio
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_a_flushed_firewall_opens_nothing_while_the_daemon_is_stopped(lan, mode):
+def test_flushing_nftables_while_the_daemon_is_down_does_not_bypass_a_policy(lan, mode):
     bridge_nf(lan, mode)
     lan.task("bad1", 1, Attachment("red", "10.10.9.15"))
     lan.give()
