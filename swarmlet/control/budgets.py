@@ -82,14 +82,14 @@ def member_count(view: StoreView, service: Service) -> int:
 
 
 def preemption_note(view: StoreView, spared: Service, pending: Task) -> str:
-    """The end of a pending task's error while a service's budget keeps it from preempting."""
+    """The suffix of a pending task's error while the budget of ``spared`` blocks preemption."""
     is_hidden = is_hidden_from(view, view.service(pending.service_id), spared)
     name = FOREIGN_SERVICE if is_hidden else spared.spec.name
     return f"; preemption waits for the budget of {name}"
 
 
 class Gate:
-    """The planned stops of one decision, which add up. ``stopped`` has the IDs of earlier ones."""
+    """Checks one decision's stops, taken together, against budgets. ``stopped``: earlier stops."""
 
     def __init__(self, view: StoreView, now: Instant, stopped: Iterable[str] = ()) -> None:
         self._view = view
@@ -124,9 +124,9 @@ class Gate:
         return ""
 
     def _drained_before(self, task: Task) -> Iterator[str]:
-        """The IDs of the tasks whose drain goes before that of this one.
+        """The IDs of the tasks on nodes whose drain takes precedence over that of this task's node.
 
-        Two drains in no order could each use up a budget that the other needs, and never end.
+        Without an order, two drains could deadlock: each uses up a budget that the other needs.
         """
         view, own = self._view, self._view.node(task.node_id)
         for node in view.nodes() if own and own.is_drained else ():
@@ -134,7 +134,7 @@ class Gate:
                 yield from (earlier.id for earlier in view.tasks_on_node(node.id))
 
     def _is_protected(self, task: Task) -> bool:
-        """Whether others may rely on a task, and no user has overridden its budget."""
+        """Whether a budget covers a task: it is up, not long unready, and not overridden."""
         is_lost = task.node_id in self._view.down_nodes() or not self._view.node(task.node_id)
         patience = HUNG_AFTER if TIMED_OUT in task.status.unready else BROKEN_AFTER
         is_broken = 0 < task.unready_since <= self._now - patience

@@ -85,7 +85,7 @@ def decide(
 
 
 def _moves_to_workers(view: StoreView, node_id: str) -> Iterator[TaskAnnotation]:
-    """Queue the moves of a deployer's replicas off a manager. One that fails stops nothing."""
+    """Queue moves of a deployer's replicas off a manager. If a move fails, the task stays."""
     node = view.node(node_id)
     if not (view.grants and node and node.schedulable and is_manager(node)):
         return
@@ -186,7 +186,7 @@ def _tasks_to_evict(
 def _has_misplaced_sidecar(
     view: StoreView, main: Task, node: Node, overcommitted: set[str]
 ) -> bool:
-    """Whether a node has lost what a placed sidecar needs, so that its group must leave."""
+    """Whether a node no longer meets a placed sidecar's requirements, so its group must move."""
     for task in view.sidecar_tasks(main.id):
         service = view.service(task.service_id)
         if service is None or not task.is_active or task.status.state < TaskState.ASSIGNED:

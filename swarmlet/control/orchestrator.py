@@ -3,16 +3,16 @@
 A replicated service has as many slots as replicas; a global one has a slot on each node that fits.
 Jobs, whose tasks complete, have rules of their own (see below).
 Everything is derived from the tasks in the view, so a new leader carries on wherever the old one
-stopped. Three rules carry the module:
+stopped. There are three main rules:
 
-* A slot has one wanted task; while an earlier attempt may still run on a living node, its successor
-  is held at READY. Only a start-first update has two: the old one that runs, and beside it its
-  replacement, until that runs.
-* A slot without a wanted task gets one when its restart policy says so (:mod:`.restart`). A task on
-  a node that is down fills no slot, but goes on if that is back in time (:mod:`.lost_nodes`).
-* An update (:mod:`.updater`) takes as many slots at a time as its parallelism allows, and counts
-  every slot that does not run, but for those that had no place before; a task that does not run
-  loses nothing and is replaced at once.
+* A slot has one active task; while an earlier attempt may still run on a live node, its successor
+  is held at READY. Only a start-first update has two: the old task and, until it is running, the
+  replacement.
+* A slot without an active task gets one when its restart policy says so (:mod:`.restart`). A task
+  on a down node fills no slot, but resumes if the node returns in time (:mod:`.lost_nodes`).
+* An update (:mod:`.updater`) takes as many slots at a time as its parallelism allows. Every slot
+  that is down counts against that limit, unless it was unschedulable before. A task that is not
+  running is replaced at once, since that costs no availability.
 """
 
 import heapq

@@ -27,7 +27,7 @@ _MAX_LINES: Final = 3
 
 
 def due_tasks(view: StoreView, service: Service) -> list[Task]:
-    """The running tasks of a service that an update, a drain, a move or a preemption waits for."""
+    """A service's running tasks that an update, a drain, a move or a preemption needs to stop."""
     outdated = {task.id for task in _outdated(view, service)}
     for sidecar in sidecars_of(view, service):
         outdated.update(task.main_task for task in _outdated(view, sidecar))
@@ -84,9 +84,9 @@ def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
 
 
 def _fellows(view: StoreView, service: Service | None) -> list[Service]:
-    """The services that seem to form a cluster with this one, and have no budget; [] if none do.
+    """The services that seem to form a stateful cluster with this one, if it has no budget.
 
-    Their members have volumes of their own. Several services must share a stack and an image.
+    Each member has its own volumes. Separate services count only if they share stack and image.
     """
     if service is None or not exclusive_sources(service.spec) or budget_of(view, service):
         return []
@@ -105,7 +105,7 @@ def _fellows(view: StoreView, service: Service | None) -> list[Service]:
 
 
 def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
-    """Warnings if stopping these tasks leaves half or fewer of the members with own volumes."""
+    """Warnings if stopping these tasks leaves a stateful cluster without a serving majority."""
     warnings, stopped = set[str](), {task.id for task in tasks}
     for service_id in {task.service_id for task in tasks if task.serves}:
         fellows = _fellows(view, view.service(service_id))

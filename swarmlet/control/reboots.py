@@ -1,4 +1,4 @@
-"""What the reboot of a node would interrupt, what it waits for, and what is still missing."""
+"""Which services a node's reboot would interrupt, what blocks it, and which have not recovered."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
@@ -22,7 +22,7 @@ from swarmlet.state.store import StoreView
 
 
 class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
-    """The effects of a node's reboot. ``held`` and ``serving`` are for its :class:`Reboot`."""
+    """The effects of a node's reboot. ``held`` and ``serving`` go into its :class:`Reboot`."""
 
     interrupted: list[str] = []
     waiting: list[str] = []
@@ -81,7 +81,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
 
 def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
-    """Add the slots without a task that would wake on this node, because their data is there."""
+    """Record the sleeping slots whose local data is on this node: they must wait for it."""
     for service in view.services():
         if service.scaling and has_unmanaged_data(group_spec(view, service)):
             awake = {task.slot for task in view.active_tasks(service.id) if task.node_id}
@@ -94,7 +94,7 @@ def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
 
 
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
-    """Whether another node would take a task's slot in a drain."""
+    """Whether a task could move to another node if its own were drained."""
     policies = (POLICY.read(volumes.group_labels(view, g)) for g in volumes.groups_of(view, task))
     if not task.slot or any(policy != "move" for policy in policies):
         return False
@@ -104,7 +104,7 @@ def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
 
 
 def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
-    """The services with fewer members than before, or a slot that awaits the node, with a text."""
+    """The services that have not recovered from the node's drain, each with a description."""
     turn = turn_of(node) or Reboot()
     for service in filter(None, map(view.service, {**turn.serving, **turn.held})):
         count, held = len(serving_slots(view, [service.id])), turn.held.get(service.id, ())
@@ -115,5 +115,5 @@ def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
 
 
 def _is_starting(tasks: Iterable[Task]) -> bool:
-    """Whether a task that does not serve has a node, or may yet get one."""
+    """Whether any of these tasks is not serving yet, and is placed or not known to be stuck."""
     return any(not task.serves and (task.node_id or not task.status.err) for task in tasks)

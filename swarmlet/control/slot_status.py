@@ -550,9 +550,9 @@ class SlotEvaluator:
             yield SlotCondition.RETRY
 
     def _was_broken(self, slot: SlotStatus, task: Task) -> bool:
-        """Whether a task has not served since before the update. Such members may need each other.
+        """Whether a task has been unready since before the update, and so is replaced at once.
 
-        One that fails later keeps its turn: the new version may be the cause.
+        Such tasks may need each other. One that fails later waits: the update may be the cause.
         """
         status = self._service.update_status
         is_earlier = status is not None and 0 < task.unready_since < status.started_at

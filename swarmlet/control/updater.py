@@ -299,7 +299,7 @@ class UpdateStep:
         return self._status_command(replace(status, state=state, message=f"{prefix} {reason}"))
 
     def roll_back_with(self, other: Service) -> AnyCommand | None:
-        """The command that follows the rollback of another member of the group, if it can."""
+        """The command that rolls this service back along with ``other`` of its group, or None."""
         message = f"{_ROLLED_BACK} together with that of {other.spec.name}"
         rollback = self._can_roll_back() and _rollback_command(self._view, self.service, message)
         if not rollback or allocator.allocation_refusal(

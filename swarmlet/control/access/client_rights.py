@@ -44,7 +44,7 @@ def parse_rights(role: str, stacks: Iterable[str]) -> tuple[ClientRole, tuple[st
 
 
 def require_enforceable(view: StoreView, client: ApiClient, *, is_limited: bool) -> None:
-    """Refuse rights that the cluster cannot enforce. ``is_limited``: deploy-only was asked for."""
+    """Refuse rights that the cluster cannot enforce. ``is_limited`` means ``--deploy-only``."""
     if is_limited and client.role is not ClientRole.DEPLOYER:
         raise InvalidInput(
             "only a deployer can be limited to deployments", advice="add --role deployer"
@@ -68,14 +68,14 @@ def require_apart(view: StoreView, client: ApiClient) -> None:
 
 
 def require_no_overlap(view: StoreView, stack: str, but: str = "") -> None:
-    """Refuse a stack whose names could be taken for those of a deployer not named ``but``."""
+    """Refuse a stack name that overlaps a stack of any deployer, except the one named ``but``."""
     for client in view.cluster.api_clients if view.cluster else ():
         if client.role is ClientRole.DEPLOYER and client.name != but:
             require_distinct(client, stack)
 
 
 def require_distinct(deployer: ApiClient, stack: str) -> None:
-    """Raise FailedPrecondition if a stack that is not a deployer's overlaps one that is."""
+    """Raise FailedPrecondition if another stack's name overlaps a deployer's: ``a``, ``a_b``."""
     for own in () if stack in deployer.stacks else deployer.stacks:
         shorter, longer = sorted((own, stack), key=len)
         if longer.startswith(f"{shorter}_"):

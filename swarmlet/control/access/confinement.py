@@ -95,7 +95,7 @@ def alias_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 
 def takeover_warnings(view: StoreView, spec: ServiceSpec, old: Service) -> Iterator[str]:
-    """What a deployer's first change does to a service that an admin has deployed."""
+    """Warnings for a deployer's first change of a service that an admin has deployed."""
     stack, tasks = stack_of(spec), view.active_tasks(old.id)
     if text := limits(view, stack):
         yield f"{spec.name} is a deployer's service from now on; {text}"

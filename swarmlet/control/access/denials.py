@@ -1,4 +1,4 @@
-"""The reasons for refusing a deployer's request, and the facts that each rule gets."""
+"""The reasons for refusing a deployer's request, and the context that access rules receive."""
 
 import shlex
 from collections.abc import Iterator, Sequence
@@ -30,7 +30,7 @@ class Denial(NamedTuple):
     remedy: str = ADMIN_ONLY
 
     def of(self, name: str) -> "Denial":
-        """The denial with the name of its object before its path."""
+        """A copy of the denial whose path is prefixed with the object's name."""
         return self._replace(path=f"{name}: {self.path}")
 
     def __str__(self) -> str:
@@ -59,7 +59,7 @@ def grant_remedy(stack: str, kind: GrantKind, value: str) -> str:
 
 
 class StackScope:
-    """A stack with its grants and the whole state, and the service that is judged, if any."""
+    """The context of an access rule: a stack, its grants, the state, and any spec to check."""
 
     def __init__(self, view: StoreView, stack: str, spec: ServiceSpec | None = None) -> None:
         self.view = view

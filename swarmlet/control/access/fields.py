@@ -1,4 +1,4 @@
-"""The verdict on each field of a spec. A field that is set and has no rule is denied."""
+"""Which fields of a spec a deployer may set. A field that is set and has no rule is denied."""
 
 import re
 from collections.abc import Callable, Mapping

@@ -1,4 +1,4 @@
-"""The verdict on each label of a deployer's objects. A new label needs a line in ``RULES``."""
+"""Which labels a deployer may set on its objects. A new label needs a line in ``RULES``."""
 
 import re
 from collections.abc import Callable, Mapping
@@ -60,7 +60,7 @@ def _open_host(scope: StackScope, path: str, text: str) -> Denials:
 
 
 def _destinations(scope: StackScope, path: str, text: str) -> Denials:
-    """A rule for the nodes or the metadata address opens them, unless the spec closes them."""
+    """Allowing traffic to nodes or metadata counts as opening the host, unless it is closed."""
     peers = {rule.peer for rule in network_policy.TO.get({network_policy.TO.name: text}, ())}
     is_closed = network_policy.closes_host(scope.spec.labels)
     if peers & {PolicyPeer.NODES, PolicyPeer.METADATA} and not is_closed:
@@ -84,7 +84,7 @@ def _priority(scope: StackScope, path: str, text: str) -> Denials:
 
 
 def _affinity(scope: StackScope, path: str, text: str) -> Denials:
-    """A name must not mean another stack's service. One that a deployer has written never will."""
+    """Deny affinities to other stacks' services. A deployer's stored names stay in its stack."""
     stored, prefix = scope.view.service_by_name(scope.spec.name), f"{scope.stack}_"
     confined = scope.view.confined.get(stored.id, ()) if stored else ()
     for name in map(str.strip, text.split(",")):
@@ -110,7 +110,7 @@ def _own_service(scope: StackScope, path: str, name: str) -> Denials:
 
 
 def _own_volumes(scope: StackScope, path: str, _text: str) -> Denials:
-    """The labels for volumes act on all that tasks mount together, and on all their services."""
+    """Deny volume labels if the service's volume groups reach into another stack."""
     groups = references.volume_groups(scope)
     names = [*references.volume_patterns(scope), *(n for group in groups for n in group.names)]
     owners = filter(None, (scope.view.service(ident) for g in groups for ident, _ in g.owners))

@@ -1,8 +1,8 @@
-"""The one rule that says whose a thing is (docs/access.md). All checks of access ask it.
+"""Decides which stack owns a named resource (docs/access.md). All access checks use this rule.
 
-A thing belongs to the stack that made it, by its label or by the first use of its name. What nobody
-has made is claimed by the stacks that were granted it, and else by the stack that its name begins
-with. With several claims, or a name that does not fit the one claim, it is the admin's.
+A resource belongs to the stack that created it, as its label or the first use of its name shows.
+Otherwise the stacks with a grant for it claim it, or else the stack whose prefix its name has.
+The admin owns it if there are several claims, or if its name does not fit the only claim.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -65,7 +65,7 @@ class Owners:
         }
 
     def namesakes(self, kind: GrantKind, name: str) -> set[str]:
-        """The stacks, present or gone, with the longest prefix that a name has or can get."""
+        """The stacks, even removed ones, whose prefix best matches a name or its expansions."""
         if kind is kinds.IMAGE and ImageReference(name).registry != HUB:
             return set()
         start, is_variable, _ = name.partition(claims.VARIABLE)
@@ -88,7 +88,7 @@ class Owners:
     def is_contested(self, stack: str, kind: GrantKind, name: str) -> bool:
         """Whether a name that a wildcard grants to this stack belongs to another stack.
 
-        It goes to the stack that was granted, or has used, the narrowest name that covers it.
+        The stack with the most specific grant or earlier use that covers the name wins.
         """
 
         def precision(value: str) -> int:

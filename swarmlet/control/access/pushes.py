@@ -1,4 +1,4 @@
-"""The verdict on a deployer's push to the cluster's image store."""
+"""Checks whether a deployer may push an image to the cluster's image store."""
 
 from swarmlet.control.access import references, verdict
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten

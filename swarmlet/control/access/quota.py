@@ -67,7 +67,7 @@ def service_use(
 ) -> int:
     """What a service counts against a quota. During an update, tasks may have any of its specs.
 
-    A sidecar has as many tasks as its main service, also as that is about to be ``written``.
+    A sidecar has as many tasks as its main service, whose new spec may be in ``written``.
     """
     amount: Callable[[Resources], int] = _RESOURCES[kind][0]
     specs = list(specs_in_use(service))

@@ -19,7 +19,7 @@ _SERVICE_NAME: Final = re.compile(r"\{\{ *\.(Service|Task)\.Name *\}\}")
 
 
 def name_denials(kind: grants.GrantKind, scope: StackScope, path: str, name: str) -> Denials:
-    """The name of a new object must begin with the stack's, and be nobody else's."""
+    """A new object's name must have the stack's prefix, and must not belong to another owner."""
     if not name.startswith(f"{scope.stack}_"):
         reason = f'"{shorten(name)}" does not begin with {scope.stack}_'
         yield Denial(path, reason, "choose such a name")
@@ -68,7 +68,7 @@ def volume_groups(scope: StackScope) -> list[VolumeGroup]:
 
 
 def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment) -> Denials:
-    """A network must be the stack's own, or granted. In a granted one, names need a grant too."""
+    """A network must be the stack's own, or granted. Aliases in a granted one need a grant too."""
     network = network_by_name(scope.view, attachment.target)
     name = network.spec.name if network else attachment.target
     if network and network.spec.ingress:
@@ -138,7 +138,7 @@ def image_denials(scope: StackScope, path: str, image: str) -> Denials:
 def range_denials(
     scope: StackScope, kind: grants.GrantKind, name: str, path: str, reason: str
 ) -> Denials:
-    """A host, place or repository must be granted, and be no other stack's."""
+    """A host name, backup location or repository must be granted, and be no other stack's."""
     if not scope.grants.allows(kind, name):
         yield from scope.require(kind, name, path, reason)
     elif scope.owners.is_contested(scope.stack, kind, kind.canonical(name)):

@@ -1,4 +1,4 @@
-"""Judges a deployer's service: the spec that it writes, and the one that it changes or enters."""
+"""Checks a deployer's access to services: new specs, and stored ones to change or exec into."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final
@@ -79,7 +79,7 @@ def judge_spec(view: StoreView, spec: ServiceSpec) -> list[Denial]:
 
 
 def _main_denials(scope: StackScope) -> Denials:
-    """A sidecar reaches all that its main task reaches, so that must be within the grants too."""
+    """A sidecar has all the access of its main service, which must be within the grants too."""
     main = main_of(scope.view, Service(id="", spec=scope.spec))
     if main is not None and (denials := judge_stored(scope.view, main)):
         reason = f"service {main.spec.name} exceeds the grants of its stack: {denials[0].reason}"

@@ -247,7 +247,7 @@ class ServiceScaler:
         return self.latest
 
     def _is_idle(self, load: ServiceLoad, now: float) -> bool:
-        """Whether the service has had neither clients nor work. Missing figures count as both."""
+        """Whether the service has had no clients and no load. Missing metrics mean not idle."""
         cpu, requests = (load.readings.get(name, MetricReading()) for name in ("cpu", "requests"))
         if cpu.error or cpu.starting or requests.error or requests.total:
             return False

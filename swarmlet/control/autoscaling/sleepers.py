@@ -1,4 +1,4 @@
-"""Placement of services that sleep when idle: the slot, room and data that a wake-up needs."""
+"""Placement of services that sleep when idle: the slot, resources and data needed to wake."""
 
 from swarmlet.control.filters import is_eligible
 from swarmlet.model.autoscaling import scaling_policy
@@ -36,9 +36,9 @@ def is_waking(view: StoreView, service_id: str) -> bool:
 
 
 def spare_replicas(view: StoreView, service: Service) -> int:
-    """How many running tasks an autoscaled service has beyond its minimum, and beyond one.
+    """How many running tasks an autoscaled service has above its minimum (at least 1).
 
-    They may have taken the room of a service that slept. None is spare in an unfinished update.
+    They may hold resources that a sleeping service needs. Returns 0 during an unfinished update.
     """
     policy = scaling_policy(service.spec)
     if policy is None or service.has_open_update:
@@ -76,7 +76,7 @@ def data_nodes(view: StoreView, service: Service) -> tuple[str, ...] | None:
 
 
 def data_node(view: StoreView, task: Task) -> str:
-    """The node on which the first task of a slot finds the data from before the sleep, or "".
+    """The node that has a slot's local volumes from before the service slept, or "".
 
     If that node is not available, the task starts elsewhere, as it would have without the sleep.
     """

@@ -70,7 +70,7 @@ class AcmeProblem(NamedTuple):
 
     @property
     def limit(self) -> int:
-        """How long the CA accepts no order. Any other wait is a pause, which a user may end."""
+        """The duration of the CA's rate limit, or 0. Unlike a back-off, a user cannot end it."""
         return min(self.retry_after, MAX_LIMIT) if self.is_rate_limit else 0
 
 
@@ -110,13 +110,13 @@ def limited_until(row: HostCertificate, issuers: CertificateIssuers) -> int:
 
 
 def present_limit(row: HostCertificate, issuers: CertificateIssuers, now: Instant) -> int:
-    """Like :func:`limited_until`, without the limits that a clock far ahead has dated."""
+    """Like :func:`limited_until`, but ignores limits recorded while the clock was far ahead."""
     row = replace(row, failure=_past_failure(row, now))
     return limited_until(row, replace(issuers, paused_until=paused_until(issuers, now)))
 
 
 def paused_until(issuers: CertificateIssuers, now: Instant) -> Instant:
-    """The end of the account's limit; 0 if a clock far ahead has dated it."""
+    """When the account's rate limit ends; 0 if it was recorded while the clock was far ahead."""
     return issuers.paused_until if issuers.paused_until <= now + MAX_LIMIT + HOUR else Instant(0)
 
 
@@ -136,7 +136,7 @@ def _renew_at(served: IssuedCertificate, now: Instant) -> Instant:
 
 
 def for_directory(issuers: CertificateIssuers, directory: str) -> CertificateIssuers:
-    """The issuers with the limits of a directory; those of another one do not apply."""
+    """The issuers record for an ACME directory; another directory's rate limits are reset."""
     if issuers.directory == directory:
         return issuers
     zero = Instant(0)
@@ -146,7 +146,7 @@ def for_directory(issuers: CertificateIssuers, directory: str) -> CertificateIss
 
 
 def spend_budget(issuers: CertificateIssuers, directory: str, now: Instant) -> CertificateIssuers:
-    """The issuers after one more order."""
+    """The issuers record with one more order charged to the account's budget of orders."""
     issuers = for_directory(issuers, directory)
     full_at = min(max(issuers.budget_full_at, now), now + ORDER_BURST * ORDER_INTERVAL)
     budget = Instant(full_at + ORDER_INTERVAL)
@@ -163,14 +163,14 @@ def concerns_all_names(problem: AcmeProblem, host: str) -> bool:
 def paused(
     issuers: CertificateIssuers, directory: str, problem: AcmeProblem, now: Instant
 ) -> CertificateIssuers:
-    """The issuers after a limit that concerns all names."""
+    """The issuers record with all orders paused, after a rate limit on the whole account."""
     issuers = for_directory(issuers, directory)
     until = Instant(max(paused_until(issuers, now), now + problem.limit))
     return replace(issuers, paused_until=until, pause_reason=problem.message)
 
 
 def failed(row: HostCertificate, problem: AcmeProblem, attempt: OrderFailure) -> HostCertificate:
-    """The row after a failure. ``attempt`` has the directory, settings, time and name check."""
+    """The record after a failed order. ``attempt`` has directory, settings, time and DNS check."""
     old = row.failure
     if old is None or (old.directory, old.settings) != (attempt.directory, attempt.settings):
         old = attempt
@@ -195,7 +195,7 @@ def failed(row: HostCertificate, problem: AcmeProblem, attempt: OrderFailure) ->
 
 
 def redirected(row: HostCertificate) -> HostCertificate:
-    """The row once its name reaches the cluster: the next attempt comes sooner."""
+    """The record with a shorter back-off, now that its host name points to the cluster."""
     if (failure := row.failure) is None or not failure.misdirected:
         return row
     pause = REFUSAL_PAUSES[min(max(failure.refusals, 1), len(REFUSAL_PAUSES)) - 1]
@@ -204,16 +204,16 @@ def redirected(row: HostCertificate) -> HostCertificate:
 
 
 def retried(row: HostCertificate) -> HostCertificate:
-    """The row without its back-off. A limit of the CA stays."""
+    """The record with its back-off cleared. A rate limit of the CA still applies."""
     if (failure := row.failure) is None:
         return row
     return replace(row, failure=replace(failure, retry_at=failure.at, misdirected=""))
 
 
 def renewed_early(row: HostCertificate) -> HostCertificate:
-    """The row whose certificate is due for renewal, without a spare.
+    """The record with its certificate due for renewal now, and its spare certificate dropped.
 
-    It keeps only an order that the CA is known to have, and that has not failed.
+    An open order is kept only if the CA has confirmed it and it has not failed.
     """
     served = row.served and replace(row.served, renew_at=row.served.not_before)
     order = row.order if row.order and row.order.url and not row.failure else None
@@ -221,7 +221,7 @@ def renewed_early(row: HostCertificate) -> HostCertificate:
 
 
 def issued(row: HostCertificate, certificate: IssuedCertificate, now: Instant) -> HostCertificate:
-    """The row with an order's certificate, which is a spare if the source changed meanwhile."""
+    """The record with a newly issued certificate: served, or a spare if the source has changed."""
     certificate = with_renewal_time(certificate, now)
     certificate = replace(
         certificate, renew_at=Instant(max(certificate.renew_at, now + 5 * SECOND))

@@ -1,6 +1,6 @@
-"""Keeps the row of each host name in line with its routes, apart from ACME orders.
+"""Keeps each host name's certificate record in line with its routes, apart from ACME orders.
 
-The leader reads secrets and signs where these functions require it.
+The leader reads secrets and signs certificates when these functions say so.
 """
 
 from typing import Final
@@ -22,13 +22,13 @@ WARN_BEFORE: Final = 21 * DAY
 
 
 def needs_secret(row: HostCertificate, secret_id: str) -> bool:
-    """Whether the name should have the certificate of a secret, and does not have it."""
+    """Whether a host name should serve the certificate in a secret, and does not yet."""
     is_served = row.served is not None and row.served.secret_id == secret_id != ""
     return row.source.startswith(TLS_SECRET) and not is_served
 
 
 def needs_signing(row: HostCertificate, now: Instant) -> bool:
-    """Whether the own CA must sign: as the name's source, or while nothing else can serve."""
+    """Whether the cluster's CA must issue a certificate: as the chosen source, or as a stopgap."""
     if not row.source:
         return False
     if row.served is None:
@@ -39,7 +39,7 @@ def needs_signing(row: HostCertificate, now: Instant) -> bool:
 
 
 def with_source(row: HostCertificate, source: str, now: Instant) -> HostCertificate:
-    """The row for a source; "" if the name has no route. Orders and their back-off stay."""
+    """The record with a new certificate source ("" without a route). Orders and back-off stay."""
     if not source:
         # The copy of a secret's key must not outlive the secret, which can be removed now.
         served = None if row.served and row.served.secret_id else row.served
@@ -52,7 +52,7 @@ def with_source(row: HostCertificate, source: str, now: Instant) -> HostCertific
 
 
 def serving(row: HostCertificate, certificate: IssuedCertificate) -> HostCertificate:
-    """The row with a new served certificate. One from another ACME directory becomes the spare."""
+    """The record serving a new certificate. A replaced ACME one of another source is the spare."""
     old, spare = row.served, row.spare
     if old is not None and is_acme(old.source) and old.source != certificate.source:
         spare = old

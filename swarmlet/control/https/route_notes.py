@@ -35,7 +35,7 @@ def inactive_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def lacks_guards(view: StoreView, service: Service) -> bool:
-    """Whether a route is open although its labels ask for a guard, as under an older manager."""
+    """Whether a route is unprotected although its labels declare a guard (an older manager)."""
     return any(
         wanted.guards or any(guard.problem(wanted.labels) for guard in GUARDS)
         for served in view.routes.of(service.id)
@@ -65,7 +65,7 @@ def guard_problems(
 
 
 def passwords_of(view: StoreView, salt: str, labels: Mapping[str, str]) -> tuple[str, ...]:
-    """The digests of a route's passwords. A rollback can name a secret that has none."""
+    """The digests of a route's passwords; none if its secret is unusable, as after a rollback."""
     secret = view.secrets.by_name(PASSWORD.get(labels, ""))
     try:
         return password_digests(secret.data, salt) if secret else ()

@@ -67,7 +67,7 @@ def policy_of(view: StoreView, labels: Mapping[str, str]) -> NetworkPolicy | Non
 
 
 def is_guarded(view: StoreView, service: Service) -> bool:
-    """Whether a service has a policy: by its labels, or as a confined one."""
+    """Whether a service has a network policy, from its labels or because it is confined."""
     return has_policy(enforced_spec(view, service).labels)
 
 
@@ -122,9 +122,9 @@ class PolicyDependants:
 
 
 def keep_closed_host(view: StoreView, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
-    """An admin's spec with the closed host of a deployer's stack, unless the service is open now.
+    """An admin's spec for a deployer's stack with ``policy.host=closed``, unless it is open now.
 
-    The stack's file lacks that label, so an admin's deployment of it would open the host.
+    The stack file lacks that label, so an admin's deployment of it would open the host.
     """
     stack, is_open = stack_of(spec), old is not None and not closes_host(old.spec.labels)
     if is_open or not has_deployer(view, stack):

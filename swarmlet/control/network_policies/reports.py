@@ -108,7 +108,7 @@ def _explain_ends(
 def _publisher(
     view: StoreView, end: ConnectionEnd, port: tuple[str, int]
 ) -> tuple[Service, int] | None:
-    """The service and target port behind a port of the routing mesh at a node's address."""
+    """The service that publishes this ingress port, and its target port, if ``end`` is a node."""
     if not isinstance(end, str) or end not in _node_addresses(view):
         return None
     matches = (
@@ -154,7 +154,7 @@ def _is_in(address: str, subnet: str) -> bool:
 
 
 def _candidate_ports(checks: Sequence[PolicyCheck]) -> list[tuple[str, int]]:
-    """A port that no rule lists, and one of each stretch that several rules can share."""
+    """The ports worth testing: one that no rule lists, and the first of each rule's range."""
     return [("", 0), *((r.protocol, r.first_port) for c in checks for r in c.rules if r.protocol)]
 
 
@@ -174,7 +174,7 @@ def _reason(
 
 
 def _entrances(view: StoreView, service: Service, address: str) -> Iterator[tuple[str, int]]:
-    """The ports of a service's tasks that are published or routed, for this address or any."""
+    """The target ports that a client ``address`` ("" for any) reaches, published or routed."""
 
     def admits(ranges: Iterable[object] | None) -> bool:
         return not address or ranges is None or any(_is_in(address, str(r)) for r in ranges)
@@ -191,7 +191,7 @@ def _networks(end: ConnectionEnd) -> set[str]:
 
 
 def _dead_end(view: StoreView, source: ConnectionEnd, target: ConnectionEnd) -> str:
-    """Why the networks of two ends allow no connection, whatever their policies say; or ""."""
+    """Why their networks keep source and target apart, regardless of any policy; or ""."""
     for end in (source, target):
         if isinstance(end, Service) and any(
             n.target == "none" for n in end.spec.effective_networks

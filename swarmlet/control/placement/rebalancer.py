@@ -152,7 +152,7 @@ class _ClusterModel:
                 )
 
     def last_rooms(self) -> dict[str, list[TaskRequirements]]:
-        """By node, the requirements of services scaled to zero that could start only there."""
+        """By node, the requirements of the sleeping services that fit on no other node."""
         rooms = defaultdict[str, list[TaskRequirements]](list)
         for needs, home in self._sleepers:
             fitting = (

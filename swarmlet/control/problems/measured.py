@@ -105,7 +105,7 @@ def image_problems(view: StoreView, node: Node, lost: frozenset[str]) -> Iterato
 
 
 def port_problem(service: Service, hosts: Collection[HostListeners]) -> ClusterProblem | None:
-    """The problem of a service that publishes the port of a host's program, unless it means to."""
+    """The problem of a published port that a program on a host also uses, unless overridden."""
     labels = service.spec.labels
     ports = () if OVERRIDE.name in labels else set(ingress_ports(service.ports))
     conflicts = find_conflicts(ports, hosts, addresses=publish_addresses(labels)) if ports else ()
@@ -116,9 +116,9 @@ def port_problem(service: Service, hosts: Collection[HostListeners]) -> ClusterP
 def quorum_problems(
     view: StoreView, voters: Collection[str], voting: Collection[str]
 ) -> Iterator[ClusterProblem]:
-    """The quorum is lost, or has nothing to spare since a manager is missing.
+    """The quorum is lost, or a manager is missing and the next failure would lose it.
 
-    So one or two managers that all answer are no problem: somebody has chosen that number.
+    A cluster of one or two managers that all answer is not reported: its size was chosen.
     """
     missing = [
         node for ident in sorted(voters) if ident not in voting and (node := view.node(ident))
@@ -216,9 +216,9 @@ def _with_proxies(view: StoreView, problem: ClusterProblem) -> ClusterProblem:
 def request_problem(
     service: Service, loads: Mapping[str, RouteLoad], old: ClusterProblem | None
 ) -> ClusterProblem | None:
-    """The problem of a service with a route whose requests fail; ``old`` is its present one.
+    """The problem of a service whose HTTP requests fail; ``old`` is the one listed so far.
 
-    Only requests that succeed end it, so it lasts while a broken site has no visitors.
+    Only successful requests clear the problem, so it lasts while a broken site has no visitors.
     """
     found = []
     for name, load in sorted(loads.items()):

@@ -22,7 +22,7 @@ def node_problem(kind: ProblemKind, node: Node, reason: str, since: int = 0) -> 
 def service_problem(
     kind: ProblemKind, service: Service, reason: str, since: int = 0, *, name: str = ""
 ) -> ClusterProblem:
-    """A problem of a service, or of its part ``name``. It goes by names, not by IDs."""
+    """A problem of a service, or of its part ``name``. It is keyed by name, not by service ID."""
     problem = ClusterProblem.of(kind, name or service.spec.name, reason, since)
     return replace(problem, stack=stack_of(service.spec), service=service.spec.name)
 

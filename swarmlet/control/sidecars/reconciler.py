@@ -127,7 +127,7 @@ class _SidecarReconciler:
     # --- one group ------------------------------------------------------------------------------
 
     def _keep(self, pair: _Pair) -> None:
-        """Give a group a task of the sidecar, and start it when its predecessor has ended."""
+        """Ensure that a main task has this sidecar's task; start it once its predecessor ends."""
         for task in pair.active:
             if task not in (pair.running, pair.starting):  # two leaders have overlapped
                 self._change(shut_down(task.id))
@@ -144,7 +144,7 @@ class _SidecarReconciler:
         self._give_up_group(pair, version)
 
     def _version_for(self, pair: _Pair) -> Service:
-        """The version of a group's next task: the old one where an update waits, if data allows."""
+        """The next task's version: the fallback while an update waits, if local data allows."""
         old = self._fallback
         if old is None or not (self._is_paused or pair.main.id in self._old_groups):
             return self._service
@@ -157,7 +157,7 @@ class _SidecarReconciler:
         return self._service if has_data and has_run else old
 
     def _is_useless(self, pair: _Pair, starting: Task, version: Service) -> bool:
-        """Whether a task that does not run yet should make way."""
+        """Whether a starting task should be stopped: it is late, outdated or no longer needed."""
         is_late = updater.missed_deadline(starting, self._now)
         if pair.running is not None and (
             is_late or self._is_paused or self._template.is_up_to_date(pair.running)
@@ -238,7 +238,7 @@ class _SidecarReconciler:
     # --- the update -----------------------------------------------------------------------------
 
     def _follow_main(self, main: Service, pairs: list[_Pair]) -> AnyCommand | None:
-        """Find the groups that keep the old version, and tie the update to the main service's."""
+        """Find the groups that keep the old version; link this update to the main service's."""
         view, service, status = self._view, self._service, self._service.update_status
         is_deployed = versions.is_being_deployed(view, service)
         # A client or a stack's rollback that writes the main service next must find it unchanged.
@@ -261,7 +261,7 @@ class _SidecarReconciler:
         return command
 
     def _update_ahead(self) -> Service | None:
-        """The member whose update goes first, so that two updates never stop two groups at once."""
+        """The service in the group whose update goes first, so two groups never stop at once."""
         main, name = self._main, self._service.spec.name
         if main and main.release:
             return None
@@ -284,7 +284,7 @@ class _SidecarReconciler:
         return attempt is not None and updater.has_failed(self._service, attempt, self._now)
 
     def _is_busy(self, pair: _Pair) -> bool:
-        """Whether a group counts for the parallelism: it is replaced, is down, or rests."""
+        """Whether a group counts for the parallelism: being replaced, down, or in its delay."""
         if pair.decided_at is not None and not self._is_over(pair.decided_at, self._policy.delay):
             return True
         if pair.running is not None:
@@ -324,7 +324,7 @@ class _SidecarReconciler:
 
     @staticmethod
     def _is_prepared(old: Task, new: Task) -> bool:
-        """Whether a replacement is as far as it can get while the old task holds its resources."""
+        """Whether a replacement is READY, or cannot be until the old task frees its resources."""
         needs_same = bool(old.generic_resources) and (
             old.spec.reservations == new.spec.reservations
             and old.spec.placement == new.spec.placement

@@ -17,7 +17,7 @@ from swarmlet.state.store import StoreView
 
 
 def growth(main: Task, task: Task) -> Task:
-    """A stand-in for a sidecar's task, which reserves what its main task does not hold for it."""
+    """A dummy task that reserves what a sidecar needs beyond its main task's share for it."""
     members = main.group.members if main.group else ()
     held = next((m.reservations for m in members if m.service_id == task.service_id), Resources())
     needed = task.spec.reservations

@@ -1,4 +1,4 @@
-"""What the members of a group mean for its main task's node and state, and how users see that."""
+"""How sidecars affect their main task's placement and state, and how that is shown to users."""
 
 from collections.abc import Iterator
 

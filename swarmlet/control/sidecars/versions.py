@@ -1,7 +1,7 @@
-"""Makes one update of the updates of a main service and its sidecars, so a group has one version.
+"""Couples the updates of a main service and its sidecars, so that a group has one version.
 
-A sidecar's update that meets one of its main service is marked ``with_main``. From then on, only
-new main tasks get the new sidecar, a failure of the sidecar fails both, and both go back together.
+A sidecar's update that overlaps its main service's is marked ``with_main``. From then on, only new
+main tasks get the new sidecar, a sidecar failure fails both updates, and both roll back together.
 """
 
 from typing import Final
@@ -50,7 +50,7 @@ def is_being_deployed(view: StoreView, service: Service) -> bool:
 def needs_new_groups(view: StoreView, sidecar: Service, main: Service) -> bool:
     """Whether a sidecar's update must replace the main tasks too, and has not begun to.
 
-    A release in steps needs new groups as canaries, and no main task may outlive its companion.
+    A canary release needs new groups as canaries, and a companion must outlive its main task.
     """
     is_alone = _state(sidecar) is UpdateState.UPDATING and not is_with_main(sidecar)
     is_possible = view.format >= formats.V0_4 and not (main.spec.is_job or main.is_paused)
@@ -99,14 +99,14 @@ def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> lis
 
 
 def is_broken(view: StoreView, sidecar: Service) -> bool:
-    """Whether a sidecar holds groups back: none of its tasks runs, or one has failed."""
+    """Whether a sidecar keeps its groups from serving: no task of it runs, or one has exited."""
     tasks = view.tasks_of_service(sidecar.id)
     has_failed = any(restart.ended_by_itself(task) for task in tasks)
     return has_failed or not any(task.is_active and task.is_up for task in tasks)
 
 
 def _came_with_undone(view: StoreView, sidecar: Service, main: Service) -> bool:
-    """Whether a broken sidecar was added together with a version that its main service has left."""
+    """Whether a broken sidecar came with a version of its main service that was since undone."""
     last = latest(view, stack_of(sidecar.spec))
     if last is None or last.state is DeploymentState.SUCCEEDED or last.returns_to is not None:
         return False

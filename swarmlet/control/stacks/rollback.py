@@ -175,7 +175,7 @@ def _step(
 
 
 def _with_spec(step: Step, spec: ServiceSpec) -> Step:
-    """The step to this spec. It does nothing if the service has that already."""
+    """A copy of a step with this target spec; a no-op if the service has that spec already."""
     is_done = step.service and spec == step.service.spec and not step.service.is_paused
     return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
 

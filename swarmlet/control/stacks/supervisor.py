@@ -206,7 +206,7 @@ class _OpenDeployment:
         ]
 
     def _holds_groups_back(self, removal: Step) -> bool:
-        """Whether a service must go first, because new tasks of its main service wait for it."""
+        """Whether a step removes a broken sidecar. It goes first: new main tasks wait for it."""
         service = removal.service
         return service is not None and is_sidecar(service.spec) and is_broken(self._view, service)
 

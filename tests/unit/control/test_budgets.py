@@ -1,4 +1,4 @@
-"""Planned work keeps a budget, says for whom it waits, and warns where there is none."""
+"""Planned stops obey budgets and say what they wait for; without a budget, risky ones warn."""
 
 import random
 from collections import Counter
@@ -118,7 +118,7 @@ def test_an_update_and_its_rollback_keep_the_budget(replicas, labels, least):
     assert (world.images(), world.least) == (["app:1"] * 3, least)
 
 
-def test_a_rollback_to_a_version_without_a_budget_keeps_the_budget_that_it_undoes():
+def test_a_rollback_to_a_version_without_a_budget_obeys_the_budget_of_the_undone_version():
     world = deployed(members(labels={}))
     world.update(members(image="app:2"))
     world.finish()
@@ -151,7 +151,7 @@ def test_an_update_waits_for_a_missing_member_and_names_it():
 
 
 @pytest.mark.parametrize("state", [NodeState.DOWN, NodeState.DISCONNECTED])
-def test_a_member_that_ended_with_its_host_does_not_count_when_the_node_returns(state):
+def test_a_task_that_died_with_its_host_does_not_count_for_the_budget_when_the_node_returns(state):
     world = deployed(members(placement=ONE_PER_NODE))
     world.node_state("n2", state)
     world.update(members(image="app:2", placement=ONE_PER_NODE))
@@ -262,7 +262,7 @@ def test_another_stack_cannot_join_a_budget():
 
 
 @pytest.mark.parametrize("broken", [1, 2, 3])
-def test_a_budget_does_not_block_the_update_that_repairs_it(broken):
+def test_a_budget_does_not_block_an_update_that_replaces_unready_members(broken):
     world = deployed(members(update=UpdateConfig(parallelism=1)))
     for task in world.wanted()[-broken:]:
         world.set_unready(task)

@@ -32,7 +32,7 @@ def test_a_peer_record_uses_the_data_address_of_its_node():
 
 
 def test_only_the_record_of_a_task_with_a_host_name_says_whether_it_has_a_process():
-    """The others' records would change once more at each start, for nothing."""
+    """Otherwise the records of all other tasks would change needlessly at each start."""
     world = fakes.World()
     world.nodes(fakes.a_node("a"))
     world.networks(fakes.a_network("net"))

@@ -151,7 +151,7 @@ def test_a_clock_jump_does_not_shorten_the_five_minutes_before_a_lost_task_is_st
     assert not world.task(first.id).is_active
 
 
-def test_the_history_keeps_the_tasks_that_ended_last_whatever_their_dates(world):
+def test_task_history_keeps_the_tasks_that_ended_last_despite_clock_jumps(world):
     stopped = []
     for number in range(2, 12):
         stopped += [task.id for task in world.running()]

@@ -37,7 +37,7 @@ def test_a_short_name_means_a_service_of_the_own_stack_first(world):
     assert [rule.name for rule in rules] == ["shop_api", "blog_db", "shop_later", "shop_later"]
 
 
-def test_a_new_or_removed_service_renews_the_records_that_name_services(world):
+def test_creating_or_removing_a_service_refreshes_the_policies_that_name_it(world):
     dependants = network_policies.PolicyDependants()
     deploy(world, "shop_db", from_="api")
     dependants.update(world.store, ["shop_db"])
@@ -100,7 +100,7 @@ def test_service_why_names_tasks_that_a_first_policy_does_not_cover_yet(world):
     assert not list(network_policies.gaps(world.store, world.found()))
 
 
-def test_a_node_that_does_not_answer_is_not_reported_as_free_of_refusals(world):
+def test_refusal_counts_are_reported_as_unknown_for_a_node_that_does_not_answer(world):
     service = deploy(world, "shop_db", from_="none")
     notes = policy_reports.refusal_notes(world.store, service, {"m1": []})
     assert list(notes) == ["the refusals on host-w1 are not known"]

@@ -76,7 +76,7 @@ def test_the_plan_names_a_service_if_and_only_if_the_drain_interrupts_it(service
 @pytest.mark.parametrize(
     ("policy", "gap"), [("stay", "until the node is back"), ("move", "whenever it moves")]
 )
-def test_a_managed_volume_interrupts_its_service_by_its_policy(policy, gap):
+def test_the_reboot_plan_describes_an_interruption_according_to_the_volume_policy(policy, gap):
     world = VolumeWorld()
     world.service(with_volumes("db", "data", volumes_policy=policy))
     world.rest()
@@ -116,7 +116,7 @@ def test_a_task_with_local_data_waits_for_its_node_even_without_a_history(update
 
 
 @pytest.mark.parametrize("service", [a_service(replicas=1), a_job(total=1)])
-def test_a_task_with_local_data_is_waited_for_although_it_did_not_serve(service):
+def test_a_reboot_waits_for_a_task_with_local_data_even_if_it_was_not_serving(service):
     world = Cluster(a_service("other", replicas=0), spare=0)
     world.fates["app:1"] = TaskState.STARTING
     world.service(with_volume(service))
@@ -147,7 +147,7 @@ def test_a_task_starts_elsewhere_once_its_lost_node_or_the_reboot_label_is_remov
     assert world.places() == ["n1"]
 
 
-def test_a_task_that_starts_elsewhere_is_waited_for_before_the_reboot():
+def test_a_reboot_waits_for_a_replacement_task_that_is_starting_on_another_node():
     world = Cluster(a_service(replicas=1))
     world.fates["app:1"] = TaskState.STARTING
     world.begin()

@@ -95,7 +95,7 @@ def test_an_update_to_a_mistyped_runtime_is_refused(world):
     assert not admission.check(world.store, under("runsc", world.found()).spec, world.found(), {})
 
 
-def test_a_new_service_may_wait_for_its_runtime_unless_its_command_waits(world):
+def test_a_missing_runtime_is_a_warning_for_a_new_service_unless_a_node_is_required_now(world):
     spec = under("kata", a_service()).spec
     (warning,) = admission.check(world.store, spec, None, {})
     assert "has the runtime kata" in warning
@@ -123,7 +123,7 @@ def test_a_deployers_update_to_a_runtime_that_only_managers_have_is_refused():
         admission.check(world.store, under("runsc", world.found()).spec, world.found(), {})
 
 
-def test_a_runtime_must_be_on_the_node_of_every_members_volume():
+def test_a_runtime_is_refused_unless_every_node_with_a_replicas_volume_has_it():
     world = deployed("d{{.Task.Slot}}", replicas=3, volumes_policy="stay")
     spec = under("runsc", world.found()).spec
     world.nodes(node_with("n1", "runsc"), node_with("n2", "runsc"))

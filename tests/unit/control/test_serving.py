@@ -40,7 +40,7 @@ def with_container_labels(spec, labels):
     return replace(spec, task_template=replace(spec.task_template, container_spec=container))
 
 
-def test_a_rollback_needs_the_ports_of_the_version_that_it_restores(world):
+def test_after_a_rollback_a_task_inherits_the_ports_of_the_restored_version(world):
     world.service(a_service(replicas=1))
     world.run()
     report(world, world.wanted()[0], listens=(80,))
@@ -98,7 +98,9 @@ def test_the_tasks_of_a_job_need_not_listen_anywhere(world):
 
 
 @pytest.mark.parametrize(("labels", "seconds"), [({}, 300), ({TIMEOUT.name: "1h"}, 3600)])
-def test_a_changing_reason_does_not_put_off_the_failure_of_an_update(world, labels, seconds):
+def test_a_changing_unready_message_does_not_postpone_the_timeout_of_an_update(
+    world, labels, seconds
+):
     world.service(a_service(replicas=1))
     world.run()
     world.update(a_service(replicas=1, image="slow", labels=labels))

@@ -890,7 +890,7 @@ def test_resources_freed_by_an_update_go_to_its_new_tasks_not_to_other_services(
 
 
 @pytest.mark.parametrize("before", [True, False])
-def test_a_node_that_is_off_holds_up_no_update(world, *, before):
+def test_a_down_node_does_not_block_an_update(world, *, before):
     deployed(world, placement=ONE_A_NODE)
     updated = a_service(image=NEW, placement=ONE_A_NODE)
     if before:

@@ -35,7 +35,7 @@ def world():
 @pytest.mark.parametrize(
     ("labels", "name"), [({}, "a service outside this stack"), (SHOP, "name-web")]
 )
-def test_an_anti_affinity_is_explained_without_a_foreign_name(world, labels, name):
+def test_an_anti_affinity_error_hides_the_name_of_a_service_outside_the_stack(world, labels, name):
     world.deploy(replicas=1, labels=policy(anti_affinity="name-db") | labels)
     world.deploy("db", replicas=1, labels=SHOP)
     assert world.refusals() == [
@@ -43,7 +43,7 @@ def test_an_anti_affinity_is_explained_without_a_foreign_name(world, labels, nam
     ]
 
 
-def test_a_preemption_is_reported_without_a_foreign_name(world):
+def test_a_preemption_event_hides_the_name_of_a_service_outside_the_stack(world):
     world.deploy("batch", replicas=1, cpus=8, labels=SHOP)
     world.service(a_service(replicas=1, cpus=4, labels=policy(priority=5)))
     world.settle()

@@ -128,7 +128,7 @@ def test_only_an_admin_can_pin_a_task_to_a_node_that_later_joins_as_a_manager(wo
     assert nodes(world) == ["m2"]
 
 
-def test_a_grant_opens_the_managers_without_a_deployment(world):
+def test_granting_managers_lets_tasks_run_there_without_a_new_deployment(world):
     write(world, shop_spec(Mode={"Global": {}}))
     assert nodes(world) == ["w1"]
     world.store.take_change()
@@ -173,7 +173,7 @@ def test_the_tasks_of_a_moved_service_leave_the_network_of_its_old_stack(world, 
     assert confinement.needs_workers(world.store, world.found()) == bool(stack)
 
 
-def test_a_removed_service_keeps_its_closed_host_until_its_tasks_have_ended(world):
+def test_a_removed_service_keeps_its_closed_host_policy_until_its_tasks_have_ended(world):
     write(world, shop_spec())
     world.run()
     world.ok(commands.DeleteService(id="web"))
@@ -330,7 +330,7 @@ def test_the_tasks_of_a_removed_service_get_no_short_name_while_they_stop(world)
     assert not any(a.aliases for a in forwarding.find_record(world.store, task).attachments)
 
 
-def test_a_deployers_affinity_cannot_come_to_mean_a_service_outside_the_stack(world):
+def test_a_deployers_affinity_never_resolves_to_a_service_outside_the_stack(world):
     write(world, spec := shop_spec(labels={ANTI_AFFINITY: "db"}))
     for name in ("db", "monitor"):
         world.service(Service(id=name, spec=replace(shop_spec(name), labels={})))
@@ -346,7 +346,7 @@ def test_a_deployers_affinity_cannot_come_to_mean_a_service_outside_the_stack(wo
     assert find_partner(world.store, web, "db").id == "own"
 
 
-def test_an_affinity_that_a_rollback_can_bring_back_stays_inside_the_stack(world):
+def test_an_affinity_of_the_previous_spec_does_not_resolve_outside_the_stack(world):
     for labels in ({ANTI_AFFINITY: "db"}, {}):
         write(world, shop_spec(labels=labels))
     world.service(Service(id="db", spec=replace(shop_spec("db"), labels={})))

@@ -1,4 +1,4 @@
-"""Whose a volume, an image or a host name is, also in the state that 0.3.0 left."""
+"""Which stack owns a volume, an image or a host name, also in a state written by 0.3.0."""
 
 import pytest
 from swarmlet.control.access.ownership import ADMIN, Owners
@@ -27,7 +27,7 @@ def owner(world, name, kind=VOLUME, label=""):
     return Owners(world.store).owner(kind, name, label)
 
 
-def test_a_volume_stays_its_stacks_when_another_stack_mounts_it(world):
+def test_a_volume_keeps_its_owner_when_another_stack_mounts_it(world):
     world.ok(mounting("shop", "shop_{{.Task.Slot}}"), mounting("blog", "shop_1", "web"))
     assert owner(world, "shop_1") == "shop"
     assert Owners(world.store).users(VOLUME, "shop_1") == {"shop", "blog"}
@@ -38,7 +38,7 @@ def test_a_volume_that_two_stacks_with_its_prefix_mount_belongs_to_the_admin(wor
     assert owner(world, "shop_eu_data") == ADMIN
 
 
-def test_a_new_stack_does_not_get_volumes_and_images_that_had_its_prefix_before(world):
+def test_a_new_stack_does_not_own_older_volumes_and_images_that_have_its_prefix(world):
     world.ok(mounting("shop", "shop_data"))
     groups = tuple(VolumeGroup(names=(name,)) for name in ("shop_eu_copy", "shop_copy", "new_a_b"))
     image = StoredImage(id=f"shop_eu_web@{DIGEST}", blobs={DIGEST: 1})
@@ -49,7 +49,7 @@ def test_a_new_stack_does_not_get_volumes_and_images_that_had_its_prefix_before(
     assert (owner(world, "shop_copy"), owner(world, "new_a_b")) == ("shop", "new_a")
 
 
-def test_the_label_of_another_stack_outweighs_the_name(world):
+def test_the_stack_label_of_a_volume_decides_its_owner_despite_its_name(world):
     assert owner(world, "shop_eu_data", label="shop") == "shop"
     assert owner(world, "shop_eu_data", label="shop_eu") == "shop_eu"
 
@@ -62,7 +62,7 @@ def test_only_an_admins_deployment_hands_a_volume_over_to_a_stack(world, author,
     assert owner(world, "shop_data") == expected
 
 
-def test_a_wildcard_route_reserves_its_names_against_a_stack_with_the_same_grant(world):
+def test_a_wildcard_route_blocks_its_host_names_for_another_stack_with_the_same_grant(world):
     world.ok(*(grant(world.store, "--host *.example.com", stack) for stack in ("shop", "blog")))
     assert not Owners(world.store).is_contested("shop", HOST, "a.example.com")
     route = {"hosts": "*.example.com", "port": "80", "tls": "off"}

@@ -66,7 +66,7 @@ def test_a_reservation_above_the_limit_counts(world):
     assert quota.service_use(world.store, service, kinds.MEMORY) == 1 << 30
 
 
-def test_under_a_quota_a_service_needs_that_limit(world):
+def test_a_memory_quota_requires_a_memory_limit(world):
     world.ok(grant(world.store, "--memory 1G"))
     (denial,) = verdict.judge_write(world.store, Service(id="web", spec=shop_spec()))
     assert denial.path == "TaskTemplate.Resources.Limits.MemoryBytes"
@@ -97,7 +97,7 @@ def judged_now(world, service):
     )
 
 
-def test_of_two_writes_judged_on_the_same_remainder_the_second_is_refused(world):
+def test_of_two_concurrent_writes_under_a_quota_the_second_is_refused_as_stale(world):
     world.ok(grant(world.store, "--cpus 1"))
     first, second = (judged_now(world, sized(name, 1)) for name in ("a", "b"))
     assert world.do(first) + world.do(second) == [None, STALE]
@@ -121,7 +121,7 @@ def test_a_change_of_outdated_grants_is_refused(world):
     assert world.do(first) + world.do(second) == [None, STALE]
 
 
-def test_the_marks_of_a_deployers_services_outlive_grants_but_not_the_services(world):
+def test_a_service_stays_marked_as_confined_without_grants_but_not_after_its_removal(world):
     world.ok(judged_now(world, sized("a", 1)), judged_now(world, sized("b", 1)))
     world.ok(withdraw_all(world.store), DeleteService(id="a"))
     world.ok(judged_now(world, sized("c", 1)))
@@ -179,7 +179,7 @@ def test_a_malformed_or_unsafe_grant_is_refused(world, options):
         grant(world.store, options)
 
 
-def test_a_quota_replaces_the_last_and_other_grants_add_up(world):
+def test_a_new_quota_replaces_the_old_one_while_other_grants_accumulate(world):
     world.ok(grant(world.store, "--memory 1G --port 80"))
     world.ok(grant(world.store, "--memory 1.5G --port 443/tcp --port 80"))
     assert world.store.grants["shop"].values == {"memory": ("1536M",), "port": ("443", "80")}

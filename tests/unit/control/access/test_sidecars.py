@@ -32,7 +32,7 @@ def test_sidecar_of_the_own_stack_is_allowed(world):
     assert not verdict.judge_writes(world.store, "shop", [sidecar(), vpn(1)])
 
 
-def test_service_of_another_stack_is_denied_even_with_the_own_prefix(world):
+def test_a_main_service_of_another_stack_is_denied_even_if_it_has_this_stacks_prefix(world):
     world.service(Service(id="x", spec=replace(vpn(1).spec, labels=BLOG)))
     (denial,) = verdict.judge_write(world.store, sidecar())
     assert denial.reason == "service shop_vpn does not belong to stack shop"

@@ -366,7 +366,7 @@ def test_a_container_label_does_not_hide_the_same_label_of_the_service(world):
 # --- names ----------------------------------------------------------------------------------------
 
 
-def test_an_object_with_the_stacks_prefix_but_without_its_label_is_foreign(world):
+def test_an_object_with_the_stacks_prefix_but_without_its_label_is_denied(world):
     world.ok(PutNetwork(network=a_network("shop_other")))
     world.secrets(a_secret("shop_other"))
     for request_fields in (
@@ -436,7 +436,7 @@ def test_a_push_does_not_replace_the_image_of_a_service_that_the_deployer_may_no
     assert remedies("blog_a", "shop_app", labels=BLOG)[0].endswith("--image shop_app")
 
 
-def test_a_backup_command_runs_in_the_service_whose_label_it_is(world):
+def test_a_backup_command_runs_in_the_service_that_declares_it(world):
     for ident, name in (("1", "zoo_db"), ("2", "shop_db")):
         world.service(
             Service(id=ident, spec=shop_spec(name, **label("swarmlet.backup.command", name)))
@@ -467,7 +467,7 @@ def test_a_wildcard_does_not_grant_a_name_that_another_stack_has(world):
 # --- shared networks and volumes ------------------------------------------------------------------
 
 
-def test_a_service_has_no_name_in_a_shared_network_that_other_stacks_may_look_up(world):
+def test_an_alias_or_hostname_without_the_stack_prefix_needs_a_grant_in_a_shared_network(world):
     world.ok(grant(world.store, "--network proxy"))
     spec = shop_spec(**networks("proxy", "shop_net", Aliases=["web", "shop_www"]))
     assert verdict.confine(world.store, spec) == spec
@@ -507,7 +507,7 @@ def test_only_a_grant_opens_the_host_to_a_deployers_service(world, key, text):
     assert "swarmlet.policy.host" not in verdict.confine(world.store, shop_spec()).labels
 
 
-def test_an_alias_is_refused_if_it_differs_from_a_foreign_name_only_in_case(world):
+def test_an_alias_is_refused_if_it_differs_from_another_stacks_service_only_in_case(world):
     world.ok(grant(world.store, "--network proxy"))
     world.service(Service(id="tool", spec=shop_spec("shop_tool", labels=BLOG)))
     assert judge(world, shop_spec(**networks("id-proxy", Aliases=["shop_Tool"])))
@@ -579,12 +579,14 @@ def test_a_deployers_spec_gets_a_worker_constraint_while_a_manager_is_older(worl
     ("text", "suffices"),
     [("Node.Role != manager", True), ("node.role!=man ager", False), ("node.id==w1", False)],
 )
-def test_only_a_constraint_on_the_role_replaces_the_added_one(world, text, suffices):
+def test_the_worker_constraint_is_added_unless_the_spec_has_a_valid_role_constraint(
+    world, text, suffices
+):
     spec = shop_spec(template={"Placement": {"Constraints": [text]}})
     assert (constraints(world, spec) == (text,)) == suffices
 
 
-def test_a_service_does_not_leave_its_data_on_a_manager(world):
+def test_an_update_is_denied_if_it_would_move_a_service_away_from_its_data_on_a_manager(world):
     world.ok(DeleteNode(id="w1", expect=world.store.node("w1").version))
     spec = shop_spec(container=volume("shop_data"))
     world.service(Service(id="web", spec=spec))

@@ -59,7 +59,7 @@ def test_totals_of_a_task_neither_fall_nor_repeat_when_nodes_reconnect_or_restar
     assert [report("b", 0), report("b", 2)] == [8, 10]
 
 
-def test_the_rate_is_in_doubt_for_a_while_after_a_node_with_requests_went_down(world):
+def test_the_request_rate_is_unreliable_for_a_while_after_a_node_with_requests_went_down(world):
     table, view = TrafficTable().requests, world.store
     table.record(view, "a", {}, {})
     table.record(view, "b", {"web": {"a.test": RouteLoad(9)}}, {})

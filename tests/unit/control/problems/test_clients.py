@@ -1,4 +1,4 @@
-"""A client's certificate is a problem around its end, unless it was meant to be short."""
+"""A client's certificate is a problem around its expiry, unless it was issued as short-lived."""
 
 from types import SimpleNamespace
 

@@ -49,7 +49,9 @@ def start(world, **spec):
         (RestartPolicy(condition="none"), (), 48 * HOUR, False),
     ],
 )
-def test_exit_code_0_is_an_outage_unless_the_work_is_done(world, restart, ports, seconds, is_down):
+def test_exit_code_0_is_an_outage_unless_the_service_looks_like_a_one_off_task(
+    world, restart, ports, seconds, is_down
+):
     task = start(world, restart=restart, ports=ports)
     world.pass_time(seconds)
     world.report(task.id, TaskState.COMPLETE)
@@ -125,7 +127,7 @@ def test_a_reason_names_a_task_by_its_slot_and_has_no_control_characters(world):
     assert problems(world)[0].reason.strip() == "non-zero exit (1): name-web.1, a task"
 
 
-def test_a_kill_for_memory_is_listed_for_a_quarter_of_an_hour(world):
+def test_an_oom_kill_is_listed_for_a_quarter_of_an_hour(world):
     kills = {start(world).id: world.now, "gone": world.now}
     (problem,) = measured.memory_problems(world.store, kills, world.now)
     assert problem.title == "processes of name-web are killed for lack of memory"
@@ -241,7 +243,7 @@ def judge(started, finished, errors, old=None):
         ((500, 480, 0), None),
     ],
 )
-def test_a_route_fails_by_the_share_and_the_number_of_its_errors(counts, severity):
+def test_the_severity_of_a_failing_route_depends_on_its_error_rate_and_count(counts, severity):
     assert getattr(judge(*counts), "severity", None) is severity
 
 
@@ -371,7 +373,7 @@ def test_the_moments_between_quick_crashes_do_not_end_an_outage(world, seconds, 
     ]
 
 
-def test_a_service_that_returns_from_0_replicas_has_its_time_to_start(world):
+def test_a_service_scaled_up_from_0_replicas_is_no_problem_while_it_starts(world):
     start(world)
     world.update(a_service(replicas=1, image="app:2"))
     world.run()
@@ -395,7 +397,7 @@ def test_an_outage_begins_with_the_first_of_its_crashes(world):
     assert [(p.title, (p.since - began) // SECOND) for p in problems(world)] == [(DOWN, 0)]
 
 
-def test_an_outage_does_not_begin_earlier_when_the_last_task_is_forgotten(world):
+def test_an_outage_keeps_its_start_time_when_the_node_of_the_last_task_is_removed(world):
     for node in ("a", "b"):
         placement = Placement(constraints=(f"node.id=={node}",))
         (world.update if node == "b" else world.service)(a_service(replicas=1, placement=placement))

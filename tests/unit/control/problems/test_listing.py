@@ -81,7 +81,7 @@ def test_a_start_without_an_error_is_a_problem_only_after_five_minutes(world):
     assert problems(world)[0].reason == "a task is still preparing"
 
 
-def test_a_start_that_a_clock_far_ahead_dated_is_a_problem_after_its_correction(world):
+def test_a_starting_task_is_a_problem_once_the_clock_is_set_far_back(world):
     world.fates["app:1"] = TaskState.PREPARING
     world.service(a_service(replicas=1))
     world.run()
@@ -89,7 +89,7 @@ def test_a_start_that_a_clock_far_ahead_dated_is_a_problem_after_its_correction(
     assert ids(world) == ["service-unhealthy/name-web"]
 
 
-def test_crashes_that_a_clock_far_ahead_dated_are_no_problem_after_its_correction(world):
+def test_earlier_crashes_are_no_problem_once_the_clock_is_set_far_back(world):
     world.service(a_service(replicas=1))
     world.run()
     for _ in range(3):
@@ -113,7 +113,9 @@ def test_a_slow_update_is_no_problem(world):
 
 
 @pytest.mark.parametrize(("gap", "is_listed"), [(6, False), (300, True), (1000, False)])
-def test_crashes_every_few_minutes_are_a_problem_between_them(world, gap, is_listed):
+def test_a_service_that_crashes_every_few_minutes_stays_listed_between_the_crashes(
+    world, gap, is_listed
+):
     world.service(a_service(replicas=1))
     world.run()
     for _ in range(3):
@@ -128,7 +130,7 @@ def test_crashes_every_few_minutes_are_a_problem_between_them(world, gap, is_lis
     assert ids(world) == []
 
 
-def test_services_that_wait_for_a_lost_node_follow_from_its_problem(world):
+def test_a_lost_node_is_listed_as_the_cause_of_a_service_that_waits_for_it(world):
     world.service(a_service(placement=ON_A))
     world.run()
     world.node_state("a", NodeState.DOWN)
@@ -138,7 +140,7 @@ def test_services_that_wait_for_a_lost_node_follow_from_its_problem(world):
     assert service.caused_by == (node.id,)
 
 
-def test_a_node_that_was_lost_long_ago_does_not_explain_a_new_wait(world):
+def test_a_node_that_was_lost_long_ago_is_not_the_cause_of_a_newly_pending_task(world):
     world.service(a_service(replicas=2))
     world.run()
     world.node_state("a", NodeState.DOWN)
@@ -152,7 +154,7 @@ def test_a_node_that_was_lost_long_ago_does_not_explain_a_new_wait(world):
 
 
 @pytest.mark.parametrize(("role", "listed"), [(Role.WORKER, []), (Role.MANAGER, ["node-down/c"])])
-def test_a_drained_node_may_be_down_unless_it_is_a_manager(world, role, listed):
+def test_a_drained_node_that_is_down_is_a_problem_only_if_it_is_a_manager(world, role, listed):
     world.nodes(a_node("c", role=role, availability=Availability.DRAIN, state=NodeState.DOWN))
     assert ids(world) == listed
 
@@ -175,7 +177,7 @@ def test_an_automatic_rollback_is_listed_for_an_hour_and_a_manual_one_never(worl
     assert ids(world) == []
 
 
-def test_a_paused_update_is_the_only_cause_of_its_failing_tasks(world):
+def test_a_paused_update_is_the_only_root_cause_listed_for_its_failing_tasks(world):
     world.service(a_service())
     world.run()
     world.update(a_service(image="bad:1"))
@@ -224,13 +226,15 @@ def test_a_viewer_sees_only_the_problems_of_its_stacks_and_of_nodes(world):
         ({"read_only": True}, False, "read-only"),
     ],
 )
-def test_a_full_disk_needs_more_room_to_end_than_to_begin(changes, was_full, reason):
+def test_a_full_disk_problem_clears_at_a_higher_threshold_than_it_is_raised(
+    changes, was_full, reason
+):
     disk = replace(DiskSpace(path="/d", size=100 * GIB, free=50 * GIB), **changes)
     problem = measured.disk_problem(a_node("a"), [disk], was_full=was_full)
     assert reason in problem.reason if reason else problem is None
 
 
-def test_a_manager_that_does_not_vote_is_a_problem_of_its_own_only_while_it_is_ready(world):
+def test_an_unreachable_manager_is_a_root_cause_only_while_its_node_is_ready(world):
     world.nodes(a_node("m1", role=Role.MANAGER), a_node("m2", role=Role.MANAGER))
     (away,) = measured.manager_problems(world.store, {"m1", "m2"}, {"m1"}, world.now)
     assert [(p.id, p.caused_by) for p in problems(world, away)] == [("manager-unreachable/m2", ())]
@@ -246,7 +250,7 @@ def test_a_promoted_node_has_a_minute_to_get_its_vote(world):
         assert [problem.reason for problem in found] == reasons
 
 
-def test_a_failed_atomic_deployment_is_one_rollback():
+def test_a_failed_atomic_deployment_is_listed_as_a_single_rollback_problem():
     world, update = StackWorld(), UpdateConfig(failure_action="rollback")
     world.deploy(member("web", update=update), member("api"))
     world.deploy(member("web", "bad", update=update), member("api", "app:2"), atomic=True)
@@ -276,7 +280,7 @@ def test_a_volume_that_lacks_copies_is_a_problem_of_its_service():
     assert "3 of 4 copies" in problem.reason
 
 
-def test_a_lost_node_is_the_only_cause_for_its_volume_and_its_service():
+def test_a_lost_node_is_the_root_cause_of_the_problems_of_its_volume_and_service():
     world = VolumeWorld()
     world.service(with_volumes("web", "data", volumes_copies="2"))
     world.rest()

@@ -114,7 +114,7 @@ def test_a_canary_that_is_slow_only_while_it_warms_up_passes():
     assert PASSED in world.serve(30, answers(30), answers(30))
 
 
-def test_a_factor_without_requests_of_the_old_version_passes_no_slow_canary():
+def test_a_relative_latency_limit_holds_the_step_while_the_old_version_has_no_requests():
     world = Routed("100%:5s", labels={MAX_LATENCY.name: "2x"})
     assert "no request to compare" in world.serve(30, None, answers(30, ms=900))
 
@@ -142,7 +142,7 @@ def test_clients_that_give_up_on_both_versions_do_not_fail_a_release():
     assert PASSED in world.serve(61, impatient, impatient)
 
 
-def test_requests_by_the_header_at_no_share_are_shown_and_hold_the_step_but_roll_nothing_back():
+def test_failed_test_requests_at_zero_percent_hold_the_step_but_cause_no_rollback():
     world = Routed("0%:5s,10%:5s,50%:manual,100%")
     assert "promote it or roll it back" in world.serve(20, answers(100), answers(10, errors=10))
     assert "requests (5xx or no answer)" in " ".join(release.notes(world.store, world.found()))
@@ -152,7 +152,7 @@ def test_requests_by_the_header_at_no_share_are_shown_and_hold_the_step_but_roll
     assert PASSED in world.serve(1, answers(90), answers(10))
 
 
-def test_the_connections_of_the_proxies_are_no_evidence():
+def test_port_probes_of_the_proxies_do_not_count_as_canary_traffic():
     world = Routed()
     world.traffic[NEW] = TaskTraffic(opened=1)
     world.serve(1)

@@ -127,13 +127,13 @@ def test_group_is_placed_with_the_sum_of_its_reservations(world):
 
 
 @pytest.mark.parametrize("replicas", [1, None])
-def test_constraints_of_a_sidecar_bind_its_main_task(world, replicas):
+def test_constraints_of_a_sidecar_also_apply_to_its_main_task(world, replicas):
     start(world, sidecar(placement=ON_B), a_service(replicas=replicas))
     assert [task.node_id for task in world.wanted()] == ["b"]
     assert_paired(world, 1)
 
 
-def test_group_needs_a_platform_of_each_member_and_a_node_of_this_release(world):
+def test_group_needs_a_node_that_fits_every_members_platform_and_supports_sidecars(world):
     arm = Platform(architecture="aarch64", os="linux")
     world.nodes(a_node("old", platform=arm))
     start(world, sidecar(placement=Placement(platforms=(arm,))), a_service(replicas=1))
@@ -179,7 +179,7 @@ def test_group_gets_no_connections_between_two_tasks_of_a_sidecar(world):
     assert [task.id for task in serving(world)] == mains
 
 
-def test_sidecar_that_completes_for_good_leaves_its_group_serving(world):
+def test_group_keeps_serving_after_a_sidecar_completes_and_is_not_restarted(world):
     world.fates["log:1"] = TaskState.COMPLETE
     start(world, sidecar(restart=RestartPolicy(condition="on-failure")), a_service(replicas=1))
     assert len(serving(world)) == len(world.store.tasks_of_service("log")) == 1
@@ -275,7 +275,9 @@ def test_failed_update_of_a_sidecar_ends_with_the_old_version(world, fate, fewes
         (TaskState.FAILED, UpdateState.PAUSED, "log:1"),
     ],
 )
-def test_update_of_a_sidecar_wakes_its_main_service_and_is_tested(world, fate, state, image):
+def test_update_of_a_sidecar_wakes_its_sleeping_main_service_to_try_the_new_version(
+    world, fate, state, image
+):
     def wake():
         return wake_command(world.store, world.found(), TrafficTable(), PolicyIndex(), world.now)
 
@@ -333,7 +335,7 @@ def test_drain_moves_groups_without_a_gap(world):
     assert_paired(world, 3)
 
 
-def test_group_of_a_lost_node_is_replaced_and_returns_as_one(world):
+def test_group_on_a_lost_node_is_replaced_and_resumes_whole_when_the_node_returns(world):
     start(world, sidecar(), a_service())
     before = {task.id for task in world.wanted() + world.wanted("log")}
     world.node_state("a", NodeState.DOWN)

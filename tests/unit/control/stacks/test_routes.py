@@ -37,7 +37,7 @@ def assert_routes_follow_labels(world):
         assert world.store.routes.of(service.id) == declared_routes(service.spec)
 
 
-def test_deployment_swaps_two_names_and_a_rollback_swaps_them_back(world):
+def test_deployment_swaps_two_host_names_and_a_rollback_swaps_them_back(world):
     world.deploy(serving("web", "a.test"), serving("api", "b.test"))
     world.deploy(serving("web", "b.test"), serving("api", "a.test"))
     assert owners(world) == {"a.test": "api", "b.test": "web"}
@@ -46,7 +46,7 @@ def test_deployment_swaps_two_names_and_a_rollback_swaps_them_back(world):
     assert world.states()[-1] == "succeeded"
 
 
-def test_moved_name_has_an_owner_at_every_moment(world):
+def test_host_name_that_moves_between_services_is_never_without_a_route(world):
     world.deploy(serving("web", "a.test,b.test"), member("api"))
     deployment = world.begin("web", "api")
     assert world.write(serving("api", "b.test"), deployment) is None
@@ -88,7 +88,7 @@ def test_failed_atomic_deployment_returns_the_name_of_a_service_that_it_never_wr
     assert owners(world) == {"a.test": "web"}
 
 
-def test_displaced_service_can_still_be_scaled(world):
+def test_service_that_lost_a_host_name_to_another_can_still_be_scaled(world):
     world.deploy(serving("web", "a.test,b.test"))
     world.send(serving("api", "b.test"))
     web = serving("web", "a.test,b.test")
@@ -96,7 +96,7 @@ def test_displaced_service_can_still_be_scaled(world):
     assert owners(world) == {"a.test": "web", "b.test": "api"}
 
 
-def test_displaced_service_that_is_updated_still_gets_its_name_back(world):
+def test_service_that_lost_a_host_name_gets_it_back_even_after_an_update(world):
     world.deploy(serving("web", "a.test"))
     world.send(serving("api", "a.test"))
     assert world.write(serving("web", "a.test", "app:2")) is None
@@ -123,7 +123,7 @@ def test_rollback_is_refused_as_a_whole_if_a_name_was_taken_meanwhile(world):
     assert "a.test: it is used by service name-outside" in obstacle
 
 
-def test_rollback_returns_from_routes_to_a_proxy_that_publishes_port_80_and_forth(world):
+def test_stack_rolls_back_and_forth_between_routes_and_a_proxy_that_publishes_port_80(world):
     traefik = member("proxy", ports=(PortConfig(target_port=80, published_port=80),))
     world.deploy(traefik, member("web"))
     deployment = world.begin("web")
