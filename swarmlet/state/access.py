@@ -55,7 +55,7 @@ def _is_shared(view: StoreView, spec: ServiceSpec, target: str) -> bool:
 
 
 def lost_aliases(view: StoreView, spec: ServiceSpec, target: str, names: Iterable[str]) -> set[str]:
-    """Those of a deployer's short names that do not resolve in a network, given by ID or name."""
+    """The short ``names`` that must not resolve in ``target``: a shared network needs a grant."""
     grants = grants_of(view, stack_of(spec))
     return {n for n in names if _is_shared(view, spec, target) and not grants.allows(ALIAS, n)}
 
@@ -63,7 +63,7 @@ def lost_aliases(view: StoreView, spec: ServiceSpec, target: str, names: Iterabl
 def enforced_attachments(view: StoreView, owner: Service | Task) -> tuple[Attachment, ...]:
     """The networks of a service or a task, with the aliases that resolve there.
 
-    A confined task looks names up in its stack's networks first, so no stranger answers for ``db``.
+    A confined task searches its stack's networks first, so another stack's ``db`` cannot win.
     """
     service = view.service(owner.service_id) if isinstance(owner, Task) else owner
     if service is None:
@@ -99,14 +99,14 @@ def _put_grants(store: Store, command: PutGrants, _now: Instant) -> Outcome:
 
 
 def is_outdated(view: StoreView, command: PutService) -> bool:
-    """Whether the grants or the quota's use have changed since a deployer's spec was judged."""
+    """Whether the stack's grants or quota usage changed since a deployer's spec was checked."""
     if command.grants_version is None:
         return False
     return command.grants_version != grants_of(view, stack_of(command.service.spec)).version
 
 
 def is_confined(store: Store, command: PutService, old: Service | None) -> bool:
-    """Whether a deployer has written a service, or its stack had one when it was created."""
+    """Whether a deployer wrote a service, or its stack had a deployer when it was created."""
     stack = stack_of(command.service.spec)
     was_confined = old is not None and old.id in store.confined and bool(stack)
     is_reached = command.grants_version is not None or (old is None and has_deployer(store, stack))
@@ -114,7 +114,7 @@ def is_confined(store: Store, command: PutService, old: Service | None) -> bool:
 
 
 def release(store: Store, spec: ServiceSpec) -> None:
-    """Count a service as an admin's again, until a deployer writes it."""
+    """Remove a service's mark as written by a deployer, until a deployer writes it again."""
     grants = grants_of(store, stack_of(spec))
     others = tuple(name for name in grants.confined if name != spec.name)
     store.put(store.grants, stack_of(spec), replace(grants, confined=others))
@@ -129,7 +129,7 @@ def is_bound_to_managers(view: StoreView, constraints: tuple[str, ...]) -> bool:
 def record_write(
     store: Store, command: PutService, old: Service | None, *, is_confined: bool
 ) -> None:
-    """Mark a service that a deployer wrote. Under a quota, outdate the verdicts that lack it."""
+    """Mark a service that a deployer wrote. Under a quota, invalidate concurrent quota checks."""
     spec = command.service.spec
     if is_confined:
         names = set(store.confined.get(command.service.id, ()))

@@ -1,6 +1,6 @@
-"""Remembers which stacks have used a name, because volumes, images and backups outlive them.
+"""Records which stacks have used a name, because volumes, images and backups outlive stacks.
 
-:mod:`swarmlet.control.access.ownership` decides from these records whose a thing is.
+:mod:`swarmlet.control.access.ownership` derives the owner of a resource from these claims.
 """
 
 import re
@@ -28,13 +28,13 @@ VARIABLE: Final = "*"
 
 
 def volume_pattern(spec: ServiceSpec, source: str) -> str:
-    """A mount's volume name with the service's name filled in, and a mark for slots and IDs."""
+    """A mount's volume name with the service name filled in, and placeholders for slot and ID."""
     template = volume_labels.STABLE_TEMPLATE
     return re.sub(template, lambda m: spec.name if m[1] == "Service.Name" else VARIABLE, source)
 
 
 def used_names(spec: ServiceSpec) -> Iterator[tuple[GrantKind, str]]:
-    """What a spec refers to by a name alone, so that it would follow that name to a new owner."""
+    """The resources that a spec refers to by name only, even if the name gets a new owner."""
     container, labels = spec.task_template.container, spec.labels
     sources = (mount.source for mount in container.mounts if mount.type == "volume")
     yield from ((VOLUME, volume_pattern(spec, source)) for source in sources if source)
@@ -48,12 +48,12 @@ def used_names(spec: ServiceSpec) -> Iterator[tuple[GrantKind, str]]:
 
 
 def prefix_of(kind: GrantKind, stack: str) -> str:
-    """What the names of a stack's things begin with. Images and aliases have only lower case."""
+    """The prefix of a stack's resource names; in lower case for images and aliases."""
     return f"{stack.lower() if kind in {IMAGE, ALIAS} else stack}_"
 
 
 def matching(kind: GrantKind, names: Iterable[str], name: str) -> list[str]:
-    """Those of the names that can mean the same thing as ``name``."""
+    """The ``names`` that can refer to the same resource as ``name``, allowing for placeholders."""
 
     def produces(pattern: str, text: str) -> bool:
         expression = "([0-9]+|[0-9a-z]{25})".join(map(re.escape, pattern.split(VARIABLE)))
@@ -68,8 +68,8 @@ def matching(kind: GrantKind, names: Iterable[str], name: str) -> list[str]:
 def _claim(claims: Claims, kind: GrantKind, name: str, stack: str, *, by_admin: bool) -> Claims:
     """The claims that change when a stack uses a name.
 
-    A second stack gets a claim only if the name has its prefix, or is a host or a backup's place.
-    If an admin deploys a stack with that prefix, it gets what no stack had a claim on.
+    A second stack gets a claim only if the name has its prefix, or is a host or backup location.
+    If an admin deploys the stack with that prefix, it also takes over names that the admin owned.
     """
     known = {other: claims[other] for other in matching(kind, claims, name)}
     fits = name.startswith(prefix_of(kind, stack))
@@ -86,7 +86,7 @@ def _put(store: Store, kind: str, changed: Claims) -> None:
 
 
 def record_stacks(store: Store, stacks: Iterable[str]) -> None:
-    """Record new stacks. What ``a`` may have pushed or restored as ``a_b_c`` is not ``a_b``'s."""
+    """Record new stacks. A new ``a_b`` does not get an existing ``a_b_c``, which may be ``a``'s."""
     known = store.claims.get(STACKS, {})
     new = [stack for stack in stacks if stack and stack not in known]
     for stack in (s for s in new if s.startswith(tuple(f"{other}_" for other in known))):
@@ -97,7 +97,7 @@ def record_stacks(store: Store, stacks: Iterable[str]) -> None:
 
 
 def _unclaimed(view: StoreView, claims: Mapping[str, Claims]) -> list[tuple[GrantKind, str]]:
-    """The managed volumes and pushed images that no service has named."""
+    """The managed volumes and pushed images on which there is no claim."""
     stored = [(VOLUME, name) for group in view.volumes.ordered() for name in group.names]
     stored += [(IMAGE, image.repository) for image in view.images.ordered() if not image.cached]
     return [(k, name) for k, name in stored if not matching(k, claims.get(k.name, {}), name)]
@@ -111,21 +111,21 @@ def record_service(store: Store, spec: ServiceSpec, *, by_admin: bool) -> None:
 
 
 def record_earlier(store: Store) -> None:
-    """Record the claims that can be reconstructed for the time before the cluster kept any."""
+    """Store the claims reconstructed from specs that predate the recording of claims."""
     for kind, claims in _reconstructed(store, store.index).items():
         _put(store, kind, claims)
 
 
 def all_claims(view: StoreView) -> Mapping[str, Claims]:
-    """The claims by the name of their kind, also while an older manager keeps them unrecorded."""
+    """All claims by kind; reconstructed from specs while the log format cannot store them."""
     return view.claims if view.format >= formats.V0_4 else _reconstructed(view, view.index)
 
 
 @lru_cache(maxsize=1)  # a deployment has many verdicts on one state
 def _reconstructed(view: StoreView, _index: int) -> dict[str, Claims]:
-    """The claims of the present services and of those in the histories of stacks.
+    """The claims derived from the current services and from the stacks' histories.
 
-    What none of them names is the admin's if its name could come from two stacks, as ``a_b_c``.
+    An unclaimed name belongs to the admin if it could come from two stacks, as ``a_b_c`` could.
     """
     changes = (
         c for history in view.deployments.values() for d in history for c in d.changes.values()

@@ -23,7 +23,7 @@ _Mend = Callable[[ServiceSpec], ServiceSpec]
 
 
 def mend(store: Store) -> None:
-    """Mend the services that deployers have written, with their tasks and earlier versions."""
+    """Remove the limits that 0.3 added from deployers' services, tasks and earlier specs."""
     for service in sorted(store.services(), key=lambda service: service.id):
         spec, grants = service.spec, access.grants_of(store, stack_of(service.spec))
         is_by_deployer = spec.name in grants.confined

@@ -79,7 +79,7 @@ class AddressPool:
         return ""
 
     def allocate_out_of_turn(self, owner: str, now: Instant) -> str:
-        """Allocate an address whose quarantine ended before that of an earlier one; or ""."""
+        """Allocate any address whose quarantine is over, regardless of release order; or ""."""
         for offset, since in self._quarantined.items():
             if self._in_ring(offset) and not _is_quarantined(since, now):
                 self.reserve(owner, address := self._text(offset))

@@ -20,7 +20,7 @@ def _digest(task: Task) -> int:
 
 
 def remember_ports(store: Store, task: Task, listens: tuple[int, ...] | None) -> None:
-    """Record the ports that a running task reports, in place of those that it had."""
+    """Record the listening ports that a task reports for its version, replacing its old ones."""
     is_new = listens != task.status.listens and store.effective_format >= formats.V0_4
     if listens is None or not is_new or store.service(task.service_id) is None:
         return
@@ -33,9 +33,9 @@ def remember_ports(store: Store, task: Task, listens: tuple[int, ...] | None) ->
 
 
 def inherited_ports(view: StoreView, task: Task) -> tuple[int, ...]:
-    """The ports of a task's version if that has run, or else those of the last version that has.
+    """The ports that a task's version has listened on, or else those of the last version to run.
 
-    A slot whose last task did not listen at one of them, such as a standby, does not inherit it.
+    A port is left out if the slot's last task did not listen on it, as a standby does not.
     """
     versions = view.listened.get(task.service_id)
     if not versions:

@@ -22,7 +22,7 @@ from swarmlet.state.store import StoreView
 
 
 def may_join(sidecar: ServiceSpec, main: ServiceSpec) -> bool:
-    """Whether a sidecar may run in a service's namespace: no sidecar's, and no other stack's."""
+    """Whether ``main`` can have this sidecar: it is no sidecar itself, nor of another stack."""
     return not is_sidecar(main) and stack_of(sidecar) in {"", stack_of(main)}
 
 
@@ -47,7 +47,7 @@ def version_to_start(sidecar: Service) -> Service:
 
 
 def with_main_replicas(view: StoreView, sidecar: Service) -> ServiceSpec:
-    """A sidecar's spec with the number of slots that Docker's client must wait for."""
+    """A sidecar's spec with its main service's replica count, which Docker's client waits for."""
     main = main_of(view, sidecar)
     if sidecar.spec.is_global or sidecar.spec.is_job:
         return sidecar.spec
@@ -85,7 +85,7 @@ def tasks_beside(view: StoreView, main: Task, sidecar_id: str) -> list[Task]:
 
 
 def accepts_task(view: StoreView, command: CreateTasks, new: NewTask) -> bool:
-    """Whether a new task has a main task exactly if its service is a sidecar, and a valid one."""
+    """Whether a new task's ``main_task`` is valid: required for a sidecar, forbidden otherwise."""
     service = view.service(command.service_id)
     if service is None or not is_sidecar(service.spec) or view.effective_format < formats.V0_3:
         return not new.main_task
@@ -105,7 +105,7 @@ def in_group(view: StoreView, new: Task) -> Task:
 
 
 def as_unplaced(view: StoreView, task: Task) -> Task:
-    """A stand-in for a task's successor: with the room that its present sidecars will need."""
+    """A task as its successor would be scheduled: with reservations for the current sidecars."""
     sidecars = sidecars_of(view, view.service(task.service_id))
     members = tuple(_planned_member(task, version_to_start(sidecar)) for sidecar in sidecars)
     return replace(task, group=TaskGroup(members) if members else None)
@@ -153,7 +153,7 @@ def _planned_member(main: Task, sidecar: Service) -> GroupMember:
 def _present_member(
     view: StoreView, main: Task, sidecar: Service, before: GroupMember | None
 ) -> GroupMember:
-    """A member of a placed group. It keeps its room between two of its tasks."""
+    """A sidecar's entry in a placed group. Its reservations persist while it has no task."""
     tasks = tasks_beside(view, main, sidecar.id)
     placed = [t for t in tasks if t.is_placed]
     reserved = [task.spec.reservations for task in placed]

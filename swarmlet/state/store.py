@@ -437,7 +437,7 @@ class Store(StoreView):
             self.touch_managers()
 
     def touch_managers(self) -> None:
-        """Count the managers as changed: whether they take a deployer's tasks may have changed."""
+        """Mark all managers as changed, so loops recheck if they may run a deployer's tasks."""
         nodes = self._nodes.values() if self.grants else ()
         self.change.nodes.update(node.id for node in nodes if node.role is Role.MANAGER)
 

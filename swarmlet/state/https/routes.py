@@ -49,7 +49,7 @@ def displaces_none(_owner: Service, _route: RouteRecord) -> bool:
 
 
 def as_format_reads(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
-    """A spec as all managers understand it. Older ones ignore options, and know no ``https``."""
+    """A spec as the cluster's log format reads it: before 0.4, no route options or ``https``."""
     if view.effective_format >= formats.V0_4:
         return spec
     labels = {name: text for name, text in spec.labels.items() if not is_option(name, text)}
@@ -194,7 +194,7 @@ def settle_routes(store: Store, stack: str) -> None:
 
 
 def apply_options(store: Store) -> None:
-    """Give routes the guards and other options that a manager of 0.3 took as unknown labels."""
+    """Put into effect the route options, such as guards, that 0.3 ignored as unknown labels."""
     _return_names(store, list(filter(None, map(store.service, sorted(store.routes)))))
 
 

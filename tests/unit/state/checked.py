@@ -1,4 +1,4 @@
-"""A world that checks after each log entry what must hold after any entry."""
+"""A test world that checks the store's invariants after each log entry."""
 
 from msgspec.structs import replace
 from swarmlet.model.objects import NodeState, Task, TaskState, TaskStatus

@@ -80,7 +80,7 @@ def test_a_command_is_refused_before_the_format_that_stores_it(level, command):
 
 
 @pytest.mark.parametrize("command", [CERTIFICATE, ISSUERS, GRANTS, SCHEDULE])
-def test_a_row_is_written_only_over_the_version_that_was_read(world, command):
+def test_a_write_is_refused_unless_it_expects_the_stored_version(world, command):
     world.refusal(replace(command, expect=1))
     world.ok(command)
     version = world.store.index

@@ -71,7 +71,9 @@ def replaces_tasks(world, service, **fields):
         (formats.V0_2, route_labels("shop.test"), False),
     ],
 )
-def test_tasks_are_replaced_once_for_a_label_that_needs_an_address(level, labels, expected):
+def test_a_route_or_policy_label_replaces_tasks_once_to_attach_them_to_a_network(
+    level, labels, expected
+):
     world = new_world(level)
     world.service(a_service())
     assert replaces_tasks(world, a_service(labels=labels)) is expected
@@ -140,7 +142,7 @@ def test_only_a_status_that_starts_an_update_changes_the_spec_version(world):
     assert replaces_tasks(world, replace(a_service(), update_status=UPDATING))
 
 
-def test_tasks_may_have_the_fallback_version_and_no_other_old_one(world):
+def test_tasks_can_be_created_with_the_fallback_version_but_no_other_old_version(world):
     def create(version):
         return CreateTasks(service_id="web", spec_version=version, tasks=(NewTask(id="t", slot=1),))
 

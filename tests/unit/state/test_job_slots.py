@@ -24,7 +24,7 @@ def test_a_command_with_two_tasks_for_one_slot_creates_only_the_first(world):
     assert [task.id for task in world.wanted()] == ["first"]
 
 
-def test_the_tasks_of_earlier_commands_count_for_the_limit(world):
+def test_tasks_created_by_earlier_commands_count_for_a_jobs_concurrency_limit(world):
     created = [world.create(f"task{slot}", slot=slot) is not None for slot in (1, 2, 3)]
     assert created == [True, True, False]
 

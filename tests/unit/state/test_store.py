@@ -62,7 +62,7 @@ def remove_node(world, node_id):
 
 
 def fill(world):
-    """Write two of each kind, against the order of their identifiers."""
+    """Write two objects of each kind, in descending order of their identifiers."""
     world.history_limit(1)
     for name in "yx":
         world.secrets(a_secret(name))

@@ -46,7 +46,9 @@ def test_routed_service_joins_the_ingress_network_and_reaches_every_node():
         (0, {"swarmlet.scale.min": "0", "swarmlet.scale.max": "2"}, False),
     ],
 )
-def test_record_is_stopped_only_if_no_request_can_start_a_task(replicas, labels, stopped):
+def test_forwarding_record_is_marked_stopped_only_if_no_request_can_start_a_task(
+    replicas, labels, stopped
+):
     world = routing_world()
     world.service(a_service(replicas=replicas, labels=route_labels(SHOP) | labels))
     assert forwarding.find_record(world.store, "web").stopped is stopped
@@ -72,7 +74,7 @@ def test_services_share_a_host_on_different_paths_if_they_agree_on_tls():
     assert f"{SHOP} is used by service name-web with tls auto" in message
 
 
-def test_name_is_free_after_its_service_is_removed_or_changed():
+def test_host_name_is_free_after_its_service_is_removed_or_changed():
     world = routing_world()
     world.service(routed("web", SHOP))
     world.service(routed("web", "new.example.com"))
@@ -193,7 +195,7 @@ def test_automatic_rollback_keeps_the_present_routes_if_an_old_name_was_taken():
 
 
 @pytest.mark.parametrize("before", [{}, route_labels(SHOP, port="80")])
-def test_release_in_steps_cannot_change_how_requests_reach_the_old_tasks(before):
+def test_canary_release_is_refused_if_its_route_needs_other_ports_or_networks(before):
     world = routing_world()
     world.service(a_service(labels=before))
     world.run()
@@ -227,7 +229,7 @@ def ports_for_older_nodes(world, *service_ids):
     return [r.port for i in service_ids for r in forwarding.find_record(world.store, i).routes]
 
 
-def test_older_nodes_get_no_route_that_shares_a_name_or_a_service_with_a_guard():
+def test_older_nodes_serve_no_route_that_shares_a_host_or_service_with_a_guarded_route():
     world = routing_world()
     for name, host in (("web", SHOP), ("any", "*.example.com"), ("other", "other.example.com")):
         world.service(routed(name, host))
@@ -242,7 +244,7 @@ def test_older_nodes_get_no_route_that_shares_a_name_or_a_service_with_a_guard()
     assert ports_for_older_nodes(world, "web", "any") == [8080, 8080]
 
 
-def test_nodes_get_digests_of_a_password_and_its_secret_stays():
+def test_nodes_get_only_password_digests_and_the_secret_counts_as_in_use():
     world = routing_world()
     world.service(routed("web", SHOP, password="secret:users"))
     assert forwarding.find_record(world.store, "web").routes[0].passwords == ()
@@ -333,7 +335,7 @@ API = route_labels(SHOP, number=2, path="/api", port="81")
         ),
     ],
 )
-def test_automatic_rollback_opens_nothing_that_either_version_has_closed(before, failed, after):
+def test_automatic_rollback_keeps_the_route_guards_of_both_versions(before, failed, after):
     world = routing_world()
     world.fates = {"bad": TaskState.FAILED}
     policy = UpdateConfig(parallelism=1, failure_action="rollback")

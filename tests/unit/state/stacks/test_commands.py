@@ -374,7 +374,7 @@ def test_a_service_without_a_network_needs_one_only_for_a_route_that_is_accepted
     assert not needs("other", routed("other", "free.test"))
 
 
-def test_only_the_first_route_of_a_cluster_is_refused_for_a_published_port_80(world):
+def test_a_published_port_80_blocks_only_the_first_route_of_a_cluster(world):
     """Format 7 lets a service that lacks one of its host names publish that port."""
     world.level, labels = formats.V0_3, route_labels("a.test,b.test", port="80")
     write(world, member("old", labels=labels))
