@@ -199,10 +199,10 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
 def named_member(
     service: ServiceRecord, attachment: Attachment, tasks: Collection[TaskRecord]
 ) -> list[TaskRecord]:
-    """The tasks that a service's name leads to in one network while none of its ``tasks`` serves.
+    """The tasks that a service's name resolves to in a network while none of its ``tasks`` serves.
 
-    A service that has one slot and is named like its host stands for a member of a cluster. The
-    other members must reach it, or it may never become healthy.
+    A one-slot service whose hostname equals its name or alias is taken for a member of a clustered
+    application. The other members must reach it, or it may never become healthy.
     """
     if service.on_demand or len({task.slot or task.node for task in tasks}) != 1:
         return []

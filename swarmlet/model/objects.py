@@ -545,7 +545,7 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
 
     @property
     def runtimes(self) -> list[str]:
-        """The engine's runtimes. A 16th field for them would change the bytes of older formats."""
+        """The engine's runtimes, stored as plugins: a 16th field would alter older formats."""
         return [plugin.name for plugin in self.plugins if plugin.type == "Runtime"]
 
 

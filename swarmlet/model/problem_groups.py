@@ -11,7 +11,7 @@ from swarmlet.model.problems import ClusterProblem
 
 
 class ProblemGroup(NamedTuple):
-    """A problem without a listed cause, and ``members``: it and its effects, the worst first."""
+    """A root cause, and in ``members`` that problem and all its effects, the worst first."""
 
     cause: ClusterProblem
     members: list[ClusterProblem]

@@ -10,7 +10,7 @@ from swarmlet.model.objects import Node
 
 
 class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The progress of one node. With no field set, its drain still waits for a budget."""
+    """The progress of a node's reboot. With no field set, its drain still waits for a budget."""
 
     #: From the drain on: the availability that the node gets back.
     availability: str = ""
@@ -38,13 +38,13 @@ PROGRESS: Final = Label("swarmlet.reboot", _parse)
 
 
 def turn_of(node: Node | None) -> Reboot | None:
-    """The progress of a node whose turn has begun and not ended."""
+    """The progress of a node's reboot; None unless it has begun and is not finished."""
     progress = PROGRESS.read(node.spec.labels) if node else None
     return None if progress is None or progress.done_at else progress
 
 
 def held_slots(nodes: Iterable[Node]) -> dict[tuple[str, int], str]:
-    """The ID of the node that each held slot waits for, by service ID and slot."""
+    """By service ID and slot, the rebooting node that has the slot's data and is waited for."""
     return {
         (service_id, slot): node.id
         for node in nodes

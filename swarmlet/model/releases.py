@@ -61,7 +61,7 @@ def _parse_step(text: str) -> ReleaseStep:
 
 
 class LatencyLimit(NamedTuple):
-    """The most that a new version's 95th percentile may be: the higher of both. 0 means unset."""
+    """The limit on a new version's p95 latency: the higher of the two fields. 0 means unset."""
 
     milliseconds: float = 0
     #: A multiple of the old version's 95th percentile.

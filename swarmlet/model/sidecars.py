@@ -59,7 +59,7 @@ KIND: Final = Label(
 
 
 def is_companion(labels: Mapping[str, str]) -> bool:
-    """Whether a sidecar's main task needs it until that has ended."""
+    """Whether a sidecar is a companion: one that stops only after its main task has ended."""
     return KIND.read(labels) == COMPANION
 
 

@@ -267,7 +267,7 @@ class StackGrants(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
     """The canonical values of a stack's grants, by the name of their kind.
 
     ``version`` is the index of the last change. Under a quota, a deployer's write of a service is
-    such a change too, so that two writes cannot both take the same remainder.
+    such a change too, so that two concurrent writes cannot both use the remaining quota.
     """
 
     values: dict[str, tuple[str, ...]] = {}

@@ -194,7 +194,7 @@ class AcmeSettings(NamedTuple):
         )
 
     def dns_of(self, host: str) -> DnsDomain | None:
-        """The longest domain with the DNS challenge that a name is in."""
+        """The most specific domain configured for the DNS challenge that contains ``host``."""
         domains = (entry for entry in self.dns if f".{host}".endswith(f".{entry.domain}"))
         return max(domains, key=lambda entry: len(entry.domain), default=None)
 

@@ -32,7 +32,7 @@ _FRAMING: Final = frozenset({"connection", "content-length", "transfer-encoding"
 
 
 class Login(NamedTuple):
-    """Where a login service is asked. ``port`` 0 means that of its first route."""
+    """The endpoint of a route's login service. ``port`` 0 means the port of its first route."""
 
     service: str
     port: int
@@ -103,7 +103,7 @@ def _parse_rate(text: str) -> tuple[int, str]:
 
 
 def _parse_page(text: str) -> str:
-    """The page to answer with; empty while the route is open. A word such as "off" is no page."""
+    """Parse the maintenance page; "" for ``false``. A bare word such as "off" is refused."""
     page = text.strip().encode(errors="replace").decode()
     if len(page.encode()) > MAX_PAGE or not re.search("(?i)^(true|false)$|[ <]", page):
         raise ValueError(f"true, false, or a page's HTML of up to {MAX_PAGE} bytes is wanted")

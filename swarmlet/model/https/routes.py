@@ -195,7 +195,7 @@ class RouteRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
 
 
 def guarded_names(routes: Iterable[RouteRecord]) -> frozenset[str]:
-    """The names of guarded routes, and the wildcards that get their requests for other paths."""
+    """The host names of guarded routes, and the wildcard names that also match them."""
     hosts = {host for route in routes if route.guards for host in route.hosts}
     return frozenset(hosts | {f"*.{host.partition('.')[2]}" for host in hosts})
 
@@ -203,7 +203,7 @@ def guarded_names(routes: Iterable[RouteRecord]) -> frozenset[str]:
 def is_near_guard(
     route: RouteRecord, of_service: Iterable[RouteRecord], names: frozenset[str]
 ) -> bool:
-    """Whether a route shares its service, or one of the :func:`guarded_names`, with a guard."""
+    """Whether a route's service has a guarded route, or one of its hosts is among ``names``."""
     return not names.isdisjoint(route.hosts) or any(other.guards for other in of_service)
 
 
@@ -271,7 +271,7 @@ def declared_routes(spec: "ServiceSpec") -> tuple[RouteRecord, ...]:
 
 
 def is_option(name: str, text: str) -> bool:
-    """Whether a label says something about a route that releases before 0.4 do not know."""
+    """Whether a label is a route option that releases before 0.4 do not know."""
     name = unnumbered(name)
     return name in _OPTION_NAMES or PROTOCOL.read({name: text}) == "https"
 
@@ -290,7 +290,7 @@ def with_routes_of(labels: Mapping[str, str], source: Mapping[str, str]) -> dict
 def route_pairs(
     old: "ServiceSpec", new: "ServiceSpec"
 ) -> Iterator[tuple[str, str, RouteRecord, RouteRecord]]:
-    """Each name and path whose requests both specs take, with the old and the new route."""
+    """Each host name and path that both specs route, with the old and the new route."""
     sides = declared_routes(old), declared_routes(new)
     for host, path in sorted({(h, r.path) for routes in sides for r in routes for h in r.hosts}):
         before, after = (_route_for(routes, host, path) for routes in sides)

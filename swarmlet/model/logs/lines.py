@@ -138,7 +138,7 @@ def _is_task(origin: LogOrigin, reference: str) -> bool:
 
 
 def _shows(line: str, text: str) -> bool:
-    """Whether a line has a text. A tab looks like any number of spaces, and is copied as such."""
+    """Whether a line contains a text. A tab also matches spaces, as copied from a terminal."""
     return text in line or ("\t" in line and re.sub(r"\s+", " ", text) in re.sub(r"\s+", " ", line))
 
 
@@ -157,7 +157,7 @@ class LogFilter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def passes_last_lines(self) -> bool:
-        """Whether the last lines of a log are also the last lines that pass."""
+        """Whether the filter keeps all of a log's last lines, so reading its tail is enough."""
         return self.until == END and not self.text and len(self.streams) > 1
 
     def overlaps(self, first: LogTime, last: LogTime) -> bool:

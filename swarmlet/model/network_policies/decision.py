@@ -51,7 +51,7 @@ NODE: Final = Party(PartyKind.NODE)
 
 
 class PolicySide(enum.StrEnum):
-    """A part of a policy. The value ends the name of its label."""
+    """One of the three parts of a network policy. The value is the suffix of its label."""
 
     HOST = "host"
     TO = "to"
@@ -59,7 +59,7 @@ class PolicySide(enum.StrEnum):
 
 
 class PolicyCheck(NamedTuple):
-    """A part of a policy that a connection must pass, with the rules that cover the other end."""
+    """A part of a policy that a connection must pass, with its rules that match the peer."""
 
     side: PolicySide
     rules: tuple[PolicyRule, ...]
@@ -70,12 +70,12 @@ class PolicyCheck(NamedTuple):
 
 
 class PolicyVerdict(NamedTuple):
-    """The checks of the connections from one party to another. Without any, all are allowed."""
+    """The policy checks that apply between two parties. With no checks, everything is allowed."""
 
     checks: tuple[PolicyCheck, ...]
 
     def failed(self, protocol: str, port: int) -> list[PolicyCheck]:
-        """The checks that forbid a port, also those that only count."""
+        """The checks that do not allow a port, including unenforced ones (mode ``count``)."""
         return [check for check in self.checks if not check.allowing(protocol, port)]
 
     def allows(self, protocol: str, port: int) -> bool:
@@ -117,7 +117,7 @@ def _is_in(party: Party, ranges: Iterable[AddressRange]) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def address_ranges(rule: PolicyRule) -> tuple[AddressRange, ...]:
-    """The addresses outside the cluster that a rule covers. Only ``metadata`` has that address."""
+    """The external addresses that a rule covers. Only ``metadata`` covers metadata addresses."""
     match rule.peer:
         case PolicyPeer.METADATA:
             return _METADATA

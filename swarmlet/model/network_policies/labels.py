@@ -34,7 +34,7 @@ _PORTS: Final = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?(?:/(tcp|udp|sctp))?"
 
 
 class PolicyPeer(enum.StrEnum):
-    """What a rule allows. Except for the first two, the value is a word of the labels."""
+    """The kind of peer that a rule allows. All but SERVICE and RANGE are keywords in labels."""
 
     SERVICE = "service"
     RANGE = "range"
@@ -49,7 +49,7 @@ _WORDS: Final = {peer.value: peer for peer in tuple(PolicyPeer)[2:]}
 
 
 class PolicyRule(NamedTuple):
-    """One entry of a label. ``name`` is a service or a range. Without a protocol, all pass."""
+    """One rule of a policy. ``name`` is a service or IP range. No ``protocol`` means all ports."""
 
     peer: PolicyPeer
     name: str = ""
@@ -160,7 +160,7 @@ CLOSED: Final = "closed"
 
 
 def closes_host(labels: Mapping[str, str]) -> bool:
-    """Whether the nodes and the metadata address are closed. A malformed label closes them."""
+    """Whether the labels block access to nodes and metadata addresses. A malformed value does."""
     return labels.get(HOST.name, "open") != "open"
 
 
@@ -194,7 +194,7 @@ def unenforceable(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
 
 
 def with_closed_host(spec: ServiceSpec) -> ServiceSpec:
-    """The spec with a closed host, unless it has that label or its settings contradict it."""
+    """The spec with ``policy.host=closed``, unless it has that label or it cannot be enforced."""
     closed = replace(spec, labels={HOST.name: CLOSED} | spec.labels)
     return spec if any(unenforceable(closed)) else closed
 

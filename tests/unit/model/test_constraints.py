@@ -94,7 +94,7 @@ def test_a_node_must_satisfy_all_constraints():
     assert node_matches((), NODE)
 
 
-def test_a_node_meets_constraints_on_the_nodes_of_a_swarm_that_it_replaces():
+def test_a_node_matches_constraints_on_its_former_hostnames_and_ids():
     labels = {"swarmlet.former.hostname": "db1,DB2", "swarmlet.former.id": "old"}
     node = a_node("new", labels=labels)
     assert node_matches(("node.hostname==db2", "node.id==old", "node.hostname!=db"), node)

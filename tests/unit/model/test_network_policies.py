@@ -95,7 +95,7 @@ def test_only_the_word_metadata_allows_a_metadata_address(rule, allowed):
     assert {address for address, v in verdicts.items() if v.allows("tcp", 80)} == allowed
 
 
-def test_a_closed_host_stays_closed_while_the_policy_only_counts():
+def test_a_closed_host_is_enforced_even_in_count_mode():
     policy = NetworkPolicy(destinations=(), counts_only=True, closes_host=True)
     source = Party(PartyKind.CONTAINER, "api", policy)
     assert not decide(source, Party(PartyKind.NODE)).allows("tcp", 22)
@@ -108,7 +108,7 @@ def test_an_empty_list_in_a_stack_file_is_refused_instead_of_allowing_everything
     assert "write none" in caught.value.problems[0].message
 
 
-def test_the_warning_of_a_counting_policy_does_not_claim_refusals():
+def test_a_warning_in_count_mode_says_that_it_applies_once_the_policy_is_enforced():
     labels = {FROM.name: "api", "swarmlet.policy.mode": "count"}
     spec = a_service(labels=labels, ports=(PortConfig(target_port=80, published_port=80),)).spec
     assert "once the policy is enforced" in str(list(service_labels.warnings(spec)))

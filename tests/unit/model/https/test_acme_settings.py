@@ -19,7 +19,7 @@ LOCAL_NAMES = ("shop", "shop.test", "nas.lan", "a.home.arpa", "example.com", "sh
 
 
 @pytest.mark.parametrize("host", LOCAL_NAMES)
-def test_name_that_public_cas_refuse_goes_only_to_a_private_one(host):
+def test_host_name_that_public_cas_refuse_uses_acme_only_with_a_private_ca(host):
     for directory in ("https://acme.zerossl.com/v2/DV90", "https://8.8.8.8/", PUBLIC.directory):
         assert AcmeSettings(directory).source_of(host, "auto") == "internal"
     for private in (
@@ -67,7 +67,7 @@ def test_malformed_setting_is_refused(label, text):
     assert label.problem({label.name: text})
 
 
-def test_name_has_the_provider_of_its_longest_domain():
+def test_host_name_gets_the_dns_provider_of_its_most_specific_domain():
     settings = AcmeSettings.of({"swarmlet.acme.dns": "*.A.de=ovh:s, lab.a.de=desec:t"}, "")
     hosts = ("a.de", "*.a.de", "x.y.a.de", "*.lab.a.de", "aa.de", "*.de")
     providers = [getattr(settings.dns_of(host), "provider", "") for host in hosts]

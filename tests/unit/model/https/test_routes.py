@@ -108,7 +108,7 @@ def test_numbered_labels_declare_further_routes():
 
 
 @pytest.mark.parametrize(("targets", "port"), [((81,), 81), ((81, 81), 81), ((81, 82), 0), ((), 0)])
-def test_missing_port_is_taken_only_from_the_one_target_port(targets, port):
+def test_route_port_defaults_to_the_target_port_only_if_there_is_exactly_one(targets, port):
     ports = tuple(PortConfig(target_port=target) for target in targets)
     service = a_service(labels={HOSTS.name: SHOP}, ports=ports)
     assert declared_routes(service.spec)[0].port == port
@@ -167,7 +167,7 @@ def test_service_that_no_proxy_can_reach_gets_no_route(service, message):
         ({"swarmlet.http.2.prot": "1"}, "swarmlet has no such label"),
     ],
 )
-def test_setting_without_its_effect_on_a_route_gets_a_warning(labels, warning):
+def test_setting_that_has_no_effect_on_a_route_gets_a_warning(labels, warning):
     (line,) = service_warnings(a_service(labels=route_labels(SHOP) | labels).spec)
     assert warning in line
 
