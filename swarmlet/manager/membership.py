@@ -588,9 +588,9 @@ def complete_addr(addr: str, host: str) -> str:
 def recorded_join(
     audit_log: AuditLog | None, address: str, now: Instant, *, is_check: bool = False
 ) -> Iterator[AuditEntry]:
-    """Record the join that the block serves. Of a check before a join, only a failure is recorded.
+    """Audit the join that runs in the ``with`` block. A check before a join is logged if it fails.
 
-    Anybody can begin a join, so all that do not succeed count as refusals on the disk.
+    Anybody can attempt a join, so all unsuccessful ones are stored in the series of refusals.
     """
     entry = AuditEntry(
         time=to_datetime(now), client="join token", address=address, action="node.join"

@@ -102,14 +102,14 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
 
 
 def _desired(view: StoreView, task: Task) -> TaskState:
-    """A node that went back to an older release would start a task without its runtime."""
+    """The desired state to send: stop if the node lacks the task's runtime (after a downgrade)."""
     node = view.node(task.node_id)
     is_unfit = node is not None and not has_runtime(task.spec.container.runtime, node)
     return max(task.desired, TaskState.SHUTDOWN) if is_unfit else task.desired
 
 
 def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule | None:
-    """A sidecar may be the one that listens at the ports of its main service."""
+    """The ports that a task must listen on. A sidecar may listen on its main service's ports."""
     if view.format < formats.V0_4 or service.spec.is_job or not task.is_active:
         return None
     rule, inherited = rule_of(service.spec), inherited_ports(view, task)

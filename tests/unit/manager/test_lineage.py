@@ -51,7 +51,7 @@ async def original():
 
 @pytest.fixture
 async def later(original):
-    """A position that only the original has."""
+    """A log position that the original manager has reached, and its old copy has not."""
     return await lead(original)
 
 

@@ -434,7 +434,7 @@ async def test_a_disconnected_leadership_transfer_hints_at_a_leader_of_an_older_
     assert "older version" in caught.value.advice
 
 
-async def test_the_leader_can_be_asked_to_lead():
+async def test_a_leadership_transfer_to_the_current_leader_changes_nothing():
     rig = ManagerRig()
     before = rig.member.leadership
     await rig.manager.transfer_leadership("m1")
@@ -470,7 +470,9 @@ async def test_a_transfer_fails_if_another_manager_wins_the_election(monkeypatch
         await rig.manager.transfer_leadership("m3")
 
 
-async def test_a_leader_that_does_not_answer_is_not_said_to_lead(monkeypatch, autojump_clock):
+async def test_a_leadership_transfer_to_a_leader_that_does_not_answer_times_out(
+    monkeypatch, autojump_clock
+):
     rig = ManagerRig()
     rig.member.lose_leadership("m2")
     monkeypatch.setattr(

@@ -201,7 +201,7 @@ async def _set_ready(rig, node_id):
     await rig.proposer.propose(ChangeNodes(changes=(NodeChange(id=node_id, status=status),)))
 
 
-async def test_removal_waits_for_the_demotion_before_it(rig, nursery, autojump_clock):
+async def test_node_removal_waits_for_a_pending_demotion(rig, nursery, autojump_clock):
     await _set_ready(rig, "m1")
     await rig.node("m2", role=Role.MANAGER)
     await _set_role(rig, "m2", Role.WORKER)
@@ -231,7 +231,9 @@ async def test_removal_waits_for_a_leaving_node_to_be_marked_down(rig, nursery, 
     assert rig.replica.view.node("w1") is None
 
 
-async def test_demotion_waits_for_the_promotion_before_it(rig, nursery, autojump_clock):
+async def test_demotion_of_the_last_manager_waits_for_a_pending_promotion(
+    rig, nursery, autojump_clock
+):
     await rig.node("w1")
     await _set_ready(rig, "w1")
     await _set_role(rig, "w1", Role.MANAGER)
@@ -405,7 +407,9 @@ async def test_a_full_cluster_refuses_a_join(noticed_by, rig, monkeypatch, autoj
     assert node_ids(rig) == {"m1", last.node_id}
 
 
-async def test_only_a_new_worker_or_a_node_without_a_session_can_withdraw(rig, monkeypatch):
+async def test_only_a_new_worker_or_a_node_without_a_session_can_withdraw_its_join(
+    rig, monkeypatch
+):
     for name in ("w1", "w2"):
         await rig.node(name)
         change = NodeChange(id=name, description=a_node(name).description)

@@ -85,7 +85,7 @@ async def test_the_committer_waits_for_more_commands_only_after_a_partial_batch(
     assert (trio.current_time(), rig.consensus.applied) == (1, 3)
 
 
-async def test_a_checkpoint_is_an_entry_and_only_an_adoption_raises_the_format(autojump_clock):
+async def test_a_checkpoint_adds_a_log_entry_but_does_not_raise_the_format(autojump_clock):
     rig = Rig()
     await rig.proposer.adopt_format(V0_2)
     await rig.proposer.propose_checkpoint()

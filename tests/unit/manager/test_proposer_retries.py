@@ -144,7 +144,7 @@ async def test_without_a_leader_nobody_is_dialled_and_the_error_comes_early(
 
 
 @pytest.mark.parametrize("call", [write, read, ask])
-async def test_a_leader_that_refuses_for_a_while_is_no_missing_quorum(
+async def test_repeated_not_leader_answers_are_retried_and_do_not_raise_no_quorum(
     autojump_clock, follower, call
 ):
     follower.faults, follower.delay = [NotLeader(None)] * 3, NO_QUORUM_AFTER / 2
@@ -170,7 +170,7 @@ async def test_a_request_that_the_leader_finds_invalid_is_not_repeated(
         ([OutcomeUnknown("lost"), NotLeader(None)], True),
     ],
 )
-async def test_a_failed_write_may_have_been_made_unless_every_leader_declined_it(
+async def test_a_failed_write_is_reported_as_in_doubt_unless_every_leader_declined_it(
     autojump_clock, follower, faults, is_in_doubt
 ):
     follower.faults = list(faults)
@@ -190,7 +190,7 @@ async def test_a_write_whose_leader_vanishes_before_it_answers_may_have_been_mad
         await write(follower)
 
 
-async def test_the_leader_may_forget_only_the_results_that_nobody_waits_for(
+async def test_the_floor_of_a_request_is_the_oldest_sequence_number_still_awaited(
     autojump_clock, follower, nursery
 ):
     follower.delay = 1
@@ -207,7 +207,9 @@ async def test_the_leader_may_forget_only_the_results_that_nobody_waits_for(
     ]
 
 
-async def test_a_question_gets_the_leaders_answer_or_a_timeout(autojump_clock, follower):
+async def test_ask_leader_returns_the_answer_or_times_out_and_returns_none_on_the_leader(
+    autojump_clock, follower
+):
     follower.index = 7
     assert await ask(follower) == ReadIndexResponse(index=7)
     follower.delay = 100
@@ -255,7 +257,9 @@ async def test_a_conflicting_write_is_tried_a_limited_number_of_times(conflicts)
     assert (rig.replica.view.node("n") is None) is (conflicts == WRITE_TRIES)
 
 
-async def test_a_command_too_large_for_raft_does_not_take_its_batch_along(nursery, monkeypatch):
+async def test_a_command_too_large_for_raft_does_not_fail_the_rest_of_its_batch(
+    nursery, monkeypatch
+):
     monkeypatch.setattr("swarmlet.manager.proposer.MAX_BATCH", 2 * MAX_COMMAND_BYTES)
     rig = Rig()
     rig.committer.submit(DeleteTasks(ids=("x" * MAX_COMMAND_BYTES,)))

@@ -192,7 +192,7 @@ async def test_a_task_is_stopped_when_no_node_sends_it_clients_any_more(rig, aut
         assert trio.current_time() - before < 1  # of the mock clock: nothing had to expire
 
 
-async def test_a_node_that_does_not_confirm_keeps_no_task_alive(rig, autojump_clock):
+async def test_a_task_is_stopped_even_if_a_node_never_confirms_its_withdrawal(rig, autojump_clock):
     await rig.task("t1", "w1", slot=1)
     async with rig.running() as nursery:
         near = await rig.agent(nursery, "w1")
