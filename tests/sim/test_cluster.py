@@ -41,7 +41,7 @@ def all_stories():
 
 
 @pytest.mark.parametrize("seeds", BATCHES, ids=("themes", "users"))
-def test_random_runs_of_the_cluster_keep_every_promise(seeds):
+def test_random_runs_of_the_cluster_violate_no_invariant(seeds):
     run = simulate(*seeds)
     assert run.returncode == 0, run.stdout[-20_000:] + run.stderr
 
@@ -53,7 +53,7 @@ def test_the_same_seed_gives_the_same_cluster_simulation():
     assert digest in after_others.splitlines()
 
 
-def test_each_guard_has_a_story_that_fails_without_it():
+def test_each_ablated_safeguard_has_a_story_that_fails_without_it():
     assert {guard for test in all_stories() for guard in test.guards} == ABLATIONS.keys()
 
 

@@ -30,7 +30,7 @@ def test_idle_cluster_writes_no_file_and_no_log_line(tmp_path):
     assert day.writes == {"syncs": 0, "disks": 0, "log": []}
 
 
-def test_deployments_leave_memory_and_disk_level(tmp_path):
+def test_repeated_deployments_do_not_grow_memory_or_disk_use(tmp_path):
     day = Day(tmp_path, 72, period=20.0)
     day.raft_settings = RaftSettings(snapshot_entries=100, retain_entries=10)
     day.log_retention = "2m"
@@ -40,6 +40,6 @@ def test_deployments_leave_memory_and_disk_level(tmp_path):
     assert not growth(day.samples)
 
 
-def test_steady_rise_counts_as_growth():
+def test_the_leak_check_reports_steadily_rising_usage():
     samples = [Usage(200 * n, 0, files=n % 7, containers=n, tasks=0) for n in range(90)]
     assert growth(samples) == {"blocks": 6000, "containers": 30}

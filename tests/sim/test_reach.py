@@ -67,7 +67,7 @@ def test_an_unreachable_leader_stays_if_no_other_member_is_reachable_either():
     assert (lab.leaders(), lab.cores["a"].term) == ("a", term)
 
 
-def test_a_lost_leader_is_followed_by_one_that_can_be_dialled():
+def test_a_lost_leader_is_succeeded_by_a_member_that_can_be_dialled():
     """This holds even if the unreachable member would have campaigned first."""
     lab = led("abc")
     close(lab, "c")

@@ -11,7 +11,7 @@ def hand_over(lab: Lab, successor: str) -> None:
     lab.round("a")
 
 
-def test_a_successor_takes_over_at_once_though_the_others_hear_their_leader():
+def test_a_transfer_target_is_elected_at_once_though_the_others_still_hear_the_leader():
     lab = led("abcde")
     term = lab.cores["a"].term
     hand_over(lab, "c")

@@ -197,7 +197,7 @@ def test_a_leader_steps_down_for_a_candidate_of_a_later_term():
 
 
 @pytest.mark.parametrize("message", ["entries", "heartbeat"])
-def test_a_replaced_leader_steps_down_at_the_first_answer(message):
+def test_a_replaced_leader_steps_down_at_the_first_response_with_a_later_term(message):
     lab = led("abc")
     assert lab.wins("b", asking="c")
     lab.queues.clear()

@@ -22,7 +22,7 @@ async def deploy(world, manager, **fields):
 
 
 @story(workers=1)
-async def test_a_deployers_tasks_follow_the_promotion_of_the_last_worker_and_back(world, n1, n2):
+async def test_a_deployers_tasks_may_use_managers_only_while_there_is_no_worker(world, n1, n2):
     service = await deploy(world, n1)
     assert world.running("shop_web") == [n2, n2]
     tasks = {task.id for task in world.view.active_tasks(service.id)}

@@ -44,7 +44,7 @@ async def force_a_cluster_when_the_manager_stops(world):
     breaks={"obey-any-leader": 2},
     reaches=("rollback of all managers", "manager-stopped", "forcing-new-cluster"),
 )
-async def test_a_worker_does_not_obey_its_manager_on_an_old_disk(world, n1):
+async def test_a_worker_does_not_obey_a_manager_restored_from_an_old_disk(world, n1):
     await roll_back_behind_the_worker(world, n1)
     n1.power_on()
     await force_a_cluster_when_the_manager_stops(world)
@@ -59,7 +59,9 @@ async def test_a_worker_refuses_a_manager_on_an_old_disk_also_after_a_power_cut(
 
 
 @story(workers=1, breaks={"compare-indexes-only": 2})
-async def test_a_manager_on_an_old_disk_is_refused_though_its_log_has_grown_longer(world, n1):
+async def test_a_manager_restored_from_an_old_disk_is_refused_though_its_log_has_grown_longer(
+    world, n1
+):
     await roll_back_behind_the_worker(world, n1)
     with world.isolated(n1):
         n1.power_on()

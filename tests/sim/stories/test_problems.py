@@ -24,7 +24,7 @@ GUARDS = ("only-ended-tasks-are-missed", "only-failed-runs-count", "cause-hides-
 
 
 @story(breaks=dict.fromkeys(GUARDS, PROMISE), reaches=("observer's patience ran out",))
-async def test_deaf_crashing_and_exiting_services_and_a_hung_job_cause_notifications(world):
+async def test_services_that_crash_exit_or_never_listen_and_a_hung_job_cause_notifications(world):
     versions = {"deaf": "deaf:1", "crashing": "crashes:1", "leaving": "completes:1"}
     for port, name in enumerate(versions, 8000):
         policy = {"RestartPolicy": {"Condition": "on-failure"}}
@@ -76,7 +76,9 @@ async def test_without_a_fault_nothing_is_listed_or_sent(world, n2):
 
 
 @story(managers=3)
-async def test_a_lost_manager_is_notified_and_a_lost_quorum_is_listed_first(world, n1, n2, n3):
+async def test_a_lost_manager_causes_a_notification_and_a_lost_quorum_is_listed_first(
+    world, n1, n2, n3
+):
     async with observed(world) as observer:
         n3.power_off()
         (down,) = await world.until(lambda: observer.received, every=1)

@@ -36,7 +36,7 @@ async def update(world, image: str, ends_in: UpdateState) -> None:
 
 
 @story(managers=3, breaks={"ports-not-inherited": 20})
-async def test_an_update_waits_for_a_slow_server_through_a_lost_leader(world, n1):
+async def test_an_update_waits_for_a_slow_server_across_a_leader_change(world, n1):
     await world.create(web(labels={}))
     assert await world.automation.edit("web", image="slow:1")
     await world.until(lambda: "it does not listen at port 80" in status(world).message)
