@@ -80,9 +80,9 @@ class _Body(msgspec.Struct, rename=docker_name):
 
 
 class AuditedRequest:
-    """The entry of a running request. It also stands in for the request's :class:`Backend`.
+    """The audit entry of a running request, and a proxy for the request's :class:`Backend`.
 
-    So the entry has the names and fields of what is proposed, whichever handler proposes it.
+    The proxy records the names and fields of all proposed changes, whichever handler makes them.
     """
 
     def __init__(self, entry: AuditEntry, backend: Backend, audit_log: AuditLog) -> None:
@@ -190,7 +190,7 @@ class Auditor:
             error = None  # its traceback refers to this frame
 
     def _tries_next_kind(self, exchange: Exchange) -> bool:
-        """Whether a refused read continues ``docker inspect``, which tries a name as each kind."""
+        """Whether a refused read is ``docker inspect`` retrying a name as another object type."""
         action = self._action(exchange)
         name, tried = self._refused_reads.get(exchange.connection, ("", set()))
         is_read = action.name.endswith(".read") and bool(action.reference)
@@ -222,9 +222,9 @@ class Auditor:
     def _refused_object(
         self, exchange: Exchange, caller: Caller, error: BaseException | None
     ) -> tuple[str, str] | None:
-        """None unless a request was refused; else the name and stack of a hidden object, or "".
+        """The name and stack of a refused request's hidden object, or ""; None if not refused.
 
-        A "not found" or a list is a refusal if its request names what the caller may not see.
+        A "not found" or a list counts as refused if the request names an object that is hidden.
         """
         if isinstance(error, NotAllowed | _LogNotWritable):
             return "", ""
@@ -365,7 +365,7 @@ def _find_any(view: StoreView, reference: str) -> tuple[str, str] | None:
 
 
 def _claimed(view: StoreView, name: str) -> tuple[str, str] | None:
-    """A name with its stack, if it is that of a stack or a volume, or has a stack's prefix."""
+    """(name, stack) if the name is that of a stack or a volume, or has a stack's prefix."""
     owners = Owners(view)
     stacks = owners.claimants(VOLUME, name) - {""} or owners.namesakes(VOLUME, f"{name}_")
     return (clip(name), clip(min(stacks))) if stacks else None
@@ -400,7 +400,7 @@ def _limited(fields: Iterable[str]) -> tuple[str, ...]:
 
 
 def _add_from_body(entry: AuditEntry, body: bytes | None) -> None:
-    """Take from a body what no proposed command has shown: a name, fields and details."""
+    """Fill in an audit entry's missing object name, fields and details from the request body."""
     if not body or len(body) > _BODY_BYTES:
         return
     with suppress(SwarmletError, RecursionError):

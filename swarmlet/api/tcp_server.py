@@ -53,7 +53,7 @@ class _ClientConnection(msgspec.Struct):
     running: Exchange | None = None
 
     def end(self) -> None:
-        """Close it, but answer a write first: that write may be what took the client's rights."""
+        """Close the connection after answering a running write, which may have caused the close."""
         exchange = self.running
         if exchange and _is_whole_write(exchange):
             exchange.closing = True
@@ -63,7 +63,7 @@ class _ClientConnection(msgspec.Struct):
 
 
 def _is_whole_write(exchange: Exchange) -> bool:
-    """Whether a request changes something, has arrived in full, and has a single answer."""
+    """Whether a request is a write that has fully arrived and whose response is not streamed."""
     has_arrived = exchange.buffered_body is not None or not exchange.request.has_body
     return exchange.request.method != "GET" and has_arrived and not exchange.is_streaming
 
@@ -122,7 +122,7 @@ class RemoteApi:
                 connection.end()
 
     def _end_after_moves(self) -> None:
-        """Close the connections of clients that no longer see a service: it has another stack."""
+        """Close the connections of clients that lost sight of a service that changed its stack."""
         limited = [c for c in self._connections.values() if c.caller.stacks]
         before, self._stacks = self._stacks, self._service_stacks() if limited else {}
         for ident, old in before.items() - self._stacks.items():

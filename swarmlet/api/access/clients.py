@@ -86,7 +86,7 @@ class UpdateClientBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_
 
 
 def _retried(handler: RouteHandler) -> RouteHandler:
-    """Run a handler again if another change of the cluster's object came first."""
+    """Retry a handler after a version conflict on the cluster object."""
     return wraps(handler)(lambda call: retry_on_conflict(lambda: handler(call)))
 
 

@@ -11,7 +11,7 @@ from swarmlet.model.access.roles import ClientRole
 def shows_container(call: ApiCall, summary: Json) -> bool:
     """Whether a viewer or deployer sees an entry of the engine's list of containers.
 
-    For a caller with stacks, the ID decides: an image can bring any label.
+    A caller limited to stacks is checked by container ID, since an image can set any label.
     """
     if call.caller.sees_all_stacks:
         return bool(task_id_of(summary))

@@ -15,7 +15,7 @@ _USERS: Final = re.compile(
 
 
 def without_foreign_names(view: StoreView, caller: Caller, message: str) -> str:
-    """A refusal, which is the same for all callers, for one caller. ``view`` is unfiltered."""
+    """Hide the services that a caller may not see in an error message. ``view`` is unfiltered."""
     message = _USERS.sub(lambda users: _without_foreign_users(view, caller, users[0]), message)
     for name in re.findall(r"service ([\w-]+)", message):
         service = view.service_by_name(name)
@@ -26,7 +26,7 @@ def without_foreign_names(view: StoreView, caller: Caller, message: str) -> str:
 
 
 def _without_foreign_users(view: StoreView, caller: Caller, text: str) -> str:
-    """A list of services, tasks or containers, unless it has one of another stack."""
+    """Replace a list of services, tasks or containers by a placeholder if one is not visible."""
     names = {word.partition(".")[0] for word in re.findall(r"[\w.-]+", text)}
     services = filter(None, map(view.service_by_name, names))
     seen = [caller.sees(service.spec.labels) for service in services]

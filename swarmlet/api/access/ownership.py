@@ -45,7 +45,7 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
 
 
 def require_removable(view: StoreView, caller: Caller, ident: str) -> None:
-    """Refuse the removal of a network, secret or config that is not only the caller's."""
+    """Refuse to remove a network, secret or config that another stack owns, uses or may use."""
     if stored := view.network(ident) or view.secrets.get(ident) or view.configs.get(ident):
         _require_own_object(caller, stored)
         if caller.deploy_only and isinstance(stored, Secret) and _opens_backups(view, stored):
@@ -54,7 +54,7 @@ def require_removable(view: StoreView, caller: Caller, ident: str) -> None:
 
 
 def _opens_backups(view: StoreView, secret: Secret) -> bool:
-    """Whether a secret may be the password of backups, also of those of a removed service."""
+    """Whether a secret may hold the password of backups, even those of a removed service."""
     owners, stack = Owners(view), secret.spec.labels[STACK_LABEL]
     is_version = VERSION_LABEL in secret.spec.labels  # backups never use a versioned secret
     was_named = secret.spec.name in view.claims.get(SECRET.name, ()) and not is_version
@@ -138,7 +138,7 @@ def require_own_stack(caller: Caller, stack: str) -> None:
 
 
 def _require_own_names(view: StoreView, caller: Caller, command: commands.BeginDeployment) -> None:
-    """Judge the services that the leader watches, removes or restores for a deployment."""
+    """Refuse a deployment that would watch, remove or restore a service of another stack."""
     deployment, owners = command.deployment, Owners(view)
     names = [*deployment.services, *deployment.obsolete]
     if deployment.returns_to is not None:
@@ -150,7 +150,7 @@ def _require_own_names(view: StoreView, caller: Caller, command: commands.BeginD
 
 
 def require_unshared(view: StoreView, caller: Caller, kind: GrantKind, name: str) -> None:
-    """Refuse the removal of a stack's own thing that another stack uses, or was granted."""
+    """Refuse to remove an object that another stack uses, or has a grant for."""
     owners = Owners(view)
     if not all(map(caller.sees_stack, owners.users(kind, name) | owners.grantees(kind, name))):
         raise NotAllowed(
@@ -160,7 +160,7 @@ def require_unshared(view: StoreView, caller: Caller, kind: GrantKind, name: str
 
 
 def sees_volume(owners: Owners, caller: Caller, name: str, label: str = "") -> bool:
-    """Whether only the caller's stacks have a claim on a volume."""
+    """Whether the caller has access to every stack that could own a volume."""
     return all(map(caller.sees_stack, owners.claimants(VOLUME, name, label)))
 
 

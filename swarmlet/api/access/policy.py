@@ -1,6 +1,6 @@
 """Applies the policy of stacks to a deployer's requests. For an admin, nothing is checked.
 
-All verdicts are made on the unfiltered state (:mod:`swarmlet.control.access`).
+All checks read the unfiltered state (:mod:`swarmlet.control.access`).
 """
 
 from collections.abc import Iterable, Iterator
@@ -58,7 +58,7 @@ def stack_denials(call: ApiCall, stack: str) -> list[Denial]:
 
 
 async def admit(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
-    """Judge a requested spec before other checks act on it. Returns it as it will run.
+    """Check a spec against its stack's grants, before other checks act. Returns it as it will run.
 
     Raises NotAllowed.
     """
@@ -77,7 +77,7 @@ async def admit(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Servic
 
 
 def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[str]:
-    """Warnings about the limits of a deployer's service. A deployment gets most from its check."""
+    """Warnings about a deployer's restrictions. A deployment gets most from its stack check."""
     view = call.unfiltered.view()
     if call.caller.is_admin:
         yield from (
@@ -92,7 +92,7 @@ def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[
 
 
 async def put_service(call: ApiCall, command: PutService) -> None:
-    """Commit a service; a deployer's only after the verdict on it. Raises NotAllowed.
+    """Commit a service; for a deployer, check grants and quota first. Raises NotAllowed.
 
     Raises OutOfSequence if the grants or the use of the quota change before the commit, and
     FailedPrecondition for an admin's new stack whose name overlaps a deployer's stack.
@@ -149,7 +149,7 @@ async def require_enterable(call: ApiCall, task: Task) -> None:
 
 
 async def _mounted_volume_problem(call: ApiCall, task: Task, stack: str) -> str:
-    """Check the volumes of a container, which no node has done if only admins wrote its service."""
+    """Check a container's volumes; nodes skip that check for services that only admins wrote."""
     granted = grants_of(call.unfiltered.view(), stack).of(VOLUME)
     is_local = task.node_id == call.unfiltered.local_state().node_id
     engine = call.engine if is_local else await call.unfiltered.engine_of(task.node_id)

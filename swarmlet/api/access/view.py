@@ -253,7 +253,7 @@ class ScopedView(StoreView):
         return tuple(map(self._deployment, history))
 
     def _deployment(self, deployment: Deployment) -> Deployment:
-        """The message of a failed rollback can name the service that holds a port or a route."""
+        """Hide other stacks' services in the message: a port or route conflict can name one."""
         if not deployment.message:
             return deployment
         message = without_foreign_names(self.source, self._caller, deployment.message)
@@ -282,7 +282,7 @@ class ScopedView(StoreView):
         return _with(table, _objects=objects, names=_names(table.names, objects))
 
     def _volume_group(self, _: str, group: VolumeGroup) -> VolumeGroup | None:
-        """A group is visible by its services; without any, by the claims on its volumes."""
+        """Show a volume group if its services are visible; without services, if its volumes are."""
         services = [ident for ident, _ in group.owners if self.source.service(ident)]
         claimed = (sees_volume(self._owners, self._caller, name) for name in group.names)
         return group if all(map(self._sees_service, services) if services else claimed) else None

@@ -113,7 +113,7 @@ class RequestAction(NamedTuple):
 
 
 def may_be_recorded(method: str, target: bytes) -> bool:
-    """Whether a request may need an entry even if it is allowed. Every request takes this test."""
+    """Whether a request may need an audit entry even if it is allowed. Runs for every request."""
     if method != "GET":
         return method != "HEAD"
     path = target.partition(b"?")[0]

@@ -48,7 +48,7 @@ _HAS_SWAP: Final = (1, 52)
 
 
 class Admitted(NamedTuple):
-    """The ``spec`` to store. ``requested`` still has the client's defaults and replicas."""
+    """A checked ``spec`` to store. ``requested`` still has the client's defaults and replicas."""
 
     spec: ServiceSpec
     requested: ServiceSpec
@@ -66,8 +66,8 @@ async def admit(
 ) -> Admitted:
     """Check and complete the spec that a service is to get. Raises SwarmletError.
 
-    A spec that a rollback restores was read and stored before, perhaps by an older release. It
-    skips the steps that did that, and takes all that ask whether it may run today.
+    A spec that a rollback restores was validated when it was stored, perhaps by an older release.
+    It skips validation and normalization, but not the checks of whether it may run today.
     """
     is_new, warnings = not is_restored, list[str]()
     if is_new:
@@ -119,7 +119,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
 def _with_group_labels(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[str]]:
-    """Keep a sidecar in its group: other clients ignore ``network_mode``, or replace all labels."""
+    """Keep a sidecar's labels: other clients ignore ``network_mode``, or replace all labels."""
     knows_groups = re.match(r"swarmlet/(?!0\.[12]\.)", call.exchange.request.header(b"user-agent"))
     kept = spec if old is None or knows_groups else sidecars.in_same_group(spec, old.spec)
     warning = (
@@ -184,7 +184,7 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
 async def _check_certificates(
     call: ApiCall, spec: ServiceSpec, old: Service | None, *, is_restored: bool
 ) -> list[str]:
-    """An unusable secret or setting blocks no rollback: the present certificate serves on."""
+    """Check the routes' TLS setup. A rollback only warns: the current certificate still works."""
     try:
         https.require_orderable(call.backend.view(), spec, old.spec if old else None)
         await https.check_route_secrets(call, spec, old.spec if old else None)
@@ -210,7 +210,7 @@ async def _check_state(
 
 
 def _with_replicas(call: ApiCall, admitted: Admitted, old: Service | None) -> Admitted:
-    """The last step, since the autoscaler may change the service while the others wait."""
+    """Set the replica count. Runs last, since the autoscaler may change it during earlier steps."""
     view, wanted = call.backend.view(), admitted.spec
     if old is None:
         spec, scaling = scaling_edits.initial_spec(wanted), None

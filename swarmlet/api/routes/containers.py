@@ -71,7 +71,7 @@ async def list_containers(call: ApiCall) -> ApiResponse | None:
 
 
 def _without_references(query: dict[str, str], criteria: filters.Filters) -> dict[str, str]:
-    """The query of a limited client. Refuses filters that show whether a container exists."""
+    """The query parameters that a non-admin may use. Refuses filters that can probe a container."""
     if named := sorted(criteria.keys() & {"before", "since"}):
         raise NotAllowed(f"only an admin can use the filter {named[0]}")
     return {name: query[name] for name in ("all", "limit", "size") if name in query}

@@ -127,7 +127,7 @@ async def test_the_preview_of_a_rollback_is_not_recorded_as_a_rollback(api, log)
     assert actions == ["stack.rollback", "stack.rollback.dry-run"]
 
 
-async def test_no_value_reaches_the_log(api, log):
+async def test_no_secret_or_variable_value_reaches_the_audit_log(api, log):
     await ask(api, "POST", "/secrets/create", secret("shop_key"))
     await ask(api, "POST", "/services/create", service())
     await update(api, service(Env=[f"A={VALUE}"], Args=[VALUE], Labels={"a": VALUE}))
@@ -173,7 +173,9 @@ async def test_a_viewer_socket_is_refused_while_an_older_manager_could_lead(api,
     assert "older release" in (await ask(api, "POST", "/services/create", spec)).message
 
 
-async def test_a_flood_of_refusals_keeps_changes_and_the_state(api, backend, log, monkeypatch):
+async def test_a_flood_of_refusals_neither_evicts_audited_changes_nor_changes_the_state(
+    api, backend, log, monkeypatch
+):
     monkeypatch.setattr(log_module, "FILE_BYTES", 1000)
     await ask(api, "POST", "/secrets/create", secret("first"))
     await ask_as(api, DEPLOYER, "POST", "/secrets/create", secret("shop_second"))
@@ -282,7 +284,7 @@ async def test_an_update_shows_its_new_image_but_no_variable(api, log):
 
 
 @pytest.mark.parametrize(("state", "kept"), [("converging", []), ("failed", ["stack.progress"])])
-async def test_the_progress_of_a_deployment_is_kept_only_if_it_fails(api, log, state, kept):
+async def test_the_progress_of_a_deployment_is_audited_only_if_it_fails(api, log, state, kept):
     path = "/swarmlet/stacks/shop/deployments"
     ident = (await ask(api, "POST", path, {"Services": ["shop_web"]})).json["ID"]
     assert (await ask(api, "POST", f"{path}/{ident}", {"State": state})).status == 200
@@ -290,7 +292,7 @@ async def test_the_progress_of_a_deployment_is_kept_only_if_it_fails(api, log, s
     assert len(entries(AuditLog(log.directory))) == 1 + len(kept)
 
 
-def test_the_address_of_an_ssh_login_is_found_behind_a_program_that_drops_variables():
+def test_the_ssh_client_address_is_found_even_if_a_child_clears_its_environment():
     script = "env -i sh -c 'echo $$; read line'; true"
     env = {"SSH_CONNECTION": "192.0.2.9 50000 192.0.2.1 22"}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

@@ -73,7 +73,7 @@ CONTAINERS = st.fixed_dictionaries(
 
 
 @given(JSON)
-def test_any_json_is_a_sound_service_or_a_refusal(value):
+def test_any_json_is_accepted_as_a_valid_service_or_refused(value):
     """An accepted spec can be encoded for the log and shown."""
     try:
         spec = bodies.decode_body(msgspec.json.encode(value), ServiceSpec)
@@ -95,7 +95,9 @@ RANGES = st.one_of(
 
 
 @given(RANGES, RANGES, RANGES, st.dictionaries(st.sampled_from("ab"), RANGES))
-def test_any_addresses_are_a_sound_network_or_a_refusal(subnet, ip_range, gateway, others):
+def test_any_addresses_are_accepted_as_a_valid_network_or_refused(
+    subnet, ip_range, gateway, others
+):
     """The state machine can apply an accepted network."""
     config = {
         "Subnet": subnet,
@@ -122,7 +124,7 @@ FILES = JSON | st.fixed_dictionaries(
 
 
 @given(FILES)
-async def test_any_json_is_a_sound_secret_or_a_refusal(value):
+async def test_any_json_is_accepted_as_a_valid_secret_or_refused(value):
     for kind in ("secrets", "configs"):
         backend = FakeBackend()
         api = Api(backend, EngineHttpClient(unix_connector(Path("/nonexistent"))), FEATURE_ROUTES)
@@ -132,7 +134,7 @@ async def test_any_json_is_a_sound_secret_or_a_refusal(value):
 
 
 @given(JSON)
-def test_any_json_is_a_sound_cluster_or_a_refusal(value):
+def test_any_json_is_accepted_as_a_valid_cluster_spec_or_refused(value):
     with suppress(InvalidInput):
         spec = bodies.decode_body(msgspec.json.encode(value), ClusterSpec)
         if not cluster_problems(spec):
@@ -154,7 +156,7 @@ def test_any_container_body_can_be_parsed_for_networks(body):
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_json_or_a_refusal(data):
+def test_any_bytes_are_decoded_as_json_or_refused(data):
     with suppress(InvalidInput):
         bodies.decode_body(data, ServiceSpec)
 

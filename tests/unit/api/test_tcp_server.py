@@ -546,7 +546,7 @@ async def test_a_connection_beyond_the_limit_of_pending_handshakes_is_closed(
         assert await rig.call(certs, "GET", "/nodes")
 
 
-async def test_an_earlier_certificate_has_the_present_rights_until_it_is_revoked(rig):
+async def test_a_certificate_from_before_a_renewal_has_the_current_rights_until_revoked(rig):
     old, key = await rig.enroll("ci", life=3600 * SECOND), ca.new_key()
     body = {"SigningRequest": ca.signing_request(key).decode(), "Life": 10**6 * SECOND}
     answer = (await ask(rig.api, "POST", "/swarmlet/clients/ci/renew", body)).json

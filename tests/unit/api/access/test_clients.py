@@ -85,7 +85,7 @@ OVERLAPS = pytest.mark.parametrize(
 
 
 @OVERLAPS
-async def test_a_deployer_is_refused_beside_an_overlapping_stack(api, own, other):
+async def test_a_deployer_is_refused_if_its_stack_name_overlaps_another_stacks(api, own, other):
     await ask(api, "POST", "/services/create", service_body(other))
     assert "overlaps" in (await create(api, "deployer", own)).message
     assert (await create(api, "deployer", own, other)).status == 201
@@ -93,7 +93,7 @@ async def test_a_deployer_is_refused_beside_an_overlapping_stack(api, own, other
 
 
 @OVERLAPS
-async def test_an_overlapping_stack_is_refused_beside_a_deployer(api, own, other):
+async def test_a_new_stack_is_refused_if_its_name_overlaps_a_deployers_stack(api, own, other):
     await create(api, "deployer", own)
     assert "overlaps" in (await ask(api, "POST", "/services/create", service_body(other))).message
     assert "overlaps" in (await create(api, "deployer", other, name="second")).message

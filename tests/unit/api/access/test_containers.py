@@ -37,7 +37,7 @@ async def test_an_unlisted_request_does_not_reach_the_engine(api, ids, engine, r
 
 
 @pytest.mark.parametrize("reference", [FOREIGN, FOREIGN[:3], PLAIN, PLAIN[:3], "missing"])
-async def test_a_container_of_no_own_task_is_not_found(api, ids, engine, reference):
+async def test_a_container_outside_the_deployers_stacks_is_not_found(api, ids, engine, reference):
     for method, action in (("GET", "json"), ("GET", "logs"), ("PUT", "archive"), ("POST", "exec")):
         reply = await ask_as(api, DEPLOYER, method, f"/containers/{reference}/{action}", COMMAND)
         assert (reply.status, reply.message) == (404, f"No such container: {reference}")
@@ -105,8 +105,10 @@ async def test_an_exec_starts_only_for_its_client_and_while_its_task_is_visible(
     assert await start(DEPLOYER) == 404
 
 
-async def test_a_manager_without_a_quorum_lets_no_deployer_enter(api, ids, backend):
-    """It would not receive a change of the deployer's rights."""
+async def test_a_manager_without_a_quorum_denies_a_deployer_access_to_container_files(
+    api, ids, backend
+):
+    """Such a manager would not learn that the deployer's rights have changed."""
     backend.quorum = False
     assert (await ask_as(api, DEPLOYER, "GET", f"/containers/{OWN}/archive")).status == 503
     assert (await ask_as(api, DEPLOYER, "GET", f"/containers/{OWN}/logs")).status == 200

@@ -46,7 +46,7 @@ async def test_the_answer_names_the_rule_and_no_third_service(
     assert b"bank" not in reply.body
 
 
-async def test_a_foreign_service_is_a_missing_one(api, database):
+async def test_another_stacks_service_gets_404_like_a_missing_one(api, database):
     replies = [
         await ask_as(api, VIEWER, "GET", f"{WHY}?to=shop_db&from={name}")
         for name in ("bank_web", "bank_none")
@@ -63,7 +63,7 @@ async def test_a_rule_does_not_connect_services_without_a_common_network(api, da
 @pytest.mark.parametrize(
     "query", ["to=shop_db", "from=nodes&to=metadata", "from=nodes&to=shop_db&port=1-9"]
 )
-async def test_a_malformed_question_is_refused(api, database, query):
+async def test_a_malformed_network_why_query_is_refused(api, database, query):
     assert (await ask(api, "GET", f"{WHY}?{query}")).status == 400
 
 

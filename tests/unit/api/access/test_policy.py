@@ -85,7 +85,7 @@ def shop(api, backend):
 # --- ways by which a spec comes to run ------------------------------------------------------------
 
 
-async def test_a_refusal_lists_all_problems_before_any_other_check_acts(shop):
+async def test_a_refusal_lists_all_denials_before_ports_are_checked(shop):
     spec = shop_json(container=BIND, labels={"swarmlet.privileged": "true"}, **PORT)
     message = await shop.refused("POST", "/services/create", spec)
     assert message.count("only an admin can deploy this") == 2
@@ -99,7 +99,7 @@ async def test_a_service_needs_the_label_of_one_of_the_deployers_stacks(shop, st
     assert "(write shop)" in await shop.refused("POST", "/services/create", spec)
 
 
-async def test_an_update_is_judged_like_a_new_service(shop):
+async def test_an_update_is_checked_against_the_grants_like_a_new_service(shop):
     await shop.write(shop_json())
     path = f"{WEB}/update?version=VERSION"
     assert "Mounts[0].Type" in await shop.refused("POST", path, shop_json(container=BIND))
@@ -107,7 +107,7 @@ async def test_an_update_is_judged_like_a_new_service(shop):
     assert shop.backend.asked_for_listeners == 0
 
 
-async def test_every_spec_of_a_deployer_is_kept_off_the_managers(shop):
+async def test_a_service_written_by_a_deployer_runs_only_on_workers(shop):
     await shop.write(shop_json(), as_admin=True)
     shop.backend.add_node("w1")
     for spec, query in (
@@ -141,7 +141,7 @@ async def test_a_stack_rollback_cannot_bring_back_an_admins_spec(shop):
     assert (await shop.ok("POST", path, {"To": 1, "DryRun": True}))["Obstacles"]
 
 
-async def test_the_leader_learns_which_deployments_and_rollbacks_are_a_deployers(shop):
+async def test_a_deployers_deployments_and_rollbacks_are_marked_as_such(shop):
     await shop.write(shop_json())
     await shop.write(shop_json(container={"Image": "app:2"}))
     for path, body in (("rollback", {"To": 1}), ("deployments", {})):
@@ -182,7 +182,7 @@ async def test_a_service_beyond_the_grants_cannot_be_changed(shop, method, path,
     assert "exceeds the grants of its stack: TaskTemplate.ContainerSpec.Mounts[0]" in message
 
 
-async def test_a_withdrawn_grant_leaves_the_service_running_but_closed(shop):
+async def test_a_withdrawn_grant_leaves_the_service_running_but_refuses_a_task_restart(shop):
     shop.grant("--port 8080")
     await shop.write(shop_json(**PORT))
     body = {"Remove": {"port": ["8080"]}}
@@ -227,7 +227,9 @@ async def test_a_grant_withdrawn_during_a_request_is_not_used(shop, monkeypatch)
     assert (reply.status, shop.web) == (403, None)
 
 
-async def test_a_service_that_comes_to_exceed_the_grants_during_an_update_stays(shop, monkeypatch):
+async def test_an_update_is_refused_if_a_grant_of_the_old_spec_is_withdrawn_meanwhile(
+    shop, monkeypatch
+):
     async def listeners():
         shop.backend.apply(withdraw_all(shop.store))
         shop.grant("--port 8080")
@@ -287,7 +289,7 @@ async def test_the_digest_of_another_stacks_image_is_not_shown(shop):
     await shop.refused("GET", "/distribution/blog_app:1/json")
 
 
-async def test_a_repository_is_open_if_one_of_the_deployers_stacks_has_it(shop):
+async def test_a_deployer_may_use_an_image_repository_of_any_of_its_stacks(shop):
     call = SimpleNamespace(
         caller=replace(DEPLOYER, stacks=("shop", "wiki")), unfiltered=shop.backend
     )
@@ -311,14 +313,16 @@ SUBNET = {"IPAM": {"Config": [{"Subnet": "192.0.2.0/24"}]}}
         ("configs", {"Labels": BLOG}, f"Labels.{STACK_LABEL}"),
     ],
 )
-async def test_other_objects_are_judged_when_they_are_created(shop, path, fields, field):
+async def test_new_networks_secrets_and_configs_are_checked_against_the_policy(
+    shop, path, fields, field
+):
     body = {"Name": "shop_new", "Labels": SHOP, "Data": "eA==", "Driver": None}
     assert f": {field}: " in await shop.refused("POST", f"/{path}/create", body | fields)
     driver = "overlay" if path == "networks" else None
     await shop.ok("POST", f"/{path}/create", body | {"Driver": driver})
 
 
-async def test_new_labels_of_a_secret_are_judged(shop):
+async def test_new_labels_of_a_secret_are_checked_against_the_policy(shop):
     path = f"/secrets/shop_key/update?version={shop.store.secrets.get('id-shop_key').version}"
     await shop.refused("POST", path, {"Name": "shop_key", "Labels": SHOP | {"tool.share": "all"}})
 
@@ -364,7 +368,7 @@ def add_group(shop, *names):
 
 @pytest.fixture
 async def volumes(shop, monkeypatch):
-    """The volume ``shop_data``. Backups hold the volumes ``saved``; ``read`` has their places."""
+    """The volume ``shop_data``. ``saved``: the backup's volumes; ``read``: repositories read."""
     state = SimpleNamespace(saved=("shop_data",), read=[])
 
     async def read_backups(_call, _node_id, _name, backup, _seconds):
@@ -389,7 +393,7 @@ async def volumes(shop, monkeypatch):
         ("backups?repository=/srv/blog.tar", None, "--backup /srv/blog.tar"),
     ],
 )
-async def test_a_request_for_a_volume_stays_within_its_place_and_stack(
+async def test_backup_and_restore_are_limited_to_granted_repositories_and_own_objects(
     shop, volumes, action, body, reason
 ):
     path = f"/swarmlet/volumes/shop_data/{action}"
@@ -427,7 +431,9 @@ async def test_a_place_that_is_withdrawn_during_a_restore_request_is_not_used(
     ],
     ids=["foreign", "beyond-grants"],
 )
-async def test_a_volume_is_closed_while_an_admins_service_mounts_it(shop, volumes, user, action):
+async def test_a_deployer_cannot_back_up_a_volume_that_an_admins_service_mounts(
+    shop, volumes, user, action
+):
     """A backup's command would run in that service."""
     await shop.write(shop_json("shop_db", container=volume("shop_data")))
     await shop.write(user, as_admin=True)
@@ -510,7 +516,7 @@ def closes_host(shop):
         ("", {"labels": {"swarmlet.policy.to": "nodes:22"}}, False),
     ],
 )
-async def test_an_admins_update_keeps_the_closed_host_of_a_deployers_service(
+async def test_an_admins_update_keeps_host_access_blocked_for_a_deployers_service(
     shop, grants, fields, expected
 ):
     await shop.write(shop_json())
@@ -522,7 +528,7 @@ async def test_an_admins_update_keeps_the_closed_host_of_a_deployers_service(
 
 
 @pytest.mark.parametrize("expected", [True, False])
-async def test_an_admins_new_service_gets_the_closed_host_of_a_deployers_stack(
+async def test_an_admins_new_service_in_a_deployers_stack_has_host_access_blocked(
     shop, monkeypatch, expected
 ):
     monkeypatch.setattr("swarmlet.state.access.has_deployer", lambda *_: expected)
@@ -542,7 +548,7 @@ async def test_a_deployment_warns_that_its_alias_in_a_shared_network_is_dropped(
         assert "shop_web loses its short name web" in reply["Warnings"][0]
 
 
-async def test_a_deployers_first_change_says_what_happens_to_an_admins_tasks(shop):
+async def test_a_deployers_first_update_of_an_admins_service_warns_of_replaced_tasks(shop):
     await shop.write(shop_json(), as_admin=True)
     shop.backend.add_node("w1")
     shop.backend.apply(*upgrade_nodes(shop.store))

@@ -53,7 +53,7 @@ def api(engine, backend, log):
 
 @pytest.fixture
 def ended(ids, log, monkeypatch):
-    """The audit entries of the requests that follow the deployment of both stacks."""
+    """The audit entries recorded after the setup, which deploys both stacks."""
     kept, end = [], log.end
 
     def note(entry, series):
@@ -131,7 +131,7 @@ async def test_the_audit_log_names_a_foreign_object_that_was_hidden_from_the_cli
     assert [(entry.object, entry.result) for entry in ended] == [(name, "refused")]
 
 
-async def test_a_deployment_that_its_check_refuses_is_recorded_with_its_settings(api, ended):
+async def test_a_refused_stack_check_is_audited_with_the_denied_fields(api, ended):
     mount = {"Type": "bind", "Source": "/srv", "Target": "/h"}
     for spec in (service_body("shop", "x"), service_body("shop", "x", Mounts=[mount])):
         await ask_as(api, DEPLOYER, "POST", "/swarmlet/stacks/shop/check", {"Services": [spec]})
@@ -245,7 +245,7 @@ async def test_a_deploy_only_client_can_neither_keep_fewer_backups_nor_remove_th
 @pytest.mark.parametrize(
     ("caller", "action", "service"), [(VIEWER, "scale", "shop_web"), (DEPLOYER, "back", "bank_web")]
 )
-async def test_a_dialog_of_the_web_page_that_is_refused_is_recorded(
+async def test_a_refused_action_of_the_web_page_is_audited(
     api, ids, ended, caller, action, service
 ):
     with pytest.raises(ApiRefusal):

@@ -111,7 +111,7 @@ def test_a_route_without_a_permission_cannot_be_declared():
         routes(("GET", "/swarmlet/new", ask))
 
 
-def test_viewers_write_only_their_sessions_of_the_web_page():
+def test_the_only_write_routes_for_viewers_are_web_sessions():
     allowed = [route for route in ALL_ROUTES if VIEWER_OF_ALL.has(route.permission)]
     assert {r.resource for r in allowed if r.method not in {"GET", "HEAD"}} == {"web-sessions"}
 
@@ -187,7 +187,7 @@ async def test_the_board_has_only_the_callers_stacks(api, backend, ids, caller):
     assert "shop_web" in {event.name for event in board.events}
 
 
-async def test_a_handler_cannot_pass_a_limited_request_on_to_the_engine(backend, engine):
+async def test_a_handler_cannot_pass_a_non_admins_request_on_to_the_engine(backend, engine):
     async def pass_on(_call):
         return None
 

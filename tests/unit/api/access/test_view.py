@@ -39,7 +39,7 @@ def test_an_admin_uses_the_daemon_without_a_wrapper(backend):
     assert backend_for(backend, LOCAL_ADMIN) is backend
 
 
-def test_a_limited_handler_reaches_neither_keys_nor_the_whole_state(backend):
+def test_a_deployers_backend_exposes_neither_keys_nor_the_whole_state(backend):
     limited = backend_for(backend, DEPLOYER)
     cluster = limited.view().cluster
     assert (cluster.root_ca.key, cluster.tokens.manager, cluster.tokens.worker) == ("", "", "")
@@ -78,7 +78,7 @@ async def test_a_viewer_sees_which_variable_changed(api, ids):
     assert before != after
 
 
-async def test_a_viewers_list_does_not_change_an_admins(api, ids):
+async def test_viewers_and_admins_do_not_share_cached_service_lists(api, ids):
     """The entries of the list of services are cached."""
     for _ in range(2):
         assert VALUE.encode() not in (await ask_as(api, VIEWER, "GET", "/services")).body
@@ -137,7 +137,7 @@ async def test_removing_a_stacks_volumes_spares_one_with_a_foreign_name(api, eng
     assert not [visit for visit in engine.visits if visit.method == "DELETE"]
 
 
-async def test_networks_show_neither_foreign_containers_nor_an_engines_own(api, engine, ids):
+async def test_a_viewer_sees_neither_other_stacks_containers_nor_local_networks(api, engine, ids):
     members = {"Containers": {ident: {"Name": name} for name, ident in CONTAINERS.items()}}
     own = members | {"Name": "bridge", "Id": "b1"}
     pool = {"Config": [{"Subnet": "10.0.1.0/24", "Gateway": "10.0.1.1"}]}
@@ -252,7 +252,7 @@ async def test_a_deployers_command_outside_its_stacks_is_not_proposed(backend, i
     assert backend.store.index == index
 
 
-async def test_a_rollback_does_not_take_back_a_service_that_left_the_stack(backend, ids):
+async def test_a_rollback_is_refused_if_a_service_has_moved_to_another_stack(backend, ids):
     own = backend.store.service(ids["shop_web"])
     backend.apply(commands.PutService(service=relabelled(own, "bank"), expect=own.version))
     rollback = commands.BeginDeployment(stack="shop", deployment=Deployment(id="d", returns_to=1))

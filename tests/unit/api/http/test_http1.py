@@ -340,7 +340,7 @@ def test_the_connection_limit_follows_the_file_descriptor_limit(descriptors, con
     assert HttpLimits.for_descriptor_limit(descriptors).connections == connections
 
 
-async def test_a_client_that_closes_after_the_answer_may_still_send_its_body():
+async def test_a_connection_close_request_may_finish_its_body_after_an_early_response():
     """A client that is refused early must read the refusal, not get a broken connection."""
 
     async def refuse(exchange: Exchange) -> None:

@@ -85,7 +85,7 @@ async def test_an_engines_early_refusal_of_an_upload_reaches_the_client(api, eng
     assert (reply.status, reply.body) == (400, b"no")
 
 
-async def test_a_slow_reader_holds_the_engine_back(api, engine):
+async def test_a_slow_reader_applies_backpressure_to_the_engine(api, engine):
     sent = 0
 
     async def flood(visit: Visit) -> None:
@@ -246,7 +246,7 @@ async def test_a_clients_half_close_after_a_post_is_passed_to_the_engine(api, en
         assert (await client.reply()).body == b"gone"
 
 
-async def test_an_answer_that_the_engine_cuts_is_cut_for_the_client(api, engine):
+async def test_a_truncated_engine_response_is_truncated_for_the_client_too(api, engine):
     async def die(visit: Visit) -> None:
         await visit.stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf")
 

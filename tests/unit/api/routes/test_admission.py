@@ -26,7 +26,7 @@ def shop(api, backend):
 
 @pytest.fixture(params=["update", "rollback", "stack", "dry-run"])
 def restore(request, shop):
-    """Give ``shop_web`` its first spec again, in each way. Returns the refusal, or ""."""
+    """Restore ``shop_web``'s first spec by update or each rollback. Returns the refusal, or ""."""
 
     async def restore(first):
         if request.param in {"update", "rollback"}:
@@ -54,7 +54,7 @@ def sidecar(**fields):
     return shop_json("shop_app", labels={OF.name: "web"}, **fields)
 
 
-async def test_an_unusable_certificate_refuses_an_update_and_warns_of_a_rollback(shop):
+async def test_an_unusable_certificate_fails_an_update_but_only_warns_on_rollback(shop):
     await create_secret(shop.api, shop.backend)
     await deploy(shop, first := shop_json(labels=route_labels(HOST, tls="secret:site")))
     await deploy(shop, shop_json())
@@ -69,7 +69,7 @@ async def test_an_unusable_certificate_refuses_an_update_and_warns_of_a_rollback
 
 
 @pytest.mark.parametrize("is_running", [True, False])
-async def test_an_image_without_a_copy_is_refused_if_running_tasks_would_stop(
+async def test_an_image_that_no_node_stores_is_refused_if_running_tasks_would_stop(
     shop, restore, is_running
 ):
     await deploy(shop, first := shop_json(container={"Image": f"app:1@{DIGEST}"}))
@@ -88,7 +88,7 @@ async def test_the_ssh_port_is_refused(shop, restore):
     assert "22/tcp is the ssh port" in await restore(first)
 
 
-async def test_the_hosts_network_is_refused_beside_a_deployers_sidecar(shop, restore):
+async def test_the_host_network_is_refused_for_a_service_with_a_deployers_sidecar(shop, restore):
     shop.backend.works = False
     await deploy(shop, first := shop_json(template=ON_HOST))
     await deploy(shop, shop_json())
@@ -117,7 +117,7 @@ async def test_a_stacks_rollback_judges_a_service_with_the_sidecars_that_it_will
     assert (await shop.ok("POST", f"{STACK}/rollback", {"To": 1}, as_admin=True))["ID"]
 
 
-async def test_an_admins_rollback_of_a_stack_keeps_the_closed_host(shop):
+async def test_an_admins_stack_rollback_keeps_host_access_blocked(shop):
     await deploy(shop, shop_json())
     await shop.write(shop_json(container={"Image": "app:2"}))
     plan = await shop.ok("POST", f"{STACK}/rollback", {"To": 1, "DryRun": True}, as_admin=True)
@@ -128,7 +128,7 @@ async def test_an_admins_rollback_of_a_stack_keeps_the_closed_host(shop):
     assert shop.web.id in shop.store.confined
 
 
-async def test_a_deployers_rollback_sees_that_another_stack_has_the_first_route(shop):
+async def test_a_deployers_rollback_skips_the_proxy_port_check_if_another_stack_has_a_route(shop):
     shop.grant("--host a.test")
     await shop.write(first := shop_json(labels=route_labels("a.test")))
     await shop.write(shop_json())
@@ -138,7 +138,7 @@ async def test_a_deployers_rollback_sees_that_another_stack_has_the_first_route(
     assert shop.store.routes.of(shop.web.id)
 
 
-async def test_a_rollback_to_a_removed_network_names_the_way_out(shop):
+async def test_a_rollback_to_a_removed_network_fails_with_advice(shop):
     await shop.ok("POST", "/networks/create", {"Name": "old", "Driver": "overlay"}, as_admin=True)
     await deploy(shop, first := shop_json(template={"Networks": [{"Target": "old"}]}))
     await deploy(shop, shop_json())

@@ -30,7 +30,7 @@ async def test_a_new_client_does_not_replace_a_valid_one_of_its_name(api, backen
     assert backend.store.cluster.api_clients == before
 
 
-async def test_creating_a_client_replaces_its_own_from_an_earlier_ca_and_expired_ones_for_room(
+async def test_client_create_replaces_a_void_certificate_and_evicts_expired_ones_at_the_limit(
     api, backend, monkeypatch
 ):
     monkeypatch.setattr("swarmlet.api.access.clients._MAX_CLIENTS", 2)

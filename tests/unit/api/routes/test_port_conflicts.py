@@ -78,7 +78,7 @@ async def test_a_port_that_another_program_uses_is_warned_of_once(api, listening
     assert (result["Service"], result["Conflict"]) == ("git", warning)
 
 
-async def test_a_service_that_has_the_port_of_ssh_can_be_changed(api, listening):
+async def test_a_service_that_already_publishes_the_ssh_port_can_be_updated(api, listening):
     """The service predates the check, or sshd started later."""
     listening.listening, listeners = {}, listening.listening
     assert await create(api, spec(port(22))) == []

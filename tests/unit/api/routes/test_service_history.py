@@ -39,7 +39,7 @@ async def test_history_lists_each_change_with_its_changed_fields(api):
     assert image in first["Differences"]
 
 
-async def test_the_spec_that_a_client_read_and_sends_back_is_no_change(api):
+async def test_sending_back_an_unchanged_spec_adds_no_history_entry(api):
     await create(api)
     await update(api, "web", (await get(api, "/services/web"))["Spec"])
     assert len(await history(api)) == 1

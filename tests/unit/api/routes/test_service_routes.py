@@ -60,7 +60,7 @@ async def test_labels_that_an_older_version_stored_block_no_update(api, backend,
     ).status == 400
 
 
-async def test_new_version_on_another_port_gets_a_warning(api):
+async def test_changing_the_image_and_the_route_port_together_gets_a_warning(api):
     await create(api, ROUTED)
     body = spec(**route_labels("git.test", port="81"))
     body["TaskTemplate"] = {"ContainerSpec": {"Image": "git:2"}}
@@ -75,7 +75,7 @@ async def test_viewer_gets_no_route_of_another_stack(api):
     assert (await ask_as(api, viewer, "GET", "/swarmlet/routes?service=git")).status == 404
 
 
-async def test_update_blames_no_node_while_a_manager_is_older(api, backend):
+async def test_an_inactive_route_is_attributed_to_the_older_manager_not_to_nodes(api, backend):
     await create(api, spec())
     routed = replace(backend.store.service_by_name("git").spec, labels=route_labels("git.test"))
     backend.store.format = formats.V0_2
@@ -83,7 +83,7 @@ async def test_update_blames_no_node_while_a_manager_is_older(api, backend):
     assert "not in effect: a manager runs an older release" in warning
 
 
-async def test_guard_is_refused_while_a_manager_would_ignore_it(api, backend):
+async def test_a_route_allow_list_is_refused_while_a_manager_would_ignore_it(api, backend):
     backend.store.format = formats.V0_3
     body = spec(**route_labels("git.test", allow="::1"))
     assert "swarmlet.http.allow: a manager with an older release" in await refusal_of(api, body)
@@ -124,13 +124,13 @@ async def test_unusable_secret_of_a_password_is_refused_without_its_text(
         {"login": "sso/", "login_headers": "Content-Length"},
     ],
 )
-async def test_malformed_guard_is_refused(api, option):
+async def test_a_malformed_allow_password_or_login_option_is_refused(api, option):
     message = await refusal_of(api, spec(**route_labels("git.test", **option)))
     assert f"swarmlet.http.{[*option][-1].replace('_', '-')}: " in message
     assert "sesame" not in message
 
 
-async def test_change_that_opens_a_guarded_path_is_warned_of(backend):
+async def test_removing_the_allow_list_of_a_path_is_warned_of(backend):
     admin = route_labels("git.test", number=2, path="/admin", allow="::1", maintenance="true")
     old = a_service(labels=route_labels("git.test") | admin).spec
 

@@ -33,7 +33,7 @@ async def test_sidecar_may_be_created_before_its_main_service(api):
     assert "no task until there is a service vpn" in (await create(api, sidecar()))[0]
 
 
-async def test_ports_and_chains_are_refused(api):
+async def test_a_sidecar_cannot_publish_ports_or_have_sidecars(api):
     await create_vpn(api)
     assert "shares the ports" in await refusal_of(api, sidecar(EndpointSpec={"Ports": [port()]}))
     await create(api, sidecar())
@@ -53,7 +53,7 @@ async def test_scaling_a_sidecar_is_refused_but_a_spec_without_replicas_is_not(a
     assert "scale vpn instead" in (await ask(api, "POST", path, scaled)).message
 
 
-async def test_running_service_is_warned_when_it_joins_or_leaves_a_group(api):
+async def test_an_update_warns_when_a_service_becomes_or_stops_being_a_sidecar(api):
     await create_vpn(api)
     await create(api, spec())
     assert "it becomes a sidecar of vpn" in (await update(api, sidecar()))[0]

@@ -266,7 +266,7 @@ def step(backend: FakeBackend) -> None:
 
 
 async def test_the_stock_client_can_follow_a_rotation_of_the_ca(api, backend):
-    """It compares each node's TLSInfo with the swarm's, and waits for the rotation's end."""
+    """The client compares each node's TLSInfo with the swarm's, and waits for the end."""
     cluster = backend.store.cluster
     assert cluster is not None
     root = ca.create_root(backend.now())
@@ -318,7 +318,7 @@ async def test_autolock_is_turned_on_its_key_replaced_and_turned_off(api):
     "body",
     [{"AutoLockManagers": True}, {"Spec": {"EncryptionConfig": {"AutoLockManagers": True}}}],
 )
-async def test_a_swarm_can_begin_locked(api, backend, body):
+async def test_init_can_enable_autolock(api, backend, body):
     backend.become(LocalState(state="inactive"))
     backend.store = FakeBackend(active=False).store
     assert (await ask(api, "POST", "/swarm/init", body)).status == 200
@@ -582,7 +582,7 @@ async def test_field_names_match_without_case_and_null_is_absent(api, backend):
 
 
 async def test_null_in_a_list_of_strings_becomes_an_empty_string(api, backend):
-    """As Go reads it."""
+    """Go's JSON decoder does the same."""
     await create(api, spec(TaskTemplate=template(Args=["echo", None])))
     assert service(backend).spec.task_template.container.args == ("echo", "")
 
@@ -653,7 +653,7 @@ async def test_a_taken_name_is_a_conflict(api):
     assert reply.json["code"] == "exists"
 
 
-async def test_all_problems_come_in_one_message(api):
+async def test_all_problems_of_a_service_spec_come_in_one_message(api):
     body = spec(Name="-", TaskTemplate=template(Image=""), EndpointSpec={"Ports": [{}]})
     body["TaskTemplate"]["Placement"] = {"Constraints": ["node.role=manager"]}
     reply = await ask(api, "POST", "/services/create", body)
@@ -699,7 +699,7 @@ async def test_invalid_json_is_refused_with_the_path_of_the_error(api, body, tex
     assert text in reply.message
 
 
-async def test_a_body_beyond_bounds_is_refused(api):
+async def test_an_oversized_body_gets_413(api):
     reply = await ask(api, "POST", "/services/create", b'{"Name": "' + b"x" * 5_000_000)
     assert reply.status == 413
 
@@ -879,7 +879,7 @@ async def test_the_update_status_is_set_before_the_update_call_returns(api, back
     assert (await get(api, "/services/web"))["UpdateStatus"]["State"] == "completed"
 
 
-async def test_rollback_exchanges_the_specs(api, backend):
+async def test_rollback_swaps_the_current_and_the_previous_spec(api, backend):
     await create(api)
     refused = await update(api, "web", SPEC, "&rollback=previous")
     assert (refused.status, refused.message) == (400, "service web does not have a previous spec")
@@ -1146,14 +1146,14 @@ async def test_a_write_without_quorum_says_what_is_missing(api, backend):
     }
 
 
-async def test_a_worker_refuses_in_dockers_words(api, backend):
+async def test_a_worker_refuses_manager_routes_with_dockers_message(api, backend):
     backend.become(LocalState(state="active", role=Role.WORKER))
     for method, path in (("GET", "/nodes"), ("GET", "/services/x"), ("GET", "/secrets")):
         reply = await ask(api, method, path)
         assert (reply.status, reply.message) == (503, messages.WORKER_ONLY)
 
 
-async def test_a_node_that_is_down_is_shown_so(api, backend):
+async def test_inspect_shows_the_status_of_a_down_node(api, backend):
     node = backend.add_node("w")
     down = NodeStatus(state=NodeState.DOWN, message="heartbeat failure", addr="10.0.0.1")
     backend.apply(ChangeNodes(changes=(NodeChange(id=node.id, status=down),)))

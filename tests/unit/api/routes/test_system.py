@@ -142,7 +142,9 @@ async def test_responses_carry_the_node_id_while_in_a_cluster(api, backend):
 
 
 @pytest.mark.parametrize("path", ["/_ping", "/version", "/info"])
-async def test_an_engine_that_hangs_is_given_up_soon(api, engine, path, autojump_clock):
+async def test_ping_version_and_info_do_not_wait_long_for_a_hung_engine(
+    api, engine, path, autojump_clock
+):
     """It accepts connections but never answers, not even pings; a merely slow engine does."""
 
     async def hang(_: Visit) -> None:
@@ -165,7 +167,7 @@ async def test_a_slow_engine_that_answers_pings_is_waited_for(api, engine, autoj
     assert body["Containers"] == 5000
 
 
-async def test_an_engine_that_fails_is_quoted_with_its_status(api, engine):
+async def test_an_engine_error_is_passed_on_with_its_status_and_message(api, engine):
     async def fail(visit: Visit) -> None:
         await visit.answer(500, b'{"message":"disk on fire"}')
 
