@@ -244,7 +244,7 @@ class LogPrinter:
             )
 
     def _add_task(self, task: Json) -> None:
-        """Name a task ``web.1@wrk-1``; with its ID if it has ended or has a namesake."""
+        """Name a task ``web.1@wrk-1``; add its ID if it has ended or the name is already used."""
         if task["ID"] in self._tasks:
             return
         is_plain = not task["Ended"] and task["Name"] not in self._names

@@ -6,7 +6,7 @@ from swarmlet.model.quantities import NANOS, format_age
 
 
 class AgeText(str):
-    """A text with an age in it. ``steady`` is the rest, which the passing of time leaves alone."""
+    """A text that includes an age. ``steady`` is the text before and after the age."""
 
     __slots__ = ("steady",)
     steady: tuple[str, str]

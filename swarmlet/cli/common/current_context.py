@@ -1,4 +1,4 @@
-"""Finds the saved context that commands use, and keeps its hosts to the cluster's managers."""
+"""Finds the saved context that commands use, and keeps its host list in step with the managers."""
 
 import os
 from collections.abc import Mapping
@@ -19,7 +19,7 @@ def selected_context(app: App) -> contexts.Context | None:
 def save_machines(
     context: contexts.Context, machines: Mapping[str, str], roles: Mapping[str, bool]
 ) -> None:
-    """Store the logins of nodes. ``roles`` says of some logins whether they lead to a manager.
+    """Store the ssh logins of nodes. ``roles`` maps some logins to whether they are managers.
 
     Managers become hosts of a context that uses ssh. Others stop being hosts, unless none remains.
     """

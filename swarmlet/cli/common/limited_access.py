@@ -1,4 +1,4 @@
-"""Asks the cluster first, so that a command which it would refuse in part changes nothing."""
+"""Checks permissions up front, so that a command is not refused after half of its changes."""
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.message_codes import is_unknown_route

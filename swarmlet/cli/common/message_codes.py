@@ -75,7 +75,7 @@ def is_aborted_release(update_message: str) -> bool:
 
 
 def budget_wait(update_message: str) -> str:
-    """The end of an update's status message if it says for whom a budget waits; else ""."""
+    """The "waiting for …" part of an update's status message if a budget blocks it; else ""."""
     _, waiting, reason = update_message.partition("waiting for ")
     return waiting + reason if reason.endswith(" must serve") else ""
 

@@ -42,7 +42,7 @@ class ProblemReport(NamedTuple):
     def lines(
         self, app: App, shown: Callable[[ApiProblem], bool] = bool, running: str = ""
     ) -> Iterator[str]:
-        """Each problem's title, cause and advice. Advice to run ``running`` is left out."""
+        """Each problem's title, cause and advice. Omits advice that is the ``running`` command."""
         for problem in filter(shown, self.found):
             label = problem.severity or "problem"
             colour = "yellow" if label == "warning" else "red"
@@ -74,7 +74,7 @@ def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
 
 
 def fetch_problems_or_doubt(app: App) -> ProblemReport:
-    """Fetch the problems, or the reason why that failed. A 0.2 manager gives neither."""
+    """Fetch the problems; on failure, ``doubt`` has the reason, except for a 0.2 manager."""
     try:
         return fetch_problems(app)
     except SwarmletError as error:

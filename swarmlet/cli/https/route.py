@@ -183,7 +183,7 @@ def route_findings(app: App, listed: ProblemReport, *, cluster: bool) -> list[Ch
 
 
 def _route_finding(route: RouteReport) -> CheckResult:
-    """The finding about a route without a problem. It may lack tasks, a certificate or a name."""
+    """Doctor's result for a route with no listed problem; it may lack tasks, certificate or DNS."""
     has_tasks = bool(route.ready_tasks or route.asleep or route.redirect_to)
     is_pending = route.certificate is not None and route.certificate.state == "pending"
     states = [f"it is served on {name_first(route.serving_nodes)}"] if route.serving_nodes else []

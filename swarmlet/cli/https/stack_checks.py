@@ -29,20 +29,20 @@ _T = TypeVar("_T")
 class RouteMoves(NamedTuple):
     """The order of a deployment that moves routes, or exchanges routes and published ports.
 
-    ``port_holders`` maps a service to those that must first free port 80 or 443. ``takers`` get
-    names of other services; written before those, they leave no moment without the route.
+    ``port_holders`` maps a service to those that must first free port 80 or 443. ``takers`` take
+    over host names from other services, and are updated first so that the route never disappears.
     """
 
     port_holders: dict[str, list[str]]
     takers: set[str]
 
     def with_holders(self, holders: Mapping[str, Sequence[str]]) -> dict[str, list[str]]:
-        """Add the holders of ports 80 and 443 to those of other ports."""
+        """Merge ``port_holders`` (ports 80 and 443) into the same mapping for other ports."""
         names = (*holders, *self.port_holders)
         return {name: [*holders.get(name, ()), *self.port_holders.get(name, ())] for name in names}
 
     def ordered(self, by_name: Mapping[str, _T]) -> dict[str, _T]:
-        """The services of a deployment, the takers first."""
+        """The services of a deployment; those that take over a route come first."""
         return dict(sorted(by_name.items(), key=lambda item: item[0] not in self.takers))
 
 
@@ -137,9 +137,9 @@ def _name_conflicts(
 
 
 def certificate_problems(stack: Stack, data: Sequence[bytes]) -> Iterator[Diagnostic]:
-    """The secrets of routes that lack passwords, or a key and certificate for their names.
+    """Report route secrets with invalid passwords, or without a key and certificate for the hosts.
 
-    The cluster checks the dates, because only a new certificate is refused for them.
+    Expiry is left to the cluster, which refuses an expired certificate only if it is new.
     """
     hosts_by_tls, passwords = defaultdict[str, list[str]](list), set[str | None]()
     for spec in stack.services:

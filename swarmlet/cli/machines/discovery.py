@@ -16,7 +16,7 @@ from swarmlet.errors import SwarmletError
 class NodeFinder:
     """Logs in to nodes. ``opened`` has all machines with a session, for the caller to close.
 
-    ``way`` is what the user writes before the login of a node that is not found.
+    ``way`` is the command that the error suggests, before ``USER@HOST``, if no login is found.
     """
 
     def __init__(
@@ -71,7 +71,7 @@ class NodeFinder:
         return machine
 
     def _assign(self, machine: Machine) -> bool:
-        """Note a machine as the login of the node with its host name; False if there is none."""
+        """Match a machine to the node that has its host name; False if there is no such node."""
         nodes = [node for node in self._nodes if node.hostname == machine.system.hostname]
         if len(nodes) > 1:
             nodes = [node for node in nodes if node.is_ready and _has_address(machine, node)]
@@ -80,7 +80,7 @@ class NodeFinder:
         return bool(nodes)
 
     def _search(self, node: ClusterNode) -> None:
-        """Try the likely logins of a node. One that has the node's address is the best."""
+        """Try the likely ssh logins of a node, preferring a machine that has the node's address."""
         reasons: list[str] = []
         for machine in self._guesses(node):
             try:

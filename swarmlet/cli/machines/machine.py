@@ -188,7 +188,7 @@ class Machine:
         return _last_lines(output) if status else ""
 
     def complete(self) -> None:
-        """Give a node what it lacks of its installation and of its packages."""
+        """Repair a node's installation, and install its missing packages."""
         self.repair()
         if failure := self.install_packages():
             self._app.warn(f"{self.name}: {failure}")
@@ -216,9 +216,9 @@ class Machine:
             )
 
     def repair(self, *, allow_older: bool = False) -> None:
-        """Give a node back its command, its unit and a daemon. A daemon that runs is not touched.
+        """Restore a node's ``swarmlet`` command, unit and daemon. A running daemon is not touched.
 
-        It keeps its version if that still works, and gets the client's otherwise.
+        The node keeps its version if that still works, and gets the client's otherwise.
         """
         if not self.node.is_broken:
             return

@@ -185,7 +185,7 @@ class RollingReboot:
         return " ".join(filter(None, (*parts, names and f"Not rebooted: {names}.", CONTINUE)))
 
     def _check_cluster(self, within: float = 0) -> list[ClusterNode]:
-        """Return the pending nodes in their order. Raises unless the next one may begin."""
+        """Return the pending nodes in reboot order. Raises if the next reboot may not begin."""
         wanted, pending = ({node.id for node in part} for part in (self._wanted, self._pending))
         nodes = wait_until_up(
             self._app, self._get, lambda node: node.id in wanted and not _is_in_turn(node), within
@@ -213,7 +213,7 @@ class RollingReboot:
             self._require_active(node, machine)
 
     def _require_active(self, node: ClusterNode, machine: Machine) -> None:
-        """Raise CliError unless a machine is this node, and takes part. Unlocks it if need be."""
+        """Raise CliError unless the machine is active as this node. Unlocks it if needed."""
         swarmlet = shlex.join(["swarmlet", "-H", f"unix://{machine.address.path}"])
         info = f"{swarmlet} info --format '={{{{.Swarm.LocalNodeState}}}}={{{{.Swarm.NodeID}}}}'"
         status, output = machine.session.run_bash(info, 120.0, "")
@@ -263,7 +263,7 @@ class RollingReboot:
         machine.report("rebooted; all serves again")
 
     def _wait_for_budgets(self, node: ClusterNode, machine: Machine, turn: Reboot) -> Reboot:
-        """Wait before the drain, which would stop other services meanwhile; returns its record."""
+        """Wait until the budgets allow the drain; return the progress to store with the drain."""
         self._record(node, turn)  # from now on, a person can override
         try:
             outlook = self._wait_for(node, machine, "Waiting")
@@ -302,7 +302,7 @@ class RollingReboot:
         machine.close(wait=False)
 
     def _wait_until_well(self, node: ClusterNode, machine: Machine, old_boot: str = "") -> None:
-        """Wait until a machine runs another boot than ``old_boot``, and its node is up."""
+        """Wait until a machine's boot ID differs from ``old_boot``, and its node is up."""
 
         def check() -> None:
             machine.connect()
@@ -316,7 +316,7 @@ class RollingReboot:
         self._retry(machine, check, _QUIET_FOR)
 
     def _wait_for(self, node: ClusterNode, machine: Machine, key: str) -> Json:
-        """Wait until a list of the node's outlook is empty; returns that outlook."""
+        """Poll the node's reboot report until its list ``key`` is empty; return the report."""
 
         def check() -> Json:
             outlook = self._outlook(node)
@@ -345,7 +345,7 @@ class RollingReboot:
             self._app.sleep(PAUSE)
 
     def _get(self, path: str) -> Json:
-        """Read through an election, or the restart of a daemon."""
+        """GET a path, retrying during an election or a daemon's restart."""
         return next(polling.poll(self._app, lambda: self._app.client.get(path)))
 
     def _read_unlock_key(self) -> str:

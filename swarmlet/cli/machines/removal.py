@@ -1,6 +1,6 @@
-"""``node rm``: take a node out of the cluster, and with ``--uninstall`` swarmlet off its machine.
+"""``node rm``: remove a node from the cluster; ``--uninstall`` also cleans its machine.
 
-The node's record goes last, so that a repeated command finds the work of an interrupted one.
+The node's record is deleted last, so that a repeated command can finish an interrupted one.
 """
 
 from collections import defaultdict

@@ -116,7 +116,7 @@ def upgrade(
 def _repair_silent_nodes(
     app: App, destinations: Sequence[str], skip: Sequence[str], *, allow_older: bool
 ) -> bool:
-    """Repair what keeps managers or nodes from answering; returns whether there was any."""
+    """Repair or unlock the daemons that do not answer; returns whether any was changed."""
     context = current_context.selected_context(app)
     logins = context.machines if context else {}
     try:
@@ -278,7 +278,7 @@ class RollingUpgrade:
         return wait_until_up(self._app, self._get, lambda n: n.id in self._machines, _WELL_WITHIN)
 
     def _get(self, path: str) -> Json:
-        """Read from a manager over its session: the context's manager restarts too."""
+        """GET over a manager's own ssh session, since the context's manager is restarted too."""
         managers = [machine for machine in self._machines.values() if machine.node.is_manager]
         return managers[0].call_api("GET", path) if managers else self._app.client.get(path)
 

@@ -14,7 +14,7 @@ from swarmlet.cli.machines.machine import Machine
 
 
 def choose_name(requested: str, machines: Sequence[Machine]) -> str:
-    """Return the context for ``setup``: one of these machines, or a new one. Raises BadValue."""
+    """The context for ``setup``: one that has these machines, or a new name. Raises BadValue."""
     store = contexts.open_context_store(os.environ)
     urls = {machine.url for machine in machines}
     for name in store.names():

@@ -257,7 +257,7 @@ def _init(machine: Machine, address: str, ports: plan.ClusterPorts, *, encrypt: 
 
 @contextmanager
 def _enrolling(app: App, destinations: Sequence[str]) -> Generator["Enrolment"]:
-    """Yield the enrolment of machines. An error gets the state that it leaves behind."""
+    """Yield an :class:`Enrolment` of the machines; add to any error what was changed so far."""
     machines = [Machine(app, ssh.parse_destination(text)) for text in destinations]
     names = [machine.name for machine in machines]
     if twice := next((name for name in names if names.count(name) > 1), None):
@@ -272,7 +272,7 @@ def _enrolling(app: App, destinations: Sequence[str]) -> Generator["Enrolment"]:
 
 
 class Enrolment:
-    """Makes machines nodes. Machines that are nodes already are checked and repaired."""
+    """Turns machines into nodes. Machines that are nodes already are checked and repaired."""
 
     def __init__(self, app: App, machines: Sequence[Machine]) -> None:
         self.app = app
@@ -317,7 +317,7 @@ class Enrolment:
         machine.refuse(plan.obstacles(machine.node, has_packages=False), "cannot be a node")
 
     def find_removed(self, nodes: Sequence[plan.ClusterNode]) -> None:
-        """Count machines as new that were removed from this cluster, whose managers they know."""
+        """Treat the machines that were removed from this cluster as new machines."""
         for machine in self.machines:
             if plan.was_removed(machine.node, nodes):
                 self.app.warn(
@@ -346,7 +346,7 @@ class Enrolment:
             machine.report("is a node already" if machine.node.is_member else f"checked ({system})")
 
     def check_reach(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
-        """Refuse new machines that do not reach the managers, or only unencrypted in public."""
+        """Refuse new machines if a manager is unreachable, or public without encryption."""
         managers = [node for node in nodes if node.manager_address and node.is_reachable]
         public = [n for n in managers if is_public(n.manager_address.rpartition(":")[0])]
         if self.new and public and not _is_encrypted(read("/swarm")):
@@ -486,7 +486,7 @@ def find_addresses(
 
 
 def _addresses(machine: Machine, *, encrypt: bool) -> Sequence[DeviceAddress]:
-    """Return a machine's addresses. Behind 1:1 NAT, the public one is the one of its login."""
+    """Return a machine's addresses. Behind 1:1 NAT, the ssh address is taken as the public one."""
     own = machine.system.addresses
     host = machine.address.destination.rpartition("@")[2]
     if encrypt and is_public(host) and host not in {address.ip for address in own}:

@@ -1,4 +1,4 @@
-"""One login to a machine by the system's ``ssh``: a shell as root, then a program in its place."""
+"""An ssh session by the system's ``ssh``: it starts a root shell, which then execs a program."""
 
 import os
 import select

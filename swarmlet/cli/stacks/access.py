@@ -1,4 +1,4 @@
-"""Has the cluster judge a deployer's whole stack, before anything is built, pushed or created."""
+"""Checks a deployer's permissions for a whole stack before anything is built, pushed or created."""
 
 import copy
 from collections.abc import Mapping, Sequence
@@ -62,7 +62,7 @@ def _raise_denials(stack: str, denials: Sequence[Json], count: int) -> None:
 
 
 def with_confined_fields(specs: Sequence[Json], stored: Mapping[str, Json]) -> list[Json]:
-    """Return the specs as an older manager would store them, so that an unchanged one shows so."""
+    """Add the restrictions that an older manager stores, so that unchanged specs compare equal."""
     confined = copy.deepcopy(list(specs)) if stored else list(specs)
     for spec in confined if stored else ():
         spec["Labels"] |= stored[spec["Name"]]["Labels"]

@@ -178,7 +178,7 @@ def _state(sides: ImportSides) -> str:
 
 @contextmanager
 def _or_back(sides: ImportSides, side: str, restore: Callable[[], None]) -> Generator[None]:
-    """If the block fails after it has stopped services, let them run where they came from."""
+    """If the block fails, call ``restore`` to restart the stopped services on ``side``."""
     try:
         yield
     except SwarmletError as error:

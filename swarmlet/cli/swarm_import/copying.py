@@ -80,7 +80,7 @@ class FolderCopy(NamedTuple):
 
 
 def _set_aside(sides: ImportSides, copy: FolderCopy, *, is_rescue: bool) -> None:
-    """Keep a copy of a target's data beside it. A mount point could not be renamed."""
+    """Back up the target's data beside it. It is copied, since a mount point cannot be renamed."""
     record, folder, place, name = sides.store.record, copy.target, copy.target.place, ""
     folder.require_unwritten()
     facts = folder.measure(copy.labels, size=True)
@@ -116,9 +116,9 @@ def _outermost(copies: Sequence[FolderCopy]) -> list[FolderCopy]:
 def copy_all(
     sides: ImportSides, copies: Sequence[FolderCopy], *, final: bool, is_rescue: bool = False
 ) -> None:
-    """Copy while the services run, or finally after their stop. Former data is set aside.
+    """Copy the data while the services run, or once stopped if ``final``. Old data is backed up.
 
-    The rescue of services that do not start goes on even if that data has no room.
+    ``is_rescue`` (the undo of a failed import) goes on even if there is no room for that backup.
     """
     if not copies:
         return

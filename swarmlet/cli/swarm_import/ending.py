@@ -1,4 +1,4 @@
-"""The two ends of an import: the way back to the Swarm, and leaving the Swarm for good."""
+"""Ends an import: ``--undo`` returns to the Swarm, ``--finish`` leaves the Swarm for good."""
 
 from collections import Counter
 from collections.abc import Collection, Iterator
@@ -26,9 +26,9 @@ _STEADY: Final = 5.0
 
 
 class WayBack:
-    """The import's steps in the other direction, for all services but ``staying``.
+    """Undoes an import: moves all services except ``staying`` back to the Swarm.
 
-    Between the steps, the record is that of an interrupted import. So either command goes on.
+    After each step the record looks like an interrupted import, so import or undo can resume.
     """
 
     def __init__(
@@ -97,7 +97,7 @@ class WayBack:
         )
 
     def _plan_copy(self, transfer: DataTransfer) -> DataPlace:
-        """Returns where the cluster has the data now: a pinned volume may have been moved."""
+        """Plan the copy back; return where the data is now: a pinned volume may have moved."""
         place, path = transfer.target, f"/swarmlet/volumes/{quote_segment(transfer.target.name)}"
         volume = self._app.client.find(path) if transfer.pins else None
         for location in (volume or {}).get("Locations", ()):
@@ -123,7 +123,7 @@ class WayBack:
         return "swarmlet.task" in labels and name in self._names
 
     def _other_data(self, known: set[DataPlace]) -> Iterator[str]:
-        """The named volumes and paths that the services have filled, besides ``known`` ones."""
+        """The named volumes and paths, other than ``known``, where the services have data."""
         for node_id, machine in self._sides.new.items():
             for container in filter(self._will_stop, machine.engine("/containers/json")):
                 for mount in filter(lambda m: m.get("RW"), container.get("Mounts") or ()):
@@ -134,7 +134,7 @@ class WayBack:
                         yield folder.title
 
     def copy(self, *, is_rescue: bool = False) -> None:
-        """Copy the data once; or for the old data, restore what an earlier run has replaced."""
+        """Make the first copy back; with ``old_data``, restore what an earlier undo overwrote."""
         record = self._record
         places = (copy.target.place for copy in self._copies)
         record.written |= {place for place in places if place.key not in record.asides}
@@ -147,7 +147,7 @@ class WayBack:
                 folder.machine.call("mirror", path=former, to=folder.path())
 
     def switch(self) -> None:
-        """Remove the services from the cluster, and complete their data in the Swarm."""
+        """Remove the services from the cluster, and make the final copy of their data."""
         if not self._names:
             return
         sides, record, client = self._sides, self._record, self._app.client
@@ -210,7 +210,7 @@ class WayBack:
         return others
 
     def _tidy(self, swarm: SwarmState) -> None:
-        """Name what stays in the cluster, and keep in the record what another import needs."""
+        """Print what stays in the cluster, and trim the record to what a later import needs."""
         store, record = self._sides.store, self._record
         record.slot_nodes = {}
         if record.started:
@@ -232,7 +232,7 @@ class WayBack:
             store.remove()
 
     def _wait_until_running(self, awaited: list[SwarmService]) -> None:
-        """Wait until their tasks keep running: one that fails at once also runs for a moment."""
+        """Wait until the services' tasks stay running: a crashing task also runs for a moment."""
         app, since, names = self._app, dict[str, float](), ""
         for tasks in poll(
             app, lambda: self._sides.swarm.get("/tasks"), self._sides.limit + _STEADY
@@ -257,7 +257,7 @@ class WayBack:
 
 
 def require_complete(sides: ImportSides, swarm: SwarmState) -> None:
-    """Raise CliError unless all that the Swarm still has runs in the cluster."""
+    """Raise CliError unless all services, secrets and configs are imported and services run."""
     client, record = sides.app.client, sides.store.record
     cluster = read_cluster(client)
     for service in swarm.services:
@@ -319,7 +319,7 @@ def finish(sides: ImportSides, swarm: SwarmState) -> None:
 
 
 def complete_finish(app: App, engine_id: str) -> bool:
-    """Tidy up after a ``--finish`` that was killed as an engine left. Returns if there was one."""
+    """Clean up after a ``--finish`` that was killed at its last engine; False if none was."""
     stores = [store for store in all_records(app.client) if store.record.last_engine == engine_id]
     for store in stores:
         helpers.clean_up(app, app.client)

@@ -408,7 +408,7 @@ def _accept(address: str) -> Iterator[socket.socket]:
 
 
 def _listen() -> None:
-    """Serve the task that relays for the client."""
+    """Accept the TLS connection of the relay task, and answer the requests that it forwards."""
     context = _tls(serves=True)
     _enter_host()
     for plain in _accept(""):

@@ -1,4 +1,4 @@
-"""Restarts the Swarm's services on the way back, with each task on the node of its data."""
+"""Restarts the Swarm's services for ``import --undo``, each task on the node that has its data."""
 
 from collections.abc import Generator, Iterable, Sequence
 from contextlib import contextmanager
@@ -102,7 +102,7 @@ def _start_slots(
 
 @contextmanager
 def _paused(sides: ImportSides, node_ids: set[str]) -> Generator[None]:
-    """Keep new tasks from nodes of the Swarm. Their running tasks stay."""
+    """Pause nodes of the Swarm during the block: they get no new tasks, and keep running ones."""
     nodes = sides.swarm.get("/nodes")
     active = {node["ID"] for node in nodes if node["Spec"]["Availability"] == "active"} & node_ids
     try:
@@ -116,7 +116,7 @@ def _paused(sides: ImportSides, node_ids: set[str]) -> Generator[None]:
 
 
 def resume_nodes(sides: ImportSides) -> None:
-    """Make the Swarm's nodes active that the way back has paused."""
+    """Reactivate the Swarm's nodes that an undo has paused."""
     if paused := sides.store.record.paused:
         for node_id in sorted(paused):
             services.update_node(sides.swarm, node_id, {"Availability": "active"})

@@ -205,7 +205,7 @@ class ImportSides:
         )
 
     def _has_other_data(self, survey: ImportSurvey, secret: Json) -> bool:
-        """Compare with the cluster's secret of that name, by an update that changes nothing."""
+        """Whether the cluster's secret of that name has other data; tested by a no-op update."""
         existing = survey.cluster.secrets.get(secret["Spec"]["Name"])
         if existing is None:
             return False

@@ -92,7 +92,7 @@ class Takeover:
     # --- while nothing runs -----------------------------------------------------------------------
 
     def switch(self) -> None:
-        """Stop the Swarm's services, and complete their data."""
+        """Stop the Swarm's services, and make the final copy of their data."""
         if not self.plan.services:
             return
         running = [s.id for s in self.plan.services if not s.is_job]
@@ -166,14 +166,14 @@ class Takeover:
         self._store.save()
 
     def _first_spec(self, service: SwarmService, spec: Json, all_nodes: Iterable[str]) -> Json:
-        """The spec that gives a new service its former ports, and the nodes of its data."""
+        """The spec to create a service with: its former ports, and only the nodes with its data."""
         if service.is_job:
             return spec
         nodes = self._record.started[service.name]
         return with_former_ports(only_on(spec, nodes, set(all_nodes)) if nodes else spec, service)
 
     def _release(self, service: SwarmService, ident: str, spec: Json) -> None:
-        """Give a service its own spec once its tasks have their nodes, which restarts none."""
+        """Apply a service's real spec once its tasks are scheduled; this restarts no task."""
         if self._record.started[service.name]:
             count = min(service.replicas, len(service.places))
             if len(services.wait_for_nodes(self._app, self._client, ident, count)) < count:

@@ -307,7 +307,7 @@ def _manager_findings(
 
 
 def _fetch_optional(app: App, path: str) -> Json:
-    """What a manager of this version tells an admin; None from any other daemon."""
+    """GET a path; None on any error, as from an older daemon, a worker, or for a non-admin."""
     client = app.client_with_timeout(timeout=ALIVE_WITHIN)
     with suppress(SwarmletError), closing(client):
         return client.get(path)

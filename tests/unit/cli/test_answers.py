@@ -1,4 +1,4 @@
-"""What a command does with whole, cut and foreign answers of a socket."""
+"""How a command handles complete, truncated and unexpected responses on its socket."""
 
 import json
 import socket
@@ -38,7 +38,7 @@ def run_against(response, tmp_path):
 
 
 @pytest.mark.parametrize("rest", [WHOLE, CHUNKED, b"\r\n" + BODY], ids=["length", "chunks", "end"])
-def test_a_list_is_read_in_each_framing(rest, tmp_path):
+def test_a_response_is_read_by_content_length_chunks_or_eof(rest, tmp_path):
     done = run_against(OK + rest, tmp_path)
     assert (done.returncode, done.stderr) == (0, "")
     assert "wéb" in done.stdout

@@ -353,7 +353,7 @@ def test_a_remote_user_who_may_not_open_the_socket_gets_the_host_with_sudo(anywh
 
 
 def test_doctor_fix_refuses_a_remote_host(anywhere, lab, ssh, tmp_path):
-    """It would check the remote machine, but change this one."""
+    """The command would check the remote machine, but change the local one."""
     result = _over_ssh(anywhere, tmp_path, "doctor", "--fix", "ip-forward")
     assert result.status == 2
     assert "commands go to ssh://me@lab-1:2222" in result.err
@@ -361,7 +361,7 @@ def test_doctor_fix_refuses_a_remote_host(anywhere, lab, ssh, tmp_path):
 
 
 @pytest.mark.parametrize("verb", ["inspect", "rm"])
-def test_the_default_context_is_explained(anywhere, verb):
+def test_inspect_and_rm_of_the_default_context_explain_what_it_is(anywhere, verb):
     """``context ls`` lists it, so "not found" would be misleading."""
     result = anywhere("context", verb, "default")
     assert result.status == 2

@@ -9,7 +9,7 @@ def node(name, state, address="", error="", *, own=False):
     return {"Hostname": name, "State": state, "Address": address, "Error": error, "OwnSetting": own}
 
 
-def test_a_switch_keeps_an_address_that_was_chosen_earlier(api, cli):
+def test_the_remote_access_flag_keeps_an_address_that_was_chosen_earlier(api, cli):
     api.on("GET /swarm", {"Spec": {"Labels": {"swarmlet.api-addr": "eth1:99"}}})
     report = {"Setting": ":1", "Nodes": [node("m1", "on", "10.0.0.1:99")]}
     api.on(PORTS, {"remote-access": report, "metrics": report})

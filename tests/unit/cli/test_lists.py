@@ -55,7 +55,7 @@ def test_service_ls_joins_consecutive_ports_into_ranges(api, cli, published, sho
     assert cli("service", "ls", "--format", "{{.Ports}}").out == f"{shown}\n"
 
 
-def test_an_answer_that_does_not_fit_its_type_names_the_field_and_the_way_out(api, cli):
+def test_a_response_with_a_wrong_type_gives_an_error_with_the_field_and_advice(api, cli):
     api.on("GET /services", [swarm.service("web", Mode={"Replicated": {"Replicas": "two"}})])
     result = cli("service", "ls")
     assert result.status == 1

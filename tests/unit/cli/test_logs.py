@@ -71,7 +71,7 @@ def _entry(ident: str, text: str) -> Json:
     return {"Time": "2026-01-31T12:00:00Z", "Task": ident * 25, "Stream": 1, "Text": text}
 
 
-def test_an_ended_task_and_a_successor_have_their_ids_in_their_names(api, cli):
+def test_log_prefixes_add_the_task_id_for_ended_tasks_and_duplicate_names(api, cli):
     tasks = [_task("a", ended=True), _task("b"), _task("c")]
     merged(api, {"Tasks": tasks, "Lines": [_entry(i, f"{i}\n") for i in "abc"]})
     assert cli("service", "logs", "web").out.splitlines() == [

@@ -48,7 +48,7 @@ def test_status_prints_one_line_if_there_is_no_problem(api, cli):
     assert cli("status", "--format", "json") == (0, "", "")
 
 
-def test_status_prints_what_users_notice_then_the_cause_then_the_command(api, cli):
+def test_status_prints_each_problem_with_its_reason_cause_and_next_command(api, cli):
     listing(api, WEB, NODE)
     done = cli("status")
     assert (done.status, done.err) == (9, "")
@@ -88,7 +88,7 @@ def test_status_fails_on_a_node_without_the_state(api, cli, code):
     assert cli("status")[:2] == (6, "")
 
 
-def test_status_reads_the_list_of_0_3_and_says_that_it_is_shorter(api, cli):
+def test_status_warns_that_a_0_3_manager_reports_fewer_kinds_of_problems(api, cli):
     listing(api, {key: value for key, value in NODE.items() if key not in {"Severity", "Advice"}})
     api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": "0.3.0"}]})
     done = cli("status")

@@ -51,7 +51,7 @@ def test_a_manager_whose_port_is_taken_is_named_and_left_out(cli, api):
 
 
 @pytest.mark.parametrize("words", [("web",), ("update", "--web")])
-def test_the_page_returns_at_the_address_that_it_had(cli, api, words):
+def test_turning_the_web_page_on_again_reuses_its_last_address(cli, api, words):
     settings = serve(api, manager("m1", "127.0.0.1:9378"), Port=0)
     labels = {"swarmlet.web-addr": "off", "swarmlet.web-last-addr": "127.0.0.1"}
     api.on("GET /swarm", {"Spec": {"Labels": labels}})
@@ -67,5 +67,5 @@ def test_no_link_is_printed_if_no_manager_serves_the_page(cli, api):
 
 
 @pytest.mark.parametrize("words", [("rm",), ("rm", "a", "--all"), ("--role", "viewer", "ls")])
-def test_contradicting_words_are_a_usage_error(cli, words):
+def test_missing_or_conflicting_web_arguments_are_a_usage_error(cli, words):
     assert cli("web", *words).status == 2

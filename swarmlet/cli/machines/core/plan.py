@@ -89,7 +89,7 @@ def check_own_disks(machines: Mapping[str, SystemFacts]) -> None:
 
 
 def was_removed(facts: NodeFacts, nodes: Sequence[ClusterNode]) -> bool:
-    """Whether a machine is none of these nodes, but remembers one of them as its manager."""
+    """Whether a machine was removed: it is not among ``nodes``, but one of its managers is."""
     ids = {node.id for node in nodes}
     return facts.node_id not in ids and not ids.isdisjoint(facts.managers)
 
@@ -105,7 +105,7 @@ def foreign_node(name: str) -> FailedPrecondition:
 def check_joinable(
     name: str, hostname: str, facts: NodeFacts, nodes: Sequence[ClusterNode]
 ) -> None:
-    """Refuse a machine that these nodes do not include, and a new one with a node's host name."""
+    """Refuse a member of another cluster, and a new machine with an existing node's host name."""
     if facts.is_member and facts.node_id not in {node.id for node in nodes}:
         raise foreign_node(name)
     twin = next((node for node in nodes if node.hostname == hostname), None)
@@ -186,7 +186,7 @@ def is_newer(version: str, than: str) -> bool:
 
 
 def upgrade_order(nodes: Sequence[ClusterNode]) -> list[ClusterNode]:
-    """Sort nodes: workers, managers, the leader. A way back remains until the last manager."""
+    """Sort nodes: workers, managers, the leader. A downgrade is possible until the last manager."""
     return sorted(nodes, key=lambda n: (bool(n.manager_address), n.is_leader, n.hostname))
 
 

@@ -1,7 +1,7 @@
 """Tests the cluster's ports between machines that run no cluster yet.
 
-Each machine answers with a word of its own, because two machines in separate private networks may
-have the same address.
+Each machine answers with a unique token (``word``), because two machines in separate private
+networks may have the same address.
 """
 
 import socket

@@ -29,7 +29,7 @@ def discard_if_unused() -> None:
 
 
 def prune(previous: str) -> None:
-    """Remove the unused versions, except that of the program ``previous``: the way back."""
+    """Remove the unused versions, but keep that of the program ``previous`` for a downgrade."""
     for folder in VERSIONS.glob("[0-9]*"):
         if not Path(previous).is_relative_to(folder) and not _is_used(folder):
             shutil.rmtree(folder)

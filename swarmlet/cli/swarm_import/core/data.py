@@ -1,4 +1,4 @@
-"""Decides which node's data counts for each volume and bind mount, and where that data goes."""
+"""Decides which node's copy of each volume and bind mount is imported, and to which node."""
 
 import posixpath
 from collections import Counter, defaultdict
@@ -64,7 +64,7 @@ def is_system_path(name: str) -> bool:
 
 
 def mount_source(service: SwarmService, mount: Json, node: Json, slot: int) -> str:
-    """The volume or path of a mount for a node and slot; "" if it ends with its task."""
+    """The volume or path of a mount for a node and slot; "" if the data does not outlive a task."""
     source, kind = mount.get("Source", ""), mount.get("Type") or "bind"
     if kind not in {"volume", "bind"} or ".Task.ID" in source or ".Task.Name" in source:
         return ""
@@ -224,7 +224,7 @@ class DataPlanner:
             self.findings.append(differs(f"volume {name}", text))
 
     def _choose(self, name: str, use: _Use, filled: set[str]) -> set[str]:
-        """The nodes whose data counts for replicated services. Refuses rather than guesses."""
+        """The nodes whose copy of a volume is imported for replicated services. Never guesses."""
         subject, unreached = f"volume {name}", self._survey.unreached.keys()
         advice = f"choose with --volume {name}=NODE, or ={NOWHERE} to start empty"
         if choice := self._survey.choices.volumes.get(name):
@@ -248,7 +248,7 @@ class DataPlanner:
         return filled
 
     def _plan_storage(self, name: str, use: _Use, volume: Json) -> None:
-        """Plan a volume with a driver or options, whose definition travels instead of its data."""
+        """Plan a volume with a driver or options: its definition is copied, not its data."""
         subject, options = f"volume {name}", volume.get("Options") or {}
         device, live = options.get("device", ""), use.live | use.live_global
         moves = any(not self._survey.is_same_machine(old, self._nodes.target[old]) for old in live)
@@ -437,7 +437,7 @@ class DataPlanner:
                 self._refuse(self._node(new), text)
 
     def _report_rest(self) -> None:
-        """Report unknown choices, and the data that no plan for a mount has named."""
+        """Report unknown ``--volume`` names, and the data that the import leaves behind."""
         taken = self._uses.keys() | {t.source.name for t in self._survey.record.transfers}
         for name in self._survey.choices.volumes.keys() - taken:
             self._refuse(f"--volume {name}", "no service mounts this")

@@ -47,7 +47,7 @@ class DataPlace(msgspec.Struct, frozen=True, order=True):
 
 
 class DataTransfer(msgspec.Struct, frozen=True, kw_only=True):
-    """Data of the Swarm, and its place in the cluster. Unless ``copies``, both are the same."""
+    """A volume or path in the Swarm and its target in the cluster; one folder unless ``copies``."""
 
     source: DataPlace
     target: DataPlace
@@ -116,7 +116,7 @@ class ImportChoices(NamedTuple):
 
 
 class ImportSurvey(NamedTuple):
-    """All that a plan depends on. ``old`` and ``new`` have the machines of both sides by node."""
+    """The inputs of a plan. ``old`` has the Swarm's machines by node, ``new`` the cluster's."""
 
     swarm: SwarmState
     cluster: ClusterState

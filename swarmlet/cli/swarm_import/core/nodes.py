@@ -62,7 +62,7 @@ class NodeMap:
         self.labels = {new: self._labels(new) for new in sorted(set(self.target.values()))}
 
     def _unmapped(self) -> list[str]:
-        """The Swarm's nodes without a node of the cluster; those that were examined first."""
+        """The Swarm's nodes that have no target node yet; the examined ones come first."""
         idents = (ident for ident in self._old if ident not in self.target)
         return sorted(idents, key=lambda i: (i not in self._survey.old, hostname(self._old[i]), i))
 
@@ -107,7 +107,7 @@ class NodeMap:
         return labels
 
     def constraint(self, expression: str) -> str:
-        """A constraint for the cluster; it changes only if another node has its host name."""
+        """Translate a constraint; only a host name that a different node now has is rewritten."""
         parsed = parse_constraint(expression)
         if isinstance(parsed, str) or parsed.key != "node.hostname":
             return expression

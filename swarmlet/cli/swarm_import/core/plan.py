@@ -43,10 +43,10 @@ def is_everywhere(survey: ImportSurvey, image: str) -> bool:
 
 
 class ImportPlan:
-    """What an import does. ``services`` are those that still wait for their data.
+    """What an import does. ``services`` are those that are neither skipped nor already started.
 
     ``networks``, ``secrets`` and ``configs`` have the objects to create by name. ``images`` has,
-    for each image that must travel, the Swarm's node to read it from.
+    for each image that must be copied, the Swarm's node to read it from.
     """
 
     def __init__(self, survey: ImportSurvey) -> None:
@@ -254,7 +254,7 @@ class ImportPlan:
 
 
 def with_former_ports(spec: Json, service: SwarmService) -> Json:
-    """A spec that names the ports which the Swarm has chosen. The cluster then keeps them."""
+    """A spec with the published ports that the Swarm assigned, so that the cluster keeps them."""
     if not (ports := (spec.get("EndpointSpec") or {}).get("Ports")):
         return spec
 

@@ -54,7 +54,7 @@ def only_on(spec: Json, node_ids: Collection[str], all_ids: Collection[str]) -> 
 
 
 class SwarmService(NamedTuple):
-    """A service with its own ``spec``, even if an import has stopped it.
+    """A Swarm service with its original ``spec``, even if an import changed that to stop it.
 
     ``places`` has the slot and node of each task that runs, or ran until the stop.
     ``history`` has each node on which a listed task had a container.
@@ -126,10 +126,10 @@ class SwarmService(NamedTuple):
         return has_slots and not self.places and condition in {"none", "on-failure"}
 
     def marked(self, spec: Json) -> Json:
-        """A changed spec with the label from which :meth:`parse` restores the service's own.
+        """Add to a changed spec the label from which :meth:`parse` restores the original spec.
 
         The spec lacks the stack's label. So ``docker stack deploy`` cannot replace it and start
-        the service: it tries to create the service, and fails at the name.
+        the service: it tries to create the service, and fails because the name is taken.
         """
         labels = dict(self.spec.get("Labels") or {})
         own = [constraints_of(self.spec), self.spec.get("UpdateConfig"), self.spec["Mode"]]
@@ -159,7 +159,7 @@ class SwarmState(NamedTuple):
 
     @property
     def plain_secrets(self) -> list[Json]:
-        """The secrets that a task gets as they are stored."""
+        """The secrets that use neither a driver nor templating."""
         return [
             secret
             for secret in self.secrets

@@ -36,7 +36,7 @@ def test_unlock_does_not_warn_that_the_manager_is_locked(cli, api):
     assert cli("unlock", stdin=KEY) == (0, "", "This manager is unlocked.\n")
 
 
-def test_a_locked_manager_advises_the_command_of_swarmlet(cli, api):
+def test_info_on_a_locked_manager_advises_swarmlet_unlock(cli, api):
     be_locked(api)
     result = cli("info")
     assert 'use "swarmlet unlock"' in result.out
@@ -116,6 +116,6 @@ def test_unlock_does_not_ask_for_the_key_if_the_manager_is_not_locked(cli, api):
     assert api.sent("POST /swarm/unlock")[0].body == {"UnlockKey": ""}
 
 
-def test_the_advice_for_a_lock_also_fits_if_all_managers_are_locked(cli, api):
+def test_the_locked_error_advises_using_your_own_copy_of_the_unlock_key(cli, api):
     api.on("GET /nodes", lambda _: (503, {"message": LOCKED, "code": "locked"}))
     assert "with your copy of the key" in cli("node", "ls").err

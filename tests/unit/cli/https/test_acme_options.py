@@ -14,7 +14,7 @@ def test_ca_bundle_is_read_from_its_file(cli, api, tmp_path):
     assert sent.body["Labels"]["swarmlet.acme.ca-bundle"] == pem
 
 
-def test_missing_file_or_one_with_a_key_changes_nothing(cli, api, tmp_path):
+def test_a_ca_bundle_that_is_missing_or_has_a_private_key_is_refused(cli, api, tmp_path):
     trustme.CA().issue_cert("a.test").private_key_and_cert_chain_pem.write_to_path(tmp_path / "key")
     for name, reason in (("none", "cannot be read"), ("key", "has a private key")):
         result = cli("update", "--acme-ca-bundle", str(tmp_path / name))

@@ -142,13 +142,13 @@ def test_deployment_with_a_taken_name_or_port_changes_nothing(api, cli, other, m
     assert message in result.err
 
 
-def test_service_that_takes_a_name_is_written_before_the_one_that_loses_it(api, cli):
+def test_a_service_that_takes_over_a_host_name_is_updated_before_the_one_that_loses_it(api, cli):
     deployed(api, routed("shop_web", "a.test"))
     assert cli(*DEPLOY, "-d", stdin=stack_file(web="b.test", api="a.test")).status == 0
     assert writes(api) == ["shop_api", "shop_web"]
 
 
-def test_pruned_proxy_frees_port_80_before_the_first_route(api, cli):
+def test_a_pruned_service_frees_port_80_before_the_first_route_is_created(api, cli):
     deployed(api, publisher("shop_traefik"))
     assert cli(*DEPLOY, "-d", "--prune", stdin=stack_file(web="a.test")).status == 0
     assert writes(api) == ["DELETE", "shop_web"]
@@ -196,7 +196,7 @@ def report(api, route, *nodes):
     api.on("GET /swarmlet/routes", msgspec.to_builtins(RoutesReport((route,), nodes)))
 
 
-def test_list_counts_the_selected_nodes_and_notes_failed_certificates_and_proxies(api, cli):
+def test_route_ls_counts_proxy_nodes_and_reports_failed_certificates_and_proxies(api, cli):
     failed = CertificateReport("failed", "failed", message="the CA refused")
     route = msgspec.structs.replace(WORKING, certificate=failed)
     report(api, route, RUNNING, BROKEN, NodeProxyReport("w2", ProxyState.EXCLUDED))
@@ -258,7 +258,9 @@ def test_daemon_without_routes_is_reported_as_an_older_release(api, cli, noun):
 
 
 @pytest.mark.parametrize(("version", "written"), [("0.3.0", []), ("0.4.0", ["shop_web"])])
-def test_guard_is_not_sent_to_a_manager_that_would_ignore_it(api, cli, version, written):
+def test_a_route_allow_list_is_not_sent_to_a_manager_that_would_ignore_it(
+    api, cli, version, written
+):
     deployed(api)
     api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": version}]})
     route = "a.test,port=80,allow=::1,allow=192.0.2.0/24"

@@ -112,7 +112,7 @@ def test_installing_an_older_build_needs_allow_older(cli, monkeypatch, own, ther
         rolling_upgrade._check(cli.app(), machines)
 
 
-def test_dead_node_of_a_later_version_is_not_repaired_with_this_one(cli):
+def test_repair_does_not_downgrade_a_broken_node_of_a_later_version(cli):
     machine = _machine(cli, "a", NodeFacts(is_broken=True, build=Build("99.0.0")))
     with pytest.raises(CliError, match="would be a downgrade"):
         machine.repair(allow_older=True)
@@ -167,7 +167,9 @@ def test_upgrade_stops_at_the_first_node_that_is_not_well(cli, api):
         ("RollingUpgrade._upgrade", "The upgrade stopped at wrk-1. Not upgraded: wrk-2."),
     ],
 )
-def test_interrupted_upgrade_names_its_state_and_the_way_on(cli, api, monkeypatch, step, state):
+def test_interrupted_upgrade_reports_its_progress_and_how_to_continue(
+    cli, api, monkeypatch, step, state
+):
     nodes = [swarm.node(name) for name in ("wrk-1", "wrk-2")]
     api.on("GET /nodes", nodes)
     machines = {node["ID"]: _machine(cli, node["ID"], NodeFacts()) for node in nodes}
@@ -209,7 +211,7 @@ def test_upgrade_fails_if_an_upgraded_node_goes_down_later(cli, api, pending):
     machines[ids["wrk-2"]].request.assert_not_called()
 
 
-def test_failed_upgrade_of_the_last_manager_names_the_limit_of_the_way_back(cli, api):
+def test_failed_upgrade_of_the_last_manager_warns_that_a_downgrade_may_be_impossible(cli, api):
     manager = swarm.node("mgr-1", leader=True)
     api.on("GET /nodes", [manager])
     api.on("GET /swarm/unlockkey", {"UnlockKey": ""})

@@ -80,7 +80,7 @@ def test_equal_host_names_and_shared_disks_are_refused():
         plan.check_own_disks(machines)
 
 
-def test_node_of_another_cluster_and_twin_of_a_node_cannot_join():
+def test_a_member_of_another_cluster_or_a_duplicate_host_name_cannot_join():
     nodes = [ClusterNode("1", "a")]
     plan.check_joinable("a", "a", NodeFacts(is_member=True, node_id="1"), nodes)
     with pytest.raises(FailedPrecondition, match="another cluster"):
@@ -97,7 +97,7 @@ def test_machine_of_a_swarm_needs_other_ports():
         plan.check_ports_beside_swarm("a", facts, ClusterPorts(), exists=False)
 
 
-def test_only_missing_software_is_no_obstacle():
+def test_missing_software_does_not_block_setup_but_other_problems_do():
     empty = _failing("programs", "engine", "daemon", has_engine=False)
     assert plan.obstacles(empty, has_packages=False) == []
     assert len(plan.obstacles(empty, has_packages=True)) == 2
@@ -133,6 +133,6 @@ def test_manager_is_not_restarted_if_the_quorum_needs_it(count, down, is_refused
         plan.check_quorum_without(nodes[-1], nodes)
 
 
-def test_new_and_vital_problems_stop_an_upgrade():
+def test_an_upgrade_stops_for_new_problems_and_for_failed_essential_checks():
     problems = plan.upgrade_problems(_failing("peers", "firewall", "engine"), {"peers", "engine"})
     assert [problem.check for problem in problems] == ["firewall", "engine"]

@@ -152,7 +152,9 @@ REPLACEMENT = ["new /swarm/join", "new labels", "new manager", "mgr-3 worker", "
 
 
 @pytest.mark.parametrize("failing", ["", *REPLACEMENT])
-def test_replacement_takes_role_and_labels_also_after_an_interruption(cli, world, failing):
+def test_a_replacement_node_inherits_role_and_labels_even_after_an_interruption(
+    cli, world, failing
+):
     world.kill("mgr-3")
     world.nodes["mgr-3"]["Spec"]["Labels"] = {"zone": "c"}
     world.hostnames["new"], world.failing = "mgr-3", failing
@@ -212,7 +214,7 @@ def test_uninstall_goes_on_after_an_interruption(cli, world, failing, name):
         (NodeFacts(has_state=True), []),
     ],
 )
-def test_uninstall_by_login_cleans_a_former_node_but_keeps_a_node_of_its_name(
+def test_uninstall_by_ssh_login_cleans_a_former_node_and_spares_a_node_with_its_name(
     cli, world, facts, steps
 ):
     world.facts["wrk-1"] = facts

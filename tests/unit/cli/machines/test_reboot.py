@@ -18,7 +18,7 @@ LISTS = ("Interrupted", "Waiting", "Warnings", "Lacking", "Moving")
 
 
 class Host(Machine):
-    """A machine and its node. ``fate`` is what ``reboot`` does to it."""
+    """A fake machine and its node. ``fate`` selects how the machine reacts to ``reboot``."""
 
     def __init__(self, cli, api, log, node):
         super().__init__(cli.app(), SshAddress(node["Description"]["Hostname"]))
@@ -105,7 +105,7 @@ def rebooted(log):
     return [line.split()[1] for line in log if line.startswith("reboot")]
 
 
-def test_nodes_take_turns_and_the_leader_hands_over_last(cli, make, log):
+def test_nodes_reboot_one_at_a_time_and_the_leader_last_after_a_handover(cli, make, log):
     hosts = make("mgr-1", "mgr-2", "wrk-1")
     assert cli(*ALL, "--run", "patch").status == 0
     steps = ("drain", "patch", "reboot", "active")
@@ -116,7 +116,7 @@ def test_nodes_take_turns_and_the_leader_hands_over_last(cli, make, log):
 
 
 @pytest.mark.parametrize("options", [["--dry-run"], []], ids=["dry run", "unconfirmed"])
-def test_the_plan_comes_first_and_changes_nothing(cli, api, make, options):
+def test_a_dry_or_unconfirmed_reboot_prints_its_plan_and_changes_nothing(cli, api, make, options):
     _, worker = make("mgr-1", "wrk-1")
     worker.outlook["Interrupted"] = ["db, until the node is back"]
     result = cli("node", "reboot", "--all", *options)
@@ -191,7 +191,7 @@ def test_a_drained_or_paused_node_stays_so_after_an_interrupted_reboot(
     assert "active wrk-1" not in log
 
 
-def test_a_failed_command_is_repeated_although_the_machine_has_rebooted(cli, make, log):
+def test_a_failed_run_option_is_retried_even_if_the_machine_rebooted_meanwhile(cli, make, log):
     (host,) = make("wrk-1")
     host.outlook["Held"] = {"db": [1]}
     assert "no space" in cli(*ALL, "--run", "false").err

@@ -608,7 +608,7 @@ def test_update_without_a_timeout_does_not_wait_for_an_unschedulable_replica(api
 
 
 def test_update_warns_if_it_has_completed_although_old_tasks_stay(api, cli):
-    """As a start-first update does whose failure action is ``continue``."""
+    """This happens after a start-first update with the failure action ``continue``."""
     web = _created(api, replicas=3)
     shown = swarm.health(web, "running", running=3)
     shown["Health"]["UpdatedTasks"] = 1

@@ -36,7 +36,7 @@ def test_all_replicas_running_is_converged():
     assert progress.line == "2/2  running"
 
 
-def test_missing_tasks_are_waiting():
+def test_replicas_without_a_task_are_shown_as_waiting():
     web = swarm.service("web", replicas=3)
     progress = progress_of(web, [swarm.task(web, 1), swarm.task(web, 2, "preparing")])
     assert not progress.converged

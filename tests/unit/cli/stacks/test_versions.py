@@ -122,7 +122,7 @@ async def test_failed_migration_rolls_back_the_rest_of_an_atomic_deployment(clus
     assert cluster.world.images()["shop_web"] == cluster.world.images()["shop_worker"] == "app:1"
 
 
-async def test_atomic_deployment_that_is_rolled_back_names_the_guards_that_stay(cluster):
+async def test_an_atomic_rollback_warns_that_a_routes_allow_list_stays(cluster):
     route = "swarmlet.http.hosts: a.test, swarmlet.http.port: '80'"
     assert (await cluster.deploy(labels=route)).status == 0
     guarded = f"{route}, swarmlet.http.allow: '::1'"

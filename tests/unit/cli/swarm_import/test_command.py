@@ -23,7 +23,7 @@ from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
         ([], "cannot reach Docker on"),
     ],
 )
-def test_a_mistake_gets_its_error(tmp_path, words, message):
+def test_invalid_import_arguments_get_specific_errors(tmp_path, words, message):
     arguments = [f"unix://{tmp_path}/none.sock", *words]
     with pytest.raises(CliError, match=message):
         CliRunner().invoke(import_swarm, arguments, catch_exceptions=False)

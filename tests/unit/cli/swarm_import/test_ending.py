@@ -60,7 +60,7 @@ def undo(sides, **how):
 
 @pytest.fixture
 def sides(monkeypatch):
-    """An import of db on a. ``specs`` collects the updates of the Swarm's services."""
+    """An import of the service db from node a. ``specs`` collects the Swarm's service updates."""
     sides = Mock(old={n: machine(n) for n in "ab"}, new={"x": machine("x")}, specs=[])
     sides.store.record = ImportRecord(
         started={"db": ()}, done={"db"}, transfers=[in_place("data", "a")]
@@ -82,7 +82,7 @@ def sides(monkeypatch):
 
 @pytest.fixture
 def rows(sides, folders, tmp_path):
-    """The file of a path that was copied: in the Swarm, and with new data in the cluster."""
+    """A file in a copied path, as (its old version in the Swarm, its new one in the cluster)."""
     old, new = folders
     sides.old["old"], sides.new["new"] = old.machine, new.machine
     transfer = DataTransfer(source=old.place, target=new.place, copies=True, services=("db",))
@@ -106,7 +106,9 @@ def test_undo_copies_before_and_after_the_stop_and_keeps_the_former_data(sides, 
 
 
 @pytest.mark.parametrize(("old_data", "expected"), [(True, ["old"]), (False, ["added", "new"])])
-def test_interrupted_undo_goes_on_with_either_data(sides, rows, tmp_path, old_data, expected):
+def test_an_interrupted_undo_can_resume_with_the_old_or_the_new_data(
+    sides, rows, tmp_path, old_data, expected
+):
     rows[1].with_name("added").write_text("added")
     sides.app.client.delete.side_effect = [KeyboardInterrupt, None]
     with pytest.raises(KeyboardInterrupt):
@@ -124,7 +126,9 @@ def test_undo_stops_nothing_if_the_disk_is_full(sides, rows, monkeypatch):
     sides.app.client.delete.assert_not_called()
 
 
-def test_failed_import_goes_back_without_room_for_the_former_data(sides, rows, monkeypatch):
+def test_a_failed_import_is_undone_even_without_room_to_back_up_the_old_data(
+    sides, rows, monkeypatch
+):
     free = SimpleNamespace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: free)
     sides.store.record.done = set()
@@ -172,7 +176,7 @@ def test_undo_keeps_the_former_data_of_a_volume_on_a_network_disk(
     assert [file.read_text() for file in tmp_path.glob("old-aside-*/rows")] == ["old"]
 
 
-def test_undo_stops_nothing_for_old_data_that_is_gone(sides, rows):
+def test_undo_with_old_data_stops_nothing_if_that_data_is_gone(sides, rows):
     [transfer] = sides.store.record.transfers
     sides.store.record.transfers = [msgspec.structs.replace(transfer, size=1)]
     rows[0].unlink()
@@ -263,7 +267,7 @@ def test_undo_names_what_it_leaves_in_the_cluster(sides):
 
 
 @pytest.mark.parametrize("step", ["switch", "start"])
-def test_failed_import_goes_back_without_the_services_of_an_earlier_one(sides, step):
+def test_undoing_a_failed_import_spares_the_services_of_an_earlier_import(sides, step):
     record = sides.store.record
     record.started = {"web": (), "db": ()} if step == "start" else {"web": ()}
     record.done, record.objects = {"web"}, {"secret key"}
@@ -298,7 +302,7 @@ def test_undo_restarts_a_service_on_the_node_of_its_data(sides, ran_on, old_data
         ({1: "a", 3: "b"}, "bbb", True, "abb"),
     ],
 )
-def test_undo_leaves_each_slot_only_the_node_of_its_volume(
+def test_undo_schedules_each_slot_on_the_node_that_has_its_volume(
     sides, monkeypatch, ran_on, taken_from, old_data, expected
 ):
     db = service(source="d{{.Task.Slot}}", mode={"Replicated": {"Replicas": 3}})

@@ -99,7 +99,7 @@ BOTH = {"a": has(data=DATA), "b": has(data=DATA)}
         ),
     ],
 )
-def test_data_goes_from_the_node_that_counts_to_its_successor(db, old, choices, expected):
+def test_data_is_copied_from_the_chosen_swarm_node_to_its_target_node(db, old, choices, expected):
     assert moves(plan(db, old, **choices)) == expected
 
 
@@ -163,7 +163,7 @@ def test_data_on_the_same_machine_is_pinned_without_a_copy():
     assert not result.data.transfers[0].copies
 
 
-def test_second_run_continues_its_own_copy():
+def test_a_second_run_may_overwrite_the_data_that_the_first_one_copied():
     record = ImportRecord(nodes={"a": "y"}, places={DataPlace("y", "data")})
     result = plan(service("a"), ON_A, {"x": has(), "y": has(data=DATA)}, record=record)
     assert moves(result) == [("a", "y", "data", True)]
@@ -174,7 +174,7 @@ def test_data_of_a_started_service_is_never_copied_again():
     assert moves(plan(service("a")._replace(is_stopped=True), ON_A, record=record)) == []
 
 
-def test_bind_mount_is_copied_and_its_tasks_start_there():
+def test_a_bind_mount_is_copied_and_its_tasks_start_on_the_target_node():
     result = plan(service("a", mount=BIND), PATH_ON_A)
     assert moves(result) == [("a", "x", "/srv/db", False)]
     assert result.data.start_nodes == {"db": ("x",)}
@@ -196,7 +196,7 @@ def differences(result):
 
 
 @pytest.mark.parametrize("path", ["/var/run/app", "/var/lib/docker/app", "/var/log", "/lib/app"])
-def test_path_of_the_system_is_named_and_must_exist_in_the_cluster(path):
+def test_a_system_path_is_reported_not_copied_and_must_exist_in_the_cluster(path):
     db, holder = service("a", mount=BIND | {"Source": path}), MachineFacts(paths={path: DATA})
     assert f"node x lacks its path {path}" in refusals(plan(db, {"a": holder}))
     result = plan(db, {"a": holder}, {"x": has(), "y": holder})
@@ -214,7 +214,7 @@ def test_folder_of_a_volume_is_copied_like_another_path():
     "mount",
     [BIND | {"Source": "/var/run/docker.sock"}, BIND | {"BindOptions": {"CreateMountpoint": True}}],
 )
-def test_path_that_the_cluster_provides_may_be_missing(mount):
+def test_the_docker_socket_and_auto_created_mount_points_need_not_exist(mount):
     assert not refusals(plan(service("a", mount=mount)))
 
 
@@ -244,7 +244,7 @@ def test_shared_volume_is_defined_on_every_node_without_a_copy():
     assert options == {"x": NFS["Options"], "y": NFS["Options"]}
 
 
-def test_constraints_keep_their_text_and_select_the_successor():
+def test_constraints_keep_their_text_and_select_the_target_node():
     db = service("b", constraints=["node.hostname==b", "node.id==b"])
     result = plan(db)
     assert result.spec_of(db, {}) == db.spec
@@ -264,7 +264,7 @@ def test_labels_of_a_node_that_is_gone_are_left_out():
     assert result.nodes.labels["x"]["zone"] == "1"
 
 
-def test_stopped_service_keeps_its_own_spec_and_its_nodes():
+def test_the_original_spec_and_nodes_of_a_stopped_service_can_be_recovered():
     db = service("a", "b", constraints=["node.role==worker"])
     db.spec["UpdateConfig"] = {"Order": "start-first"}
     parsed = SwarmService.parse({"ID": "s1", "Spec": db.stopped_spec()}, [])
@@ -279,6 +279,6 @@ def test_a_half_imported_service_cannot_be_skipped(done):
 
 
 @pytest.mark.parametrize("free", [99, 100])
-def test_a_disk_without_room_for_the_way_back_is_reported(free):
+def test_a_disk_without_room_for_an_undo_is_reported(free):
     result = plan(service("a"), {"a": has(data=DATA | {"free": free})})
     assert any("over half full" in finding.text for finding in result.findings) == (free < 100)

@@ -194,7 +194,7 @@ def test_prune_names_unresponsive_nodes_and_prunes_the_others(cluster, cli):
 
 
 @pytest.mark.parametrize("command", ["system df", "network doctor", "doctor --cluster"])
-def test_a_command_for_all_nodes_ends_with_the_refusal_of_the_role(cluster, cli, command):
+def test_a_command_for_all_nodes_fails_with_the_permission_error_of_a_viewer(cluster, cli, command):
     refusal = "client ann is a viewer, and this request needs an admin"
     cluster.refuse("GET /swarmlet/network/check", 403, refusal)
     for node in (M, W):
