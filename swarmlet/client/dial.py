@@ -137,7 +137,7 @@ class CertificateRefused(DaemonUnreachable):
 
 
 class ManagerGone(DaemonUnreachable):
-    """One of several addresses has a daemon that does not manage, such as a locked one."""
+    """The daemon at one of several addresses is not an active manager; it may be locked."""
 
     def __init__(self, address: DaemonAddress) -> None:
         super().__init__(address, "it is not a manager")
