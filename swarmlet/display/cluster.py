@@ -199,15 +199,15 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
 
 
 def problems_of(cluster: ClusterModel, kind: str, key: str) -> Sequence[ClusterProblem]:
-    """The problems that a ``service`` or ``stack`` (by name) or a ``node`` (by ID) depends on.
+    """The problems that affect a ``service`` or ``stack`` (by name) or a ``node`` (by ID).
 
-    With a :class:`ProblemKind`, the problems of that kind of the object with this name.
+    If ``kind`` is a :class:`ProblemKind`: the problems of that kind for the object named ``key``.
     """
     return cluster.marks.get((kind, key), ())
 
 
 def _marks(cluster: ClusterModel) -> dict[tuple[str, str], list[ClusterProblem]]:
-    """A service and its sidecars work only together, so each has the problems of all."""
+    """Index the problems by affected object. A service and its sidecars share their problems."""
     marks = defaultdict[tuple[str, str], list[ClusterProblem]](list)
     for problem in sorted(cluster.problems.found, key=lambda problem: -problem.severity):
         owners = [("service", problem.service), ("stack", problem.stack)]
@@ -259,7 +259,7 @@ def service_health(cluster: ClusterModel, row: ServiceRow) -> HealthSummary:
 
 
 def blocking_reason(cluster: ClusterModel, row: ServiceRow) -> str:
-    """Why a task of a service does not run or fails its check, whether that is a problem or not."""
+    """Why a service's task does not run or fails its check, even if no problem is listed for it."""
     health = service_health(cluster, row)
     is_over = health.converged and row.update not in UPDATING and health.cause != "check-fails"
     return "" if is_over else health.reason

@@ -7,5 +7,5 @@ LAST_LINES: Final = 3
 
 
 def failing_task(task_ids: Iterable[str]) -> str:
-    """The task whose lines are shown: the last of a service's reasons that names one, or ""."""
+    """The task whose log is shown: the last non-empty ID in ``task_ids``, or ""."""
     return next(filter(None, reversed(list(task_ids))), "")

@@ -1,4 +1,4 @@
-"""The definition of a table: its columns, and how its rows are selected and judged. Pure."""
+"""The definition of a table: its columns, and how its rows are selected and styled. Pure."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple

@@ -1,4 +1,4 @@
-"""The dashboard's table of the cluster's problems, and the marks that they give rows. Pure."""
+"""The dashboard's table of the cluster's problems, and the styles of affected rows. Pure."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -18,7 +18,7 @@ class ProblemRow(BoardRow, frozen=True):
 
 
 def problem_severity(problem: ClusterProblem) -> str:
-    """``warn`` for a risk or something that is over; else ``bad``."""
+    """The style of a problem: ``warn`` for a warning, else ``bad``."""
     return "warn" if problem.severity is Severity.WARNING else "bad"
 
 
@@ -33,7 +33,7 @@ def note_of(problems: Sequence[ClusterProblem]) -> str:
 
 
 def problem_rows(cluster: ClusterModel, _: ListScope) -> Sequence[ProblemRow]:
-    """The rows of all problems, the worst first, each beside its cause."""
+    """The rows of all problems, grouped by root cause, the worst group first."""
     return [
         ProblemRow(id=problem.id, problem=problem, cause="" if problem is cause else cause.title)
         for cause, members in group_problems(cluster.problems.found)

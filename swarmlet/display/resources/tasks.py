@@ -94,7 +94,7 @@ def _slot_key(task: TaskRow) -> tuple[int, str]:
 
 
 def task_severity(cluster: ClusterModel, task: TaskRow) -> str:
-    """The mark of its service, for a task that has failed or has an error."""
+    """The style of a task that has failed or has an error: that of its service's problems."""
     is_faulty = task.state in BROKEN or (task.error and task.state not in ENDED)
     return mark_of(_problems(cluster, task)) if is_faulty else ""
 

@@ -60,14 +60,14 @@ def marked(cluster):
 @pytest.mark.parametrize(
     ("severity", "mark"), [(Severity.OUTAGE, "bad"), (Severity.WARNING, "warn")]
 )
-def test_a_problem_marks_the_whole_group_its_route_and_its_stack(service, severity, mark):
+def test_a_problem_marks_a_service_its_sidecar_its_route_and_its_stack(service, severity, mark):
     cluster = cluster_with(problem(service=service, stack="shop", severity=severity))
     assert marked(cluster) == dict.fromkeys(
         ("svc-shop_web", "svc-shop_pool", "route", "shop"), mark
     )
 
 
-def test_without_a_listed_problem_nothing_has_the_colour_of_trouble():
+def test_without_a_listed_problem_no_row_has_a_warning_or_error_style():
     board = boards.shop()
     odd = (boards.node("wrk-8", state="down"), boards.node("mgr-9", reachable=False))
     odd += tuple(boards.node(f"wrk-{word}", availability=word) for word in ("drain", "pause"))
@@ -90,7 +90,7 @@ def test_a_full_network_has_the_mark_of_its_problem():
     assert [row for row in rows.networks if networks.TABLE.severity(cluster, row)] == [first]
 
 
-def test_the_worst_problem_gives_the_mark():
+def test_the_worst_problem_decides_the_style_of_a_row():
     risk = problem("risk", service="shop_web", severity=Severity.WARNING)
     assert marked(cluster_with(risk, problem(service="shop_pool")))["route"] == "bad"
 
