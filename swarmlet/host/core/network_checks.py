@@ -114,7 +114,7 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
 
 
 def _unlock(node: CheckTarget) -> str:
-    """The start of the advice for a silent node: to others, a locked manager seems to be off."""
+    """Advice to unlock a silent node that may be a locked manager, which looks switched off."""
     advice = f"if {node.name} was restarted, run sudo swarmlet unlock there; otherwise "
     return advice if node.may_be_locked else ""
 

@@ -177,7 +177,7 @@ def test_checks_whose_facts_were_not_probed_are_skipped():
 
 
 def test_the_fix_for_an_expired_certificate_never_suggests_leaving():
-    """On a manager that would end the cluster."""
+    """If a manager left, that would end the cluster."""
     for member in (MANAGER, MembershipFacts(state="locked"), MembershipFacts(state="active")):
         expired = replace(member, expires=NOW)
         outcome = results_of(replace(WELL, member=expired))["certificate"]

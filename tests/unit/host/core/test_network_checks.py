@@ -218,7 +218,7 @@ def test_failed_vxlan_probes_between_two_nodes_are_explained(there, back, detail
     ],
 )
 def test_the_blocked_direction_between_two_nodes_is_named(overlay, at_a, at_b, detail, fix):
-    """It shows when one node receives the other's probe, but its reply is lost."""
+    """The direction is known when one node receives the other's probe, but its reply is lost."""
     reports = {
         A.id: report(peer(B, overlay=overlay, heard=at_a)),
         B.id: report(peer(A, overlay=overlay, heard=at_b)),
@@ -332,7 +332,7 @@ def test_advertise_addr_is_suggested_first_if_a_private_and_a_public_node_cannot
         assert "--advertise-addr" in finding.fix.partition("allow")[0]
 
 
-def test_records_that_are_not_on_disk_are_a_warning_with_the_node_and_the_way_out():
+def test_unsaved_forwarding_records_give_a_warning_with_the_node_and_a_fix():
     results = network_checks.evaluate_network_checks([A], {A.id: report(Unsaved="no space")}, {})
     (warning,) = (result for result in results if result.result != network_checks.OK)
     assert warning[:3] == ("a", "disk", "warning")
