@@ -100,7 +100,7 @@ def write_client_files(layout: PlaygroundLayout, record: PlaygroundRecord) -> No
 
 
 def _system_ssh(layout: PlaygroundLayout) -> str:
-    """Return the path of ``ssh``, passing over the commands of playgrounds."""
+    """Return the path of the system's ``ssh``, skipping the playgrounds' wrappers in PATH."""
     folders = [f for f in os.get_exec_path() if not Path(f).is_relative_to(layout.roots.data)]
     return shutil.which("ssh", path=os.pathsep.join(folders)) or "/usr/bin/ssh"
 

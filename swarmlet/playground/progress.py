@@ -8,7 +8,7 @@ from swarmlet.runtime import console
 
 
 class StepReporter:
-    """Is told the steps of a long operation. This one prints nothing, as programs prefer."""
+    """Receives the steps of a long operation. This base class prints nothing, for library use."""
 
     @contextmanager
     def step(self, text: str) -> Iterator[None]:

@@ -34,7 +34,7 @@ def test_a_saved_playground_record_is_loaded_unchanged(layout):
 
 
 def test_shared_folders_are_removed_only_with_the_last_playground(layout, tmp_path, monkeypatch):
-    """They look empty while hosts have mounts on them."""
+    """The folders look empty while hosts have mounts on them."""
     (shared := tmp_path / "containerd").mkdir()
     monkeypatch.setattr(provision, "_CONTAINERD", shared)
     for part in ("cgroups", "_remove_network", "_remove_cgroups", "_remove_folder"):
