@@ -237,7 +237,7 @@ class ServiceConverter:
     # -- ports -------------------------------------------------------------------------------------
 
     def _exposed(self) -> dict[str, str]:
-        """The label for the TCP ports of ``expose``. Ports that it cannot hold do no harm."""
+        """The label for the TCP ports of ``expose``. Invalid ports cause only a warning."""
         ports = [node.text for node, _ in self._reader.items("expose")]
         labels = {EXPOSE.name: ",".join(p for p in ports if not p.endswith(("/udp", "/sctp")))}
         if labels[EXPOSE.name] and (problem := EXPOSE.problem(labels)):

@@ -89,7 +89,7 @@ def _refuse(service: FieldReader, reason: str) -> None:
 
 
 def with_groups(after: Dependencies, specs: Sequence[Json]) -> dict[str, tuple[Dependency, ...]]:
-    """The dependencies by which the members of a group deploy in one stage.
+    """Rewrite dependencies so that a service and its sidecars deploy in the same stage.
 
     Members do not wait for each other here: their node starts them in order. A sidecar that waits
     for a service which waits for the group comes later instead, and is added to the running group.

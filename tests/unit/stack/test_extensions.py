@@ -166,7 +166,7 @@ def test_an_empty_list_of_a_network_policy_is_refused(key, empty):
 
 
 @pytest.mark.parametrize("empty", EMPTY)
-def test_every_other_x_swarmlet_setting_may_be_left_empty(empty):
+def test_x_swarmlet_settings_other_than_access_rules_may_be_left_empty(empty):
     labels = SETTINGS[Place.SERVICE] | SETTINGS[Place.CONTAINER]
     keys = [name.removeprefix("swarmlet.") for name in labels if name.startswith("swarmlet.")]
     guards = (*POLICY_LISTS, "http.allow", "http.password", "http.login")

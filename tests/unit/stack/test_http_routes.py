@@ -93,7 +93,7 @@ def test_conflict_between_services_of_a_file_is_reported_at_the_later_one(servic
     assert message in line
 
 
-def test_guards_name_the_stacks_own_secret_and_login_service():
+def test_route_password_and_login_resolve_to_the_stacks_secret_and_service():
     routes = (
         "[{hosts: a.test, port: 1, password: 'secret:users', login: 'http://sso:9091/verify'},"
         " {hosts: b.test, port: 1, login: infra_sso/verify}]"
@@ -107,7 +107,7 @@ def test_guards_name_the_stacks_own_secret_and_login_service():
 
 
 @pytest.mark.parametrize("key", ["allow", "password", "login"])
-def test_empty_guard_is_an_error(key):
+def test_an_empty_allow_password_or_login_is_an_error(key):
     (line,) = errors_of(service("web", f"{{hosts: a.test, port: 1, {key}: ''}}"))
     assert "an empty value would allow everything" in line
 

@@ -37,13 +37,13 @@ def test_network_mode_none_is_the_network_none_of_each_engine():
     assert not stack.warnings
 
 
-def test_label_says_the_same_as_the_key():
+def test_a_sidecar_declared_in_x_swarmlet_also_gets_no_network():
     text = VPN.replace("network_mode: service:vpn", "deploy: {x-swarmlet: {sidecar: {of: vpn}}}")
     assert "Networks" not in stack_of(text).services[1]["TaskTemplate"]
 
 
 @pytest.mark.parametrize("word", ["started", "healthy"])
-def test_written_condition_on_the_main_service_decides_the_start(word):
+def test_the_depends_on_condition_becomes_the_sidecars_start_label(word):
     stack = stack_of(VPN + f"    depends_on: {{vpn: {{condition: service_{word}}}}}\n")
     assert stack.services[1]["Labels"][START.name] == word
 
@@ -77,7 +77,7 @@ def test_written_condition_on_the_main_service_decides_the_start(word):
         ),
     ],
 )
-def test_what_cannot_work_is_explained_at_its_line(more, line, reason):
+def test_an_invalid_sidecar_setting_is_explained_at_its_line(more, line, reason):
     with pytest.raises(StackError) as caught:
         stack_of(VPN + more)
     assert line in {p.mark.line + 1 for p in caught.value.problems if reason in p.message}
@@ -95,7 +95,7 @@ def test_settings_without_effect_get_a_warning(text, reason):
     assert reason in warning.message
 
 
-def test_group_is_deployed_in_one_stage_after_what_any_member_needs():
+def test_a_service_and_its_sidecar_deploy_in_one_stage_after_all_their_dependencies():
     more = "    depends_on: [vpn, db]\n  db: {image: x}\n  proxy: {image: x, depends_on: [app]}\n"
     assert stages(VPN + more) == [["db"], ["app", "vpn"], ["proxy"]]
 
