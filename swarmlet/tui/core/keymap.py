@@ -13,7 +13,7 @@ LISTS: Final = tuple(TABLES)
 class KeyBinding(NamedTuple):
     """A key binding of the dashboard. ``hint`` is its word in the footer, "" if only in help.
 
-    ``where``: the lists in which it works, () for all. ``changes``: only for roles that may.
+    ``where``: the lists in which it works, () for all. ``changes``: it needs write permission.
     """
 
     action: str

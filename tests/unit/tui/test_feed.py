@@ -34,7 +34,7 @@ def test_fallback_managers_use_the_same_port_and_certificates():
 
 
 @pytest.mark.parametrize(("seconds", "is_complete"), [(2, True), (60, False)])
-def test_a_printed_view_waits_some_seconds_for_the_leaders_problems(
+def test_a_snapshot_waits_a_few_seconds_for_the_complete_problem_list(
     daemon, socket, seconds, is_complete
 ):
     daemon._boards[0] = replace(boards.shop(), problems=ProblemList())
