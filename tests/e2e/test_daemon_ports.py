@@ -42,7 +42,7 @@ def test_remote_access_follows_the_setting_and_the_role(hosts, tmp_path):
     hosts.docker("m1", "node", "demote", "w1")
 
 
-def test_metrics_start_once_a_taken_port_is_free_and_need_no_leader_at_a_start(hosts):
+def test_metrics_start_once_their_port_is_free_and_after_a_restart_without_a_leader(hosts):
     netns = f"--net=/var/run/netns/{hosts.playground.layout.host('w1').netns}"
     with subprocess.Popen(["nsenter", netns, "busybox", "httpd", "-f", "-p", "9377"]) as other:
         try:

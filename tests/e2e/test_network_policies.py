@@ -218,7 +218,7 @@ def lab(hosts):
         yield lab
 
 
-def test_every_pair_connects_as_the_table_says_on_every_way(lab):
+def test_every_connection_on_every_network_path_is_allowed_or_refused_as_expected(lab):
     outcomes = [is_allowed(APPS, *ends) for _, ends, _ in lab.cases(("m1", "w1"))]
     assert min(outcomes.count(True), outcomes.count(False)) > 500
     lab.check_table()
@@ -271,7 +271,7 @@ def test_network_why_agrees_with_real_connections_for_each_kind_of_service(lab):
     lab.cluster.swarmlet("m1", "stack", "rm", "--yes", "k")
 
 
-def test_a_task_that_may_go_nowhere_resolves_names(lab):
+def test_a_task_with_no_allowed_destination_still_resolves_names(lab):
     (container,) = lab.cluster.containers_on("w1", "db")
     answer = lab.cluster.engine("w1", "exec", container["Id"], "nslookup", "-type=a", "api.")
     assert lab.addresses["api"]["plain"][1] in answer.stdout
@@ -290,7 +290,7 @@ def test_the_kernel_closes_the_metadata_address(lab):
     assert "-169.253.255.255, 169.255.0.0-" in outside
 
 
-def test_service_why_counts_refusals_and_a_trial_refuses_nothing(lab):
+def test_service_why_counts_refusals_and_count_mode_blocks_nothing(lab):
     lab.set_policy("trial", sources="web")
     free, node = lab.spaces["free"], lab.cluster.address("w1")
     eventually(lambda: "no refusal is counted" in lab.notes("trial"), "the counts begin again")
@@ -369,7 +369,7 @@ def test_a_forbidden_client_is_refused_by_a_sleeping_service(lab):
     lab.cluster.remove("nap")
 
 
-def test_a_first_policy_moves_tasks_from_the_bridge_and_holds_from_their_first_packet(lab):
+def test_a_services_first_policy_applies_from_the_first_packet_of_its_new_task(lab):
     script = f"nc -w 5 {INTERNET} 80 </dev/null && echo served || echo refused; {FOREVER[2]}"
     lab.cluster.create("early", "--update-monitor=1ms", command=("sh", "-c", script))
 

@@ -129,7 +129,7 @@ def test_group_loses_no_request_in_updates_of_either_member_and_in_a_drain(clust
 
 
 @pytest.mark.skipif(not shutil.which("wireguard-go"), reason="needs wireguard-go")
-def test_application_runs_only_inside_its_vpn_also_after_faults_without_managers(cluster):
+def test_application_traffic_stays_in_the_vpn_even_after_restarts_without_managers(cluster):
     def wg(*words: str, text: str = "") -> str:
         done = subprocess.run(
             ["wg", *words], input=text, text=True, capture_output=True, check=True

@@ -199,7 +199,7 @@ def deploy_again(lab, manager):
     assert tasks() == before
 
 
-def test_import_to_other_machines_and_the_way_back_keep_all_rows(lab):
+def test_import_to_other_machines_and_its_undo_keep_all_database_rows(lab):
     hosts, cluster = lab.hosts, lab.hosts.client("m2")
     lab.form("m2", "w2", 2377)
     before = lab.names(lab.swarm), lab.names(cluster), lab.containers("db_pg")

@@ -82,7 +82,7 @@ def viewer(hosts, browser, admin, tmp_path_factory):
     return log_in(browser, user.swarmlet("web").splitlines()[0])
 
 
-def test_a_link_logs_in_once_and_leaves_the_address(hosts, browser, admin):
+def test_a_login_link_works_once_and_its_token_is_removed_from_the_url(hosts, browser, admin):
     expect(admin.get_by_role("heading", name="All is well")).to_be_visible()
     assert admin.url == f"{ORIGIN}/"
     link = hosts.swarmlet("m2", "web", "--role", "viewer").stdout
@@ -125,7 +125,7 @@ def test_a_dialog_works_by_keyboard_and_outlasts_updates(hosts, admin):
     expect(admin.get_by_role("heading", name="All is well")).to_be_visible()
 
 
-def test_a_page_without_a_connection_takes_back_that_all_is_well(hosts, admin):
+def test_a_disconnected_page_stops_showing_all_is_well(hosts, admin):
     expect(admin).to_have_title("All is well · swarmlet")
     hosts.swarmlet("m1", "update", "--no-web")
     expect(admin).to_have_title("Not live · The present state is not known · swarmlet")

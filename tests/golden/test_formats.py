@@ -51,7 +51,7 @@ def test_each_new_field_declares_the_format_that_added_it(level):
         assert set(fields) | newer == set(known[name].__struct_fields__), name
 
 
-def test_no_form_of_the_last_released_format_is_changed_or_gone():
+def test_nothing_in_the_last_released_format_is_changed_or_removed():
     assert sorted(set(recorded(LEVELS[-1])["forms"]) - forms()) == []
 
 

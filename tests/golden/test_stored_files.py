@@ -73,13 +73,13 @@ def assert_whole(raw: bytes, value: object, codec=msgspec.msgpack) -> None:
     assert lost(codec.decode(raw), codec.decode(codec.encode(value))) == []
 
 
-def test_the_backup_opens_with_every_byte_of_its_state(state):
+def test_a_released_backup_loads_and_serializes_to_the_same_bytes(state):
     store = read_backup(state)
     assert snapshot.snapshot_store(store)() == state
     assert SECRET.encode() in [secret.data for secret in store.secrets.all()]
 
 
-def test_the_raft_files_lead_to_the_state_of_the_backup(stored, state):
+def test_replaying_released_raft_files_gives_the_state_of_the_backup(stored, state):
     directory, replica = StateDir(stored / "m1"), Replica()
     with closing(FileDisk(directory.raft)) as disk:
         first = SnapshotStore(disk, directory.keyring.keys.raft).load()
@@ -93,7 +93,9 @@ def test_the_raft_files_lead_to_the_state_of_the_backup(stored, state):
     assert snapshot.snapshot_store(replica.view)() == state
 
 
-async def test_the_api_says_of_the_state_what_the_release_said(stored, state, tmp_path):
+async def test_api_responses_for_a_released_state_keep_all_values_of_that_release(
+    stored, state, tmp_path
+):
     answers, backend = json.loads((stored / "answers.json").read_text()), FakeBackend()
     now = answers.pop("now")
     del answers["/networks/shop_default"]["Containers"]  # these are the engine's

@@ -96,7 +96,7 @@ def parse(words: list[str], *, is_whole: bool) -> None:
 
 
 def refusal(words: list[str], *, is_whole: bool = True) -> str:
-    """Why the parser refuses a command line. One in a sentence may lack arguments and values."""
+    """Why the parser refuses a command line. Unless ``is_whole``, arguments may be missing."""
     try:
         parse(words, is_whole=is_whole)
     except click.ClickException as error:

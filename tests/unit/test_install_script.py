@@ -202,7 +202,7 @@ def test_the_system_python_is_preferred_if_it_is_new_enough(tmp_path, minor, ver
 
 
 @pytest.mark.parametrize(("options", "version"), [((), "3.11"), (("--no-engine",), "3.13")])
-def test_a_python_that_cannot_run_the_daemon_serves_only_the_command_line(
+def test_a_python_without_pidfd_open_is_chosen_only_for_a_client_install(
     tmp_path, options, version
 ):
     """An activated environment of conda has such a Python first in PATH."""

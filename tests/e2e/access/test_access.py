@@ -143,7 +143,7 @@ def test_a_deployer_neither_sees_nor_changes_the_rest_of_the_cluster(hosts, depl
 
 
 @pytest.mark.parametrize("stacks", [(), ("--stack", "shop")], ids=["all", "shop"])
-def test_a_viewer_sees_state_and_logs_and_no_value(hosts, deployer, folder, stacks):
+def test_a_viewer_sees_state_and_logs_but_no_environment_values(hosts, deployer, folder, stacks):
     viewer = RemoteUser(hosts, folder, f"viewer{len(stacks)}", "--role", "viewer", *stacks)
     own = container(hosts, "shop_web")
     assert "started" in viewer.docker("service", "logs", "shop_web")
@@ -168,7 +168,9 @@ def test_a_deployer_scales_and_rolls_back(hosts, deployer):
     hosts.wait_running("shop_web", 1)
 
 
-def test_one_variable_lets_a_pipeline_build_deploy_roll_back_and_remove(hosts, folder, tmp_path):
+def test_a_pipeline_builds_deploys_rolls_back_and_removes_with_only_a_credential_variable(
+    hosts, folder, tmp_path
+):
     rights = ("--role", "deployer", "--stack", "blog", "--credential")
     credential = hosts.swarmlet("m1", "client", "create", "pipeline", *rights).stdout.strip()
     runner = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}

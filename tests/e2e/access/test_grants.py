@@ -167,7 +167,7 @@ def test_a_node_refuses_an_existing_volume_with_options_until_it_is_granted(
     hosts.remove("shop_mount")
 
 
-def test_an_admins_service_beyond_the_grants_is_neither_changed_nor_entered(
+def test_a_deployer_cannot_change_or_exec_into_an_admins_service_that_exceeds_the_grants(
     hosts, deployer, tmp_path
 ):
     mount = f"--mount type=bind,src={tmp_path},dst=/h"
@@ -279,7 +279,7 @@ def fetch_page(hosts):
 @needs("restic")
 @needs("haproxy")
 @needs("curl")
-def test_an_ordinary_application_needs_only_its_host_name_and_its_backup_place(
+def test_a_typical_stack_needs_grants_only_for_its_host_name_and_backup_repository(
     hosts, deployer, tmp_path
 ):
     place = tmp_path / "backups"

@@ -73,7 +73,7 @@ def test_traefik_routes_with_a_viewer_socket(cluster, program):
     assert "viewer's rights" in docker_at(socket_in(cluster, "m1", "traefik"), "swarm", "ca").stderr
 
 
-def test_prometheus_discovers_nodes_services_and_tasks_as_nobody(cluster, tmp_path):
+def test_prometheus_as_an_unprivileged_user_discovers_nodes_services_and_tasks(cluster, tmp_path):
     if (prometheus := shutil.which("prometheus")) is None:
         pytest.skip("needs prometheus: apt-get install prometheus")
     roles = ("nodes", "services", "tasks")

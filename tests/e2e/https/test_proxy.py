@@ -31,7 +31,7 @@ def proxies(cluster, host):
     return cluster.processes(host, "haproxy.cfg")
 
 
-def test_updates_drains_new_routes_and_daemon_restarts_lose_nothing(cluster):
+def test_updates_drains_new_routes_and_daemon_restarts_lose_no_request(cluster):
     assert not proxies(cluster, "m1")
     cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
     slow_start = ("--env=START_DELAY=1", "--constraint=node.role==worker", "--update-monitor=1ms")
@@ -58,7 +58,7 @@ def test_updates_drains_new_routes_and_daemon_restarts_lose_nothing(cluster):
         assert browser.get("m1", "web")[1] == "2"
 
 
-def test_routes_outlive_a_node_the_proxy_and_all_managers(cluster):
+def test_routes_survive_the_loss_of_a_node_the_proxy_process_and_all_managers(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--opt", "encrypted", "safe")
     create_app(cluster, "web", "--mode=global", "--constraint=node.role==worker", "--network=safe")
     browser = Browser(cluster)

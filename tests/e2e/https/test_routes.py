@@ -41,7 +41,7 @@ def wait_for_line(cluster, text, *command):
     return eventually(output, text)
 
 
-def test_reports_follow_the_example_through_a_swap_a_wrong_port_and_a_firewall(
+def test_route_reports_track_swapped_routes_a_wrong_port_and_a_blocking_firewall(
     cluster, tmp_path, defer
 ):
     cluster.swarmlet("m1", *DEPLOY, str(EXAMPLE), "site")
