@@ -6,7 +6,10 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.publish_addresses import OVERRIDE
-from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.clock import SECOND, Instant
+
+#: How long an event is listed.
+EVENT_SHOWN: Final = 3_600 * SECOND
 
 
 class ProblemKind(enum.StrEnum):
@@ -32,6 +35,7 @@ class ProblemKind(enum.StrEnum):
     SERVICE_ROLLBACK = "service-rollback"
     STACK_ROLLBACK = "stack-rollback"
     JOB_FAILED = "job-failed"
+    WRITES_LOST = "writes-lost"
     VOLUME_UNPROTECTED = "volume-unprotected"
     VOLUME_DIFFERS = "volume-differs"
     IMAGE_LOST = "image-lost"
@@ -43,7 +47,7 @@ class ProblemKind(enum.StrEnum):
     @property
     def is_event(self) -> bool:
         """Whether such a problem happens at one moment, and so has no end."""
-        return self in {ProblemKind.SERVICE_ROLLBACK, ProblemKind.STACK_ROLLBACK}
+        return self in {self.SERVICE_ROLLBACK, self.STACK_ROLLBACK, self.WRITES_LOST}
 
     @property
     def is_new(self) -> bool:
@@ -112,6 +116,11 @@ _NEW_KINDS: Final = {
         _WARNING,
         "{} takes a port from a program of its host",
         f"if it should keep it: swarmlet service update --label-add {OVERRIDE.name}=true {{}}",
+    ),
+    ProblemKind.WRITES_LOST: (
+        _WARNING,
+        "volume {} has lost its latest writes",
+        "if the old node returns, its data is kept; to find it and use it: swarmlet volume ls",
     ),
     ProblemKind.VOLUME_DIFFERS: (
         _WARNING,

@@ -102,7 +102,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         ),
         V0_3,
     )
-    | {"found_on": V0_4},
+    | dict.fromkeys(("found_on", "awaited_since", "loss"), V0_4),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

@@ -12,17 +12,13 @@ from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.problems.clients import client_problems
-from swarmlet.control.problems.services import (
-    absent_nodes,
-    service_problems,
-    stack_rollbacks,
-)
+from swarmlet.control.problems.services import absent_nodes, service_problems, stack_rollbacks
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
-from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind
 from swarmlet.model.service_health import update_cause
 from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
@@ -58,7 +54,10 @@ def find_problems(
         found += stack_rollbacks(view, stack, now)
         yield None
     for group in view.volumes.ordered():
-        found += _volume_problems(view, group, now)
+        for problem in _volume_problems(view, group, now):
+            spec = next((service.spec for service in services_of(view, group)), None)
+            stack, name = (stack_of(spec), spec.name) if spec else ("", "")
+            found.append(replace(problem, stack=stack, service=name))
         yield None
     for host in list(view.routes.hosts()):
         found += _certificate_problems(view, host)
@@ -134,18 +133,17 @@ def _receiver_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem
 
 
 def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[ClusterProblem]:
+    if group.loss and abs(now - group.loss.since) < EVENT_SHOWN:
+        yield group.loss
     if not (problems := protection.all_problems(view, group, now)):
         return
     node_ids = absent_nodes(view, lambda node_id: group.id in view.volumes.related(node_id))
     backup = group.result(OperationKind.BACKUP)
     # A node that only has a copy does not explain a failed backup.
     causes = {group.primary} & set(node_ids) if backup and backup.failures else node_ids
-    owner = next(iter(services_of(view, group)), None)
     reason = "; ".join(map(str, problems))
     yield replace(
         ClusterProblem.of(ProblemKind.VOLUME_UNPROTECTED, group.id, reason, group.lost_at),
-        stack=stack_of(owner.spec) if owner else "",
-        service=owner.spec.name if owner else "",
         node_ids=node_ids,
         caused_by=tuple(map(ProblemKind.NODE_DOWN.id_for, causes)),
     )

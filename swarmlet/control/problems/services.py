@@ -23,6 +23,7 @@ from swarmlet.control.images.store import live_holders
 from swarmlet.control.problems.subjects import open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes.protection import takeover_note
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import (
     THE_CLUSTER,
@@ -34,7 +35,7 @@ from swarmlet.model.objects import (
     UpdateState,
 )
 from swarmlet.model.paths import name_some
-from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
+from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind, Severity
 from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
@@ -62,8 +63,7 @@ LONG_WAIT: Final = 600 * SECOND
 CRASHES: Final = 3
 CRASH_GAP: Final = 900 * SECOND
 
-#: How long a rollback is listed: if nothing was deployed since, and in any case.
-ROLLBACK_SHOWN: Final = 3_600 * SECOND
+#: How long a rollback is listed even if something was deployed since.
 ROLLBACK_SHOWN_AT_LEAST: Final = 120 * SECOND
 
 #: A task that begins to wait this long after the loss of a node has another cause.
@@ -131,6 +131,8 @@ def _missing_tasks(
     details = [_cause(reason, task)]
     if reason and reason.cause is SlotProblemCause.NO_PLACE:
         details += yield from unmet_requirements(view, reason.task)
+    groups = volumes.groups_of(view, task) if task else ()
+    details += filter(None, (takeover_note(view, group) for group in groups))
     since = task.ended_at or task.unready_since or task.created_at if task else Instant(0)
     since = _unserved_since(view, service, task.slot_key, since) if task and is_down else since
     problem = service_problem(kind, service, "; ".join(details), since)
@@ -453,7 +455,7 @@ def _with_failure(message: str, health: ServiceHealth) -> str:
 
 
 def _is_shown(age: int, *, is_latest: bool) -> bool:
-    return abs(age) < (ROLLBACK_SHOWN if is_latest else ROLLBACK_SHOWN_AT_LEAST)
+    return abs(age) < (EVENT_SHOWN if is_latest else ROLLBACK_SHOWN_AT_LEAST)
 
 
 def _rollbacks(

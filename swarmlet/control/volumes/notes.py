@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
-from swarmlet.control.volumes import settings as volume_settings
+from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import NO_VOLUME_TARGET
 from swarmlet.model.objects import Service, TaskState
@@ -120,7 +120,10 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         yield protection.unavailable_note(view, group) or place
     yield from progress(view, group)
     yield from _waiting_lines(view, group)
-    yield from _copy_lines(view, group)
+    for copy in protection.complete_copies(group):
+        node = node_name(view, copy.node_id)
+        state = " (down)" if is_lost(view, copy.node_id) else ""
+        yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
     done = (result for result in group.results if result.message and not result.failures)
     yield from (f"{result.message} ({format_time(result.at)})" for result in done)
     yield from map(str, protection.problems(view, group))
@@ -175,11 +178,10 @@ def drain_lines(view: StoreView, node_id: str) -> Iterator[str]:
     for group in volumes.related_groups(view, node_id):
         if group.primary != node_id:
             continue
+        is_copying = protection.awaits_last_copy(view, group)
         if volumes.moves_with_drain(view, group):
             yield f"{group.title}: {progress(view, group)[0]}"
-        elif protection.awaits_last_copy(view, group) and not protection.last_copy_failure(
-            view, group
-        ):
+        elif is_copying and not protection.last_copy_failure(view, group):
             yield f"{group.title}: making a last copy"
 
 
@@ -188,12 +190,3 @@ def _waiting_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     ending = next((task for task in tasks if not task.is_active), None)
     if ending and any(task.is_active and task.status.state is TaskState.READY for task in tasks):
         yield f"new tasks start when {ending.name} has stopped"
-
-
-def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
-    for copy in protection.complete_copies(group):
-        node = node_name(view, copy.node_id)
-        state = " (down)" if volume_settings.is_lost(view, copy.node_id) else ""
-        yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
-    if note := protection.takeover_note(view, group):
-        yield note

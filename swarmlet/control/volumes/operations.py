@@ -8,7 +8,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control.volumes.protection import has_all_writes
 from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover
+from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
@@ -248,18 +250,18 @@ def _promotion_message(
     if missing := ", ".join(name for name in group.names if name not in op.names):
         effect = "stays as it is" if op.target == group.primary else "starts empty"
         parts.append(f"volume {missing} was not in that data, and {effect}")
-    return "; ".join(
-        filter(
-            None,
-            (*parts, *op.warnings, reply.message and f"{reply.message} there", *reply.warnings),
-        )
-    )
+    parts += (*op.warnings, reply.message and f"{reply.message} there", *reply.warnings)
+    return "; ".join(filter(None, parts))
 
 
 def _promote(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
     message = _promotion_message(view, group, op, reply, now)
+    if op.kind is Kind.FAILOVER and not (op.request_id or has_all_writes(group, op)):
+        loss = ClusterProblem.of(ProblemKind.WRITES_LOST, group.id, message, now)
+        headline = f"{group.title} has lost the writes since {format_time(op.data_at)}"
+        group = replace(group, loss=replace(loss, id=f"{loss.id}/{op.attempt}", headline=headline))
     kept = {Kind.BACKUP, Kind.VERIFY}
     if op.kind is Kind.MOVE and is_pending_since_failover(view, group):
         kept.add(Kind.FAILOVER)  # its message has the age of the data

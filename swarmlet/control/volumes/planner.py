@@ -116,6 +116,9 @@ class _Planner:
     def plan(self) -> VolumePlan:
         group = self._group
         refreshed = grouping.refresh(self._view, group, self._now)
+        since = Instant(self._now - self._inputs.lost_for if refreshed.lost_at else 0)
+        if self._view.format >= formats.V0_4 and abs(since - group.awaited_since) > SECOND:
+            refreshed = replace(refreshed, awaited_since=since)
         command = (
             (write(refreshed) if refreshed != group else None)
             or next(filter(None, map(self._interrupt, group.operations)), None)
@@ -315,12 +318,10 @@ class _Planner:
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
             event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
-        if view.node(op.target) is None:
-            return write(replace(group, operation=None))
         is_waiting, is_restored = op.failed and not op.attempt, self._is_requested(Kind.RESTORE)
-        if is_waiting and (self._has_primary() or is_restored or self._failover()):
-            return write(replace(group, operation=None))
-        return None
+        is_needless = is_waiting and (self._has_primary() or is_restored or self._failover())
+        is_over = is_needless or view.node(op.target) is None
+        return write(replace(group, operation=None)) if is_over else None
 
     # --- the next operation ---------------------------------------------------------------------
 
@@ -440,21 +441,13 @@ class _Planner:
 
     def _failover(self) -> VolumeOperation | None:
         view, group = self._view, self._group
-        if not self._wanted_copies or not is_lost(view, group.primary):
-            return None
-        if view.node(group.primary) and not any(task.is_active for task in self._tasks):
-            return None  # nobody needs the data, so its node may still return
         after = labels.FAILOVER_AFTER.get(self._labels, labels.DEFAULT_FAILOVER_AFTER)
-        usable = [
-            copy
-            for copy in group.copies
-            if self._is_usable(copy) and not protection.needs_decision(view, group, copy, self._now)
-        ]
+        usable = protection.failover_copies(view, group, self._now)
         if not usable or not self._has_passed(self._now - self._inputs.lost_for, after):
             return None
         last = group.result(Kind.FAILOVER)
         failing = last.target if last and last.failures else ""
-        usable.sort(key=lambda c: (bool(c.obstacle), c.node_id == failing, -c.snapshot))
+        usable.sort(key=lambda c: (bool(c.obstacle), c.node_id == failing))
         copy = next(self._useful_copies(usable), None)
         if copy is None or (copy.node_id == failing and not self._may_retry(Kind.FAILOVER)):
             return None

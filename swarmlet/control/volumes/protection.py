@@ -11,7 +11,7 @@ from swarmlet.model.quantities import NANOS, format_age, format_duration
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind as Kind
-from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperation
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
@@ -46,7 +46,7 @@ def complete_copies(group: VolumeGroup) -> list[VolumeCopy]:
     return sorted(copies, key=lambda copy: copy.snapshot, reverse=True)
 
 
-def has_all_writes(group: VolumeGroup, copy: VolumeCopy) -> bool:
+def has_all_writes(group: VolumeGroup, copy: VolumeCopy | VolumeOperation) -> bool:
     """Whether a volume copy is up to date: it was made after the last task had ended."""
     return copy.names == group.names and 0 < group.idle_since < copy.snapshot
 
@@ -67,10 +67,8 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
     primary = view.node(group.primary)
     if primary and primary.is_drained and not group.lost_in_service:
         return f"node {primary.hostname} was drained, and the copy lacks its last writes"
-    limit, lacking = (
-        labels.max_age(volumes.group_labels(view, group)),
-        lacking_time(group, copy, now),
-    )
+    limit = labels.max_age(volumes.group_labels(view, group))
+    lacking = lacking_time(group, copy, now)
     if view.format < formats.V0_3 and primary and settings.is_lost(view, primary.id):
         lacking = primary.status.since - copy.data_at
     if abs(lacking) > limit:
@@ -99,13 +97,32 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
     return command
 
 
+def failover_copies(view: StoreView, group: VolumeGroup, now: Instant) -> list[VolumeCopy]:
+    """The copies that may replace a lost primary without a user's decision, the newest first."""
+    wanted = labels.COPIES.get(volumes.group_labels(view, group), 1)
+    if wanted < 2 or not settings.is_lost(view, group.primary):
+        return []
+    is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
+    if view.node(group.primary) and not is_used:
+        return []  # nobody needs the data, so its node may still return
+    usable = (copy for copy in group.copies if settings.is_usable(view, group, copy.node_id))
+    allowed = (copy for copy in usable if not needs_decision(view, group, copy, now))
+    return sorted(allowed, key=lambda copy: -copy.snapshot)
+
+
 def takeover_note(view: StoreView, group: VolumeGroup) -> str:
-    """Says that a copy will replace a lost primary by itself, and when; or "" if none will."""
-    wanted, copies = volumes.group_labels(view, group), complete_copies(group)
-    may_take_over = any(not needs_decision(view, group, copy, copy.data_at) for copy in copies)
-    if labels.COPIES.get(wanted, 1) > 1 and may_take_over and settings.is_lost(view, group.primary):
-        after = labels.FAILOVER_AFTER.get(wanted, labels.DEFAULT_FAILOVER_AFTER)
-        return f"a copy on an active node takes over after {format_duration(after)}"
+    """Says when a copy will replace a lost primary by itself, and what is lost; "" if none will."""
+    is_installing = group.operation is not None and group.operation.blocks_tasks
+    for copy in () if is_installing else failover_copies(view, group, group.lost_at):
+        has_place = settings.has_partners(view, group, copy.node_id)  # preemption may make room
+        if not (copy.obstacle if has_place else _obstacle(view, group, copy)):
+            wanted, since = volumes.group_labels(view, group), group.awaited_since
+            wait = labels.FAILOVER_AFTER.get(wanted, labels.DEFAULT_FAILOVER_AFTER)
+            when = f"at {format_time(since + wait)}" if since else f"after {format_duration(wait)}"
+            loss = f"and the writes since {format_time(copy.data_at)} are lost then"
+            effect = "with all writes" if has_all_writes(group, copy) else loss
+            node = node_name(view, copy.node_id)
+            return f"unless you act, the copy on {node} takes over {when}, {effect}"
     return ""
 
 
@@ -245,18 +262,14 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         doubt = ", and its first task may have written there" if group.empty else ""
         advice, op = recovery_advice(view, group), group.operation
         # A copy that is being installed is not among the copies, but it is newer than a backup.
-        if (
-            op
-            and op.kind is Kind.FAILOVER
-            and op.blocks_tasks
-            and settings.is_ready(view, op.target)
-        ):
+        is_installing = op is not None and op.kind is Kind.FAILOVER and op.blocks_tasks
+        if op and is_installing and settings.is_ready(view, op.target):
             target = node_name(view, op.target)
             advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
         elif view.node(group.primary) and not settings.is_ready(view, group.found_on):
             advice = f"start {node} again; only if it is lost for good, {advice}"
-        if not op and (note := takeover_note(view, group)):
-            advice = f"unless you act, {note}; {advice}"
+        if note := takeover_note(view, group):
+            advice = f"{note}; {advice}"
         yield Problem(f"its node {node} {state}{doubt}", advice)
     elif group.outdated:
         yield Problem(

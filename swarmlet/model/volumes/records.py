@@ -7,6 +7,7 @@ import re
 import msgspec
 
 from swarmlet.model.objects import Task
+from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.specs import TaskSpec
 from swarmlet.model.volumes.labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.model.volumes.retention import Retention
@@ -200,6 +201,10 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     refuted_id: str = ""
     #: The node that has the data of a lost primary: usually its machine, which has joined again.
     found_on: str = ""
+    #: Since when the present leader has waited for a lost primary. It dates the failover for users.
+    awaited_since: Instant = Instant(0)
+    #: The event of the last automatic failover that lost writes.
+    loss: ClusterProblem | None = None
 
     @property
     def id(self) -> str:

@@ -1,9 +1,10 @@
 """A database on a volume, through updates, lost nodes and disks, failovers and restores."""
 
 import trio
-from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.clock import SECOND, format_time
 
 from tests.sim.cluster.keeper import BACKUPS, COPIES, reader_spec, writer_spec
+from tests.sim.cluster.observer import observed
 from tests.sim.cluster.story import story
 
 STAY = {"swarmlet.volumes.policy": "stay"}
@@ -156,6 +157,37 @@ async def test_a_drained_node_is_switched_off_after_its_last_copy_and_nothing_is
     await fail_over(world, account)
     assert account.expected == account.written.keys()
     n2.power_on()
+
+
+@story(managers=3, workers=2)
+async def test_a_failover_is_announced_and_its_loss_notified_once_while_leaders_change(world, n4):
+    def told(kind):
+        return [(p["Status"], p["Reason"]) for p in observer.received if p["Kind"] == kind]
+
+    async def change_leader():
+        old = world.leader()
+        old.power_off()
+        await world.until(lambda: world.leader() not in {None, old}, every=1)
+        old.power_on()
+        await trio.sleep(10)
+
+    labels = COPIES | {"swarmlet.volumes.failover-after": "2m"}
+    account = await start_database(world, n4, labels, template=ON_WORKERS)
+    async with observed(world) as observer:
+        n4.power_off()
+        await world.until(lambda: told("service-unhealthy"), within=110, every=1)
+        first_due = account.group.awaited_since + 120 * SECOND
+        assert f"takes over at {format_time(first_due)}" in told("service-unhealthy")[0][1]
+        await change_leader()
+        due = account.group.awaited_since + 120 * SECOND
+        assert format_time(due) in str(await world.request("GET", "/swarmlet/problems"))
+        await world.until(lambda: told("writes-lost"), within=200, every=1)
+        assert first_due + 30 * SECOND < due <= account.group.loss.since < due + 10 * SECOND
+        await change_leader()
+        await trio.sleep(60)
+    assert [status for status, _ in told("service-unhealthy")] == ["problem", "resolved"]
+    assert [status for status, _ in told("writes-lost")] == ["event"]
+    n4.power_on()
 
 
 @story(workers=1)

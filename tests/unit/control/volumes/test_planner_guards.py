@@ -81,6 +81,7 @@ def test_a_copy_replaces_a_removed_primary_even_without_tasks():
     remove_node(world, "n1")
     world.rest()
     inputs = planner.PlannerInput(world.now, 10**12, world.format_of, world.new_id)
+    change_group(world, awaited_since=world.now - inputs.lost_for)
     (command,) = planner.plan(world.store, world.group(), inputs).commands
     assert command.groups[0].operation.kind is Kind.FAILOVER
 

@@ -271,7 +271,7 @@ def test_the_advice_for_a_lost_node_says_whether_a_copy_will_take_over(age, take
     wait(world, age)
     world.node_state("n1", NodeState.DOWN)
     world.rest()
-    announcement = "unless you act, a copy on an active node takes over after 5m"
+    announcement = "unless you act, the copy on host-n2 takes over at "
     assert (announcement in problems(world)) is takes_over
     wait(world, 300)
     assert (world.group().primary == "n2") is takes_over
