@@ -46,8 +46,8 @@ ENGINE_RULES_BACK: Final = (
 class SwarmletError(Exception):
     """The base of all errors that are shown to users: a message, and advice on what to do.
 
-    ``advice`` is one sentence, or "" if there is none. ``outcome`` describes the state that a
-    command left behind when it failed half-way.
+    ``advice`` is one sentence, or "" if there is none; ``why`` is the cause, or "". ``outcome``
+    describes the state that a command left behind when it failed half-way.
     """
 
     outcome: str = ""
@@ -55,9 +55,10 @@ class SwarmletError(Exception):
     http_status: ClassVar[int] = 500
     exit_status: ClassVar[int] = 1
 
-    def __init__(self, message: str, *, advice: str = "") -> None:
+    def __init__(self, message: str, *, why: str = "", advice: str = "") -> None:
         super().__init__(message)
         self.message = message
+        self.why = why
         self.advice = advice
 
 

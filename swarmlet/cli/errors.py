@@ -17,13 +17,9 @@ T = TypeVar("T")
 
 
 class CliError(SwarmletError):
-    """An error that the command line itself detected. ``why`` is its cause, or ""."""
+    """An error that the command line itself detected."""
 
     code: ClassVar[str] = "failed"
-
-    def __init__(self, message: str, *, why: str = "", advice: str = "") -> None:
-        super().__init__(message, advice=advice)
-        self.why = why
 
 
 class UsageError(CliError):
@@ -101,15 +97,14 @@ def exit_status_of(error: SwarmletError) -> int:
 def render_error(error: SwarmletError, *, color: bool) -> str:
     """Format an error as the lines error, why, now, fix and code, omitting empty ones."""
     code = error.remote_code if isinstance(error, RemoteError) else error.code
-    reason = str(getattr(error, "why", ""))
     # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
-    fix = error.advice or ("" if reason and code == UsageError.code else _ADVICE.get(code, ""))
+    fix = error.advice or ("" if error.why and code == UsageError.code else _ADVICE.get(code, ""))
     if error.message == PAGE_NOT_FOUND:
         fix = "if this swarmletd is an older release than the command, upgrade and restart it"
     head = console.style("error:", "red", bold=True) if color else "error:"
     lines = [f" {one_line(rewrite_docker_message(error.message))}"]
-    if reason:
-        lines.append(f"  why:  {one_line(reason)}")
+    if error.why:
+        lines.append(f"  why:  {one_line(error.why)}")
     if error.outcome:
         lines.append(f"  now:  {one_line(error.outcome)}")
     if fix:

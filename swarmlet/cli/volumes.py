@@ -26,7 +26,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.client.api import Json, quote_segment
 from swarmlet.model.quantities import format_bytes
-from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.plain_text import one_line, shown_text
 
 COLUMNS: Final = (
     Column("NAME", "Name", 0),
@@ -288,7 +288,8 @@ def _run(
     for status in poll(app, lambda: app.client.get(path), limit):
         line = one_line(f"{volume}: {status['Message']}")
         if status["State"] == "failed":
-            raise CliError(line)
+            output = (shown_text(text).strip() for text in status.get("Output", "").split("\n"))
+            raise CliError(line, why=" / ".join(filter(None, output)))
         if status["State"] == "done":
             app.out(line)
             return

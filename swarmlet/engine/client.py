@@ -17,6 +17,7 @@ import trio
 from swarmlet.engine import incarnation
 from swarmlet.engine.connection import FOREVER, unix_connector
 from swarmlet.engine.core.dialect import READ_TIMEOUT, EngineDialect, EngineRequest, Json
+from swarmlet.engine.core.lines import FRAME_HEADER
 from swarmlet.engine.core.networks import NETWORK_LABEL, network_body
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
@@ -44,6 +45,18 @@ class ContainerEvent(NamedTuple):
 
 #: Seconds between polls for the exit code of a command in a container: first, and at most.
 _EXEC_POLL: Final = (0.02, 1.0)
+
+_LAST_BYTES: Final = 500  # kept of a command's output
+
+
+async def read_output(chunks: AsyncIterator[bytes], kept: slice) -> str:
+    """Read a multiplexed stream to its end, and return the ``kept`` bytes of its text."""
+    frames, output, head = b"", b"", FRAME_HEADER.size
+    async for chunk in chunks:
+        frames += chunk
+        while len(frames) >= (end := head + int.from_bytes(frames[4:head])):
+            output, frames = (output + frames[head:end])[kept], frames[end:]
+    return output.decode(errors="replace")
 
 
 class Engine:
@@ -233,17 +246,30 @@ class Engine:
             )
         )
 
-    async def execute(self, container: str, command: Sequence[str]) -> str:
-        """Start a detached command in a container, and return its exec ID."""
-        exec_id = await self.create_exec(container, command)
-        await self.http.call(EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": True}))
-        return exec_id
+    async def execute(
+        self, container: str, command: Sequence[str], seconds: float, lock: trio.Lock | None = None
+    ) -> tuple[int | None, str]:
+        """Run a command in a container, and hold ``lock`` until it has started.
 
-    async def create_exec(
-        self, container: str, command: Sequence[str], *, attach: bool = False
-    ) -> str:
-        """Create an exec in a container, and return its ID. ``attach`` captures its output."""
-        body = {"Cmd": list(command), "AttachStdout": attach, "AttachStderr": attach}
+        Returns its exit code (None if it still runs after ``seconds``) and the end of its output.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            async with lock or trio.Lock():
+                exec_id = await self.create_exec(container, command)
+                chunks = await stack.enter_async_context(self.start_attached(exec_id))
+                with trio.move_on_after(READ_TIMEOUT):  # Docker answers before it starts a process
+                    while (state := await self.inspect_exec(exec_id))["ExitCode"] is None:
+                        if state["Pid"]:
+                            break
+                        await trio.sleep(_EXEC_POLL[0])
+            with trio.move_on_after(seconds):
+                output = await read_output(chunks, slice(-_LAST_BYTES, None))
+                return await self.wait_exit_code(exec_id, seconds), output
+        return None, ""
+
+    async def create_exec(self, container: str, command: Sequence[str]) -> str:
+        """Create an exec in a container, with its output captured, and return its ID."""
+        body = {"Cmd": list(command), "AttachStdout": True, "AttachStderr": True}
         with self.own_events.creating_exec(container, command):
             response = await self.http.call(
                 EngineRequest("POST", f"/containers/{container}/exec", body=body)

@@ -29,7 +29,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.specs import ResourceRequirements, Role
-from swarmlet.model.volumes.records import BackupSpec, VolumeCopy, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes import records as volumes
 
 #: The format of swarmlet 0.1, of an empty log, and of a manager that reports no format.
 FIRST: Final = 5
@@ -92,10 +92,11 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "overridden_at": V0_4,
     },
     TaskStatus: {"failed_check": V0_3, "unready": V0_4, "listens": V0_4},
-    BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
-    VolumeCopy: {"image_error": V0_3, "writer": V0_4},
-    VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
-    VolumeGroup: dict.fromkeys(
+    volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
+    volumes.OperationResult: {"output": V0_4},
+    volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},
+    volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
+    volumes.VolumeGroup: dict.fromkeys(
         (
             *("background", "stamp", "outdated", "empty", "idle_since", "lost_at"),
             *("lost_in_service", "backups", "verified_id", "verified_at", "refuted_id"),

@@ -1,6 +1,6 @@
 """Runs the health checks that the engine does not run (:mod:`swarmlet.agent.core.healthcheck`)."""
 
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.agent.tasks.store import TaskHandle
-from swarmlet.engine.client import Engine
+from swarmlet.engine.client import Engine, read_output
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
@@ -18,9 +18,8 @@ from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
 #: The engine's HTTP status for a container that is paused or stopping.
 _CONFLICT: Final = 409
 
-#: Bytes of a check's output that are kept, as engines do, and bytes of a frame header.
+#: Bytes of a check's output that are kept, as engines do.
 _KEPT_BYTES: Final = 4096
-_FRAME_HEADER: Final = 8
 
 log = structlog.get_logger(__name__)
 
@@ -148,10 +147,10 @@ async def run_check(
         has_ended = await engine.wait_exit_code(running, seconds) is not None
         return NO_EXIT, None, None if has_ended else running
     try:
-        exec_id = await engine.create_exec(container, command, attach=True)
+        exec_id = await engine.create_exec(container, command)
         async with engine.start_attached(exec_id) as chunks:
             with trio.move_on_after(seconds):
-                output = await _read_output(chunks)
+                output = await read_output(chunks, slice(_KEPT_BYTES))
                 if (code := await engine.wait_exit_code(exec_id, seconds)) is not None:
                     return code, output, None
     except EngineError as exc:
@@ -160,17 +159,6 @@ async def run_check(
         # A check that cannot start has failed (moby, daemon/health.go).
         return NO_EXIT, exc.message, None
     return NO_EXIT, None, exec_id
-
-
-async def _read_output(chunks: AsyncIterator[bytes]) -> str:
-    """Read a multiplexed stream to its end, and return the text at its beginning."""
-    frames, output = b"", b""
-    async for chunk in chunks:
-        frames += chunk[: _KEPT_BYTES - len(frames)]
-    while frames:
-        end = _FRAME_HEADER + int.from_bytes(frames[4:_FRAME_HEADER])
-        output, frames = output + frames[_FRAME_HEADER:end], frames[end:]
-    return output.decode(errors="replace")
 
 
 class _CheckedContainer:

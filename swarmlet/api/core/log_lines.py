@@ -3,15 +3,12 @@
 See Engine API 1.47, ``ContainerAttach`` (stream format) and ``ServiceLogs``.
 """
 
-import struct
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 from urllib.parse import quote_plus
 
-from swarmlet.engine.core.lines import LINE_LIMIT, LineSplitter
+from swarmlet.engine.core.lines import FRAME_HEADER, LINE_LIMIT, LineSplitter
 from swarmlet.errors import EngineUnavailable
-
-_HEADER: Final = struct.Struct(">BxxxI")
 
 STDOUT: Final = 1
 #: The stream number of a message that a client prints as an error before it exits.
@@ -40,14 +37,14 @@ class LogDecoder:
         self._buffer += data
         lines: list[LogLine] = []
         start = 0
-        while len(self._buffer) - start >= _HEADER.size:
-            stream, size = _HEADER.unpack_from(self._buffer, start)
+        while len(self._buffer) - start >= FRAME_HEADER.size:
+            stream, size = FRAME_HEADER.unpack_from(self._buffer, start)
             if size > LINE_LIMIT:
                 raise EngineUnavailable(f"the Docker Engine sent a log line of {size} bytes")
-            end = start + _HEADER.size + size
+            end = start + FRAME_HEADER.size + size
             if len(self._buffer) < end:
                 break
-            lines.append(LogLine(stream, bytes(self._buffer[start + _HEADER.size : end])))
+            lines.append(LogLine(stream, bytes(self._buffer[start + FRAME_HEADER.size : end])))
             start = end
         del self._buffer[:start]
         return lines
@@ -65,4 +62,4 @@ def format_details(pairs: Iterable[tuple[str, str]]) -> list[bytes]:
 
 def frame_line(line: LogLine) -> bytes:
     """Encode a log line as a frame of Docker's multiplexed stream."""
-    return _HEADER.pack(line.stream, len(line.text)) + line.text
+    return FRAME_HEADER.pack(line.stream, len(line.text)) + line.text

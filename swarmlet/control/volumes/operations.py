@@ -144,7 +144,10 @@ def conclude(
         tried = f"{_backup_title(op)} was restored, but " if op.phase is Phase.TRIAL else ""
         if tried and op.request_id and op.backup and group.is_latest(op.backup.backup_id):
             group = replace(group, refuted_id=op.backup.backup_id)
-        return fail(view, group, op, tried + reply.error, now)
+        reason = tried + reply.error
+        if reply.output and not op.request_id and view.format >= formats.V0_4:
+            reason += f"; swarmlet volume {op.kind} {group.id} shows its output"
+        return fail(view, group, op, reason, now, reply.output if op.request_id else "")
     if op.phase is Phase.INSTALL:
         return _promote(view, group, op, reply, now)
     if op.phase is Phase.PREPARE and op.kind in {Kind.RESTORE, Kind.VERIFY}:
@@ -301,7 +304,12 @@ def is_vacant(group: VolumeGroup) -> bool:
 
 
 def fail(
-    view: StoreView, group: VolumeGroup, op: VolumeOperation, reason: str, now: Instant
+    view: StoreView,
+    group: VolumeGroup,
+    op: VolumeOperation,
+    reason: str,
+    now: Instant,
+    output: str = "",
 ) -> ReplaceVolumeGroups:
     """Record a volume operation's failure. One in the install phase is kept for a retry."""
     last = group.result(op.kind)
@@ -309,6 +317,8 @@ def fail(
     node = f" {where} node {node_name(view, op.target)}" if op.target else ""
     message = f"{op.kind}{node} failed: {reason}"
     group = _record(group, op, message, now, failures=1 + (last.failures if last else 0))
+    *others, result = group.results
+    group = replace(group, results=(*others, replace(result, output=output)))
     if op.phase is Phase.INSTALL:
         group = replace(group, operation=replace(op, attempt=0, failed=True))
     return write(group, "" if last and last.message == message else message, warning=True)

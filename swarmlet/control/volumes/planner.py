@@ -186,13 +186,11 @@ class _Planner:
         return at > result.at and not protection.is_misdated(at, self._now)
 
     def _is_old_failure(self, result: OperationResult) -> bool:
-        """Whether a failure's record has expired. A failed backup verification is usually kept."""
-        is_lasting = result.kind is Kind.VERIFY and (
-            bool(labels.VERIFY.read(self._labels)) or not self._has_backup_after(result)
-        )
-        return (
-            bool(result.failures) and not is_lasting and self._has_passed(result.at, KEEP_FAILURE)
-        )
+        """Whether a failure's record has expired, or a failed verification no longer matters."""
+        if result.failures and result.kind is Kind.VERIFY:
+            is_over = not result.request_id or self._has_backup_after(result)
+            return is_over and not labels.VERIFY.read(self._labels)
+        return bool(result.failures) and self._has_passed(result.at, KEEP_FAILURE)
 
     def _prune(self) -> ReplaceVolumeGroups | None:
         """Delete a group without data, or its removed nodes, old failures and surplus copies."""

@@ -30,7 +30,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import tasks_of, unavailable_reason
+from swarmlet.state.volumes import group_labels, tasks_of, unavailable_reason
 
 
 def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> VolumeGroup:
@@ -178,9 +178,17 @@ def _fail_over(
 def back_up(
     view: StoreView, group: VolumeGroup, backup: BackupSpec, request_id: str
 ) -> VolumeGroup:
-    """Record a request to back up a volume group. Raises FailedPrecondition."""
+    """Record a request to back up a volume group. Raises FailedPrecondition.
+
+    The data may be damaged, so this backup must not displace a good one: a schedule applies
+    ``keep`` later. Without a schedule, a rule by days spares the previous backup.
+    """
     _require_idle(group)
     _require_data(view, group)
+    if labels.SCHEDULE.read(group_labels(view, group)):
+        backup = replace(backup, keep=0, retention=None)
+    elif rule := backup.retention:
+        backup = replace(backup, retention=rule._replace(last=max(rule.last, 2)))
     op = VolumeOperation(kind=Kind.BACKUP, target=group.primary, names=group.names, backup=backup)
     return replace(group, requested=replace(op, request_id=request_id))
 

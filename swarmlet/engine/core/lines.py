@@ -1,5 +1,6 @@
 """Splits an engine's byte stream into lines. Pure."""
 
+import struct
 from typing import Final
 
 from swarmlet.errors import EngineUnavailable
@@ -7,6 +8,9 @@ from swarmlet.errors import EngineUnavailable
 #: The longest line in bytes. An event holds all labels of an object, and engines split log lines at
 #: 16 KiB, to which drivers may add.
 LINE_LIMIT: Final = 1024 * 1024
+
+#: The head of each frame of a multiplexed stream: the stream's number and the frame's size.
+FRAME_HEADER: Final = struct.Struct(">BxxxI")
 
 
 class LineSplitter:

@@ -4,11 +4,10 @@ See Engine API 1.47, ``ContainerLogs``. Engines cut a long line into pieces, eac
 """
 
 import re
-import struct
 from typing import Final
 
 from swarmlet.engine.core.convert import parse_instant
-from swarmlet.engine.core.lines import LINE_LIMIT
+from swarmlet.engine.core.lines import FRAME_HEADER, LINE_LIMIT
 from swarmlet.model.logs.lines import (
     BEGINNING,
     STDERR,
@@ -19,9 +18,6 @@ from swarmlet.model.logs.lines import (
     log_time,
 )
 from swarmlet.runtime.clock import SECOND
-
-#: The head of each frame of a multiplexed stream: the stream's number and the frame's size.
-FRAME_HEADER: Final = struct.Struct(">BxxxI")
 
 #: Pieces of a line are joined up to this size in bytes. A longer line remains several entries.
 MAX_ENTRY: Final = 128 * 1024

@@ -15,7 +15,7 @@ from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.client import VolumeClient
-from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, VolumeOutdated
+from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, error_reply
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volumes.records import (
@@ -232,8 +232,8 @@ class VolumeController(LeaderTask):
             try:
                 reply = await self._call_nodes(ident, attempt.operation)
             except SwarmletError as exc:
-                outdated = isinstance(exc, VolumeOutdated)
-                reply = VolumeReply(error=exc.message[:_MAX_MESSAGE], outdated=outdated)
+                error, output = exc.message[:_MAX_MESSAGE], exc.why[:_MAX_MESSAGE]
+                reply = replace(error_reply(exc), error=error, output=output)
                 log.warning("volume-operation-failed", volume=ident, reason=reply.error)
             warnings = tuple(text[:_MAX_MESSAGE] for text in reply.warnings[:_MAX_WARNINGS])
             attempt.reply = replace(reply, message=reply.message[:_MAX_MESSAGE], warnings=warnings)

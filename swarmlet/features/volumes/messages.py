@@ -4,7 +4,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.volumes.requests import (
     FencedRequest,
     TryVolumes,
@@ -58,8 +58,16 @@ TRANSFER: Final = NodeMethod[TransferStep, VolumeReply](
 )
 
 
+def error_reply(exc: Exception) -> VolumeReply:
+    """The reply for which :func:`require_success` raises this error again."""
+    error, output = (exc.message, exc.why) if isinstance(exc, SwarmletError) else (str(exc), "")
+    return VolumeReply(error=error, output=output, outdated=isinstance(exc, VolumeOutdated))
+
+
 def require_success(reply: VolumeReply) -> VolumeReply:
     """Return a reply, or raise its error as FailedPrecondition."""
     if reply.error:
-        raise (VolumeOutdated if reply.outdated else FailedPrecondition)(reply.error)
+        raise (VolumeOutdated if reply.outdated else FailedPrecondition)(
+            reply.error, why=reply.output
+        )
     return reply

@@ -121,6 +121,8 @@ class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     message: str
     request_id: str = ""
     failures: int = 0
+    #: The end of a failed command's output. It may hold data, so only ``request_id`` finds it.
+    output: str = ""
 
 
 class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -25,6 +25,9 @@ SNAPSHOTS: Final = "swarmlet-snapshots"
 #: Stands in for a volume's version stamp when the node's daemon has not reported one.
 UNKNOWN_STAMP: Final = -1
 
+#: Timeout in seconds for the command of a backup or a verification.
+COMMAND_TIMEOUT: Final = 3600.0
+
 #: Names become paths, so they are checked when a request is decoded.
 VolumeName = Annotated[str, msgspec.Meta(pattern=rf"\A{VOLUME_NAME}\Z")]
 
@@ -182,6 +185,8 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """A node's reply to a volume request. ``names`` and ``data_at`` describe a fetched backup."""
 
     error: str = ""
+    #: The end of what a command printed, if the error is its failure.
+    output: str = ""
     message: str = ""
     warnings: tuple[str, ...] = ()
     volumes: tuple[NodeVolume, ...] = ()

@@ -29,9 +29,8 @@ class Retention(NamedTuple):
         Each period keeps its last backup. Periods are those of UTC, and count only if they have a
         backup, so a long outage does not use them up.
         """
-        kept = set(range(len(times)))
         if not any(self):
-            return kept
+            return set(range(len(times)))
         kept = set(range(max(len(times) - self.last, 0), len(times)))
         dates = [dt.datetime.fromtimestamp(time // 10**9, dt.UTC).date() for time in times]
         periods: list[tuple[int, Callable[[dt.date], object]]] = [

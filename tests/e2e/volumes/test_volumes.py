@@ -30,6 +30,7 @@ def try_the_backup_beside_production(db):
     assert "and the command" in db.cluster.swarmlet(*verify, "psql -c 'table t'").stdout
     wrong = db.cluster.swarmlet(*verify, "psql -c 'table missing'", check=False)
     assert "was restored, but the command ended with status 1" in wrong.stderr
+    assert 'relation "missing" does not exist' in wrong.stderr
     assert len(db.cli("volume", "backups", "-q", "app_data").split()) == 1
     db.cli("volume", "restore", "--as", "beside", "app_data")
     db.cli("volume", "rm", "--yes", "beside")

@@ -260,7 +260,12 @@ class _DirectClient(EngineHttpClient):
 
     @asynccontextmanager
     async def stream_bytes(self, request: EngineRequest, _silence: float = 0.0):
-        """A container's log: one line, at its start."""
+        """A container's log: one line, at its start. A command prints nothing."""
+        if request.path.startswith("/exec/"):
+            send, receive = trio.open_memory_channel(0)
+            send.close()
+            yield receive
+            return
         details = await self.call(EngineRequest("GET", request.path.replace("/logs", "/json")))
         head = details["State"]["StartedAt"] + " " * (1 + int(request.query["details"]))
 

@@ -2,11 +2,13 @@
 
 import json
 import tempfile
+from contextlib import aclosing
 from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
 import trio
+from swarmlet.api.core.log_lines import LogLine, frame_line
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import GATEWAY_MODE
 from swarmlet.engine.core.versions import parse_version
@@ -229,3 +231,23 @@ async def test_the_digest_of_an_image_that_a_user_tagged_is_not_offered_for_remo
     engine.http.call = AsyncMock(return_value=images)
     pulled = ["h:377/a@sha256:2", "h:377/b@sha256:3", "h:377/c@sha256:4"]
     assert await engine.untagged_digests() == pulled
+
+
+async def test_a_command_holds_the_lock_until_it_starts_and_returns_the_end_of_its_output():
+    engine, lock, held = Engine("/nowhere"), trio.Lock(), []
+    states = iter([(0, None), (7, None), (7, 3)])
+    stream = b"".join(frame_line(LogLine(2, text)) for text in (b"x" * 9000, b"the end"))
+
+    async def inspect_exec(_ident):
+        held.append(lock.locked())
+        pid, code = next(states)
+        return {"Pid": pid, "ExitCode": code, "Running": code is None}
+
+    async def chunks():
+        for start in range(0, len(stream), 5):
+            yield stream[start : start + 5]
+
+    engine.create_exec, engine.inspect_exec = AsyncMock(), inspect_exec
+    engine.start_attached = lambda _ident: aclosing(chunks())
+    assert await engine.execute("c", ["dump"], 60, lock) == (3, "the end".rjust(500, "x"))
+    assert held == [True, True, False]

@@ -21,13 +21,10 @@ from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import BackupRecord
-from swarmlet.model.volumes.requests import BackUpVolumes, VolumeReply
+from swarmlet.model.volumes.requests import COMMAND_TIMEOUT, BackUpVolumes, VolumeReply
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime import durable
-from swarmlet.runtime.clock import SECOND, Instant
-
-#: Timeout in seconds for the command that runs before a backup.
-COMMAND_TIMEOUT: Final = 3600.0
+from swarmlet.runtime.clock import SECOND, Instant, format_time
 
 TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
 
@@ -76,13 +73,12 @@ class VolumeBackups:
     async def _run_command(self, request: BackUpVolumes) -> None:
         if not (request.backup.command and request.container):
             return
-        async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
-            argv = ["sh", "-c", request.backup.command]
-            ident = await self._engine.execute(request.container, argv)
-        status = await self._engine.wait_exit_code(ident, COMMAND_TIMEOUT)
+        argv = ("sh", "-c", request.backup.command)
+        lock = self._pauser.between_pauses()  # the engine cannot enter a frozen container
+        status, output = await self._engine.execute(request.container, argv, COMMAND_TIMEOUT, lock)
         if status != 0:
             end = f"ended with status {status}" if status else "did not end within an hour"
-            raise FailedPrecondition(f"the command before the backup {end}")
+            raise FailedPrecondition(f"the command before the backup {end}", why=output)
 
     # --- tar --------------------------------------------------------------------------------------
 
@@ -140,10 +136,13 @@ class VolumeBackups:
             )
         retention = spec.retention or Retention(last=spec.keep)
         expired_ids = expired(backups, names, retention, since) - {request.verified_id}
+        gone = [f"{b.id[:8]} of {format_time(b.data_at)}" for b in backups if b.id in expired_ids]
+        if gone and not request.is_scheduled:
+            warnings.append(f"keep removes {len(gone)} of the backups: {', '.join(gone[::-1])}")
         try:
             await repository.forget(names, backups, expired_ids)
         except FailedPrecondition as exc:  # a prune needs an exclusive lock
-            warnings.append(f"older ones stay until the next backup: {exc.message}")
+            warnings.append(f"older ones may stay until the next backup: {exc.message}")
         ident = backups[-1].id
         return VolumeReply(
             message=f"backed up as {ident[:8]} to {spec.repository}",

@@ -20,7 +20,7 @@ from swarmlet.features.volumes.messages import (
     PrefetchImages,
     TransferStep,
     VerifyBackup,
-    VolumeOutdated,
+    error_reply,
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
@@ -89,7 +89,7 @@ class VolumeServer(NodePart):
         try:
             return await self.handle(request)
         except (SwarmletError, OSError, msgspec.DecodeError) as exc:
-            return _error_reply(exc)
+            return error_reply(exc)
 
     async def _serve_sender(
         self, step: TransferStep, caller: RemoteNode, stream: TlsStream
@@ -105,7 +105,7 @@ class VolumeServer(NodePart):
                     if step.action == "rsync" and await stream.receive_some(1):
                         await self._receiver.serve_rsync(step.name, stream)
         except (SwarmletError, OSError) as exc:
-            await channel.send(_error_reply(exc))
+            await channel.send(error_reply(exc))
 
     def _cancel(self, fences: Collection[str]) -> None:
         for scope, held in self._running.items():
@@ -251,8 +251,3 @@ def _fences(request: rpc.FencedRequest) -> Sequence[str]:
     """The lock names for a request: its volumes, or separate names for background work."""
     work = {rpc.BackUpVolumes: "backup", rpc.FetchVolumes: "fetch"}.get(type(request), "trial")
     return _background_fences(request.names, work) if request.is_background else request.names
-
-
-def _error_reply(exc: Exception) -> VolumeReply:
-    error = exc.message if isinstance(exc, SwarmletError) else str(exc)
-    return VolumeReply(error=error, outdated=isinstance(exc, VolumeOutdated))

@@ -10,19 +10,18 @@ from swarmlet.agent.tasks.executor import ImagePuller, TemplateContextProvider
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.convert import Container, HealthCheck
+from swarmlet.engine.core.convert import HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
-from swarmlet.model.volumes.requests import VERIFY_LABEL
+from swarmlet.model.volumes.requests import COMMAND_TIMEOUT, VERIFY_LABEL
 from swarmlet.runtime.clock import SECOND
 
-#: In seconds: the shortest start timeout, the retry delay, and the command's timeout.
+#: In seconds: the shortest start timeout, and the retry delay.
 START_TIME: Final = 60.0
 _RETRY: Final = 1.0
-COMMAND_TIMEOUT: Final = 3600.0
 
 
 def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
@@ -108,29 +107,25 @@ class VerificationRunner:
         """Retry a command for ``retry_for`` seconds until it passes. Raises FailedPrecondition."""
         deadline = trio.current_time() + retry_for
         while True:
-            status, outcome = None, f"did not end within {run_limit:g} s"
+            status, output, outcome = None, "", f"did not end within {run_limit:g} s"
             try:
-                exec_id = await self._engine.execute(container_id, argv)
-                status = await self._engine.wait_exit_code(exec_id, run_limit)
+                status, output = await self._engine.execute(container_id, argv, run_limit)
             except (EngineError, NotFound) as exc:
                 outcome = f"could not be run: {exc.message}"
             if status == 0:
                 return
-            _require_running(convert.parse_container(await self._engine.inspect(container_id)))
+            container = convert.parse_container(await self._engine.inspect(container_id))
+            if not container.running:
+                cause = ", out of memory" if container.oom_killed else ""
+                raise FailedPrecondition(
+                    f"the service ended on it with status {container.exit_code}{cause}"
+                )
             if trio.current_time() >= deadline:
                 outcome = f"ended with status {status}" if status else outcome
-                raise FailedPrecondition(f"{description} {outcome}")
+                raise FailedPrecondition(f"{description} {outcome}", why=output)
             await trio.sleep(_RETRY)
 
 
 def _start_time(check: HealthCheck) -> float:
     """Seconds until an engine would mark a starting container as unhealthy."""
     return max((check.start_period + check.retries * check.interval) / SECOND, START_TIME)
-
-
-def _require_running(container: Container) -> None:
-    if not container.running:
-        cause = ", out of memory" if container.oom_killed else ""
-        raise FailedPrecondition(
-            f"the service ended on it with status {container.exit_code}{cause}"
-        )

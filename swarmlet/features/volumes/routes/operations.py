@@ -89,7 +89,9 @@ async def inspect_request(call: ApiCall) -> ApiResponse:
         state, message = "failed" if result.failures else "done", result.message
     else:
         state, message = "failed", "the request was cancelled or replaced"
-    return ApiResponse({"State": state, "Message": message})
+    return ApiResponse(
+        {"State": state, "Message": message, "Output": result.output if result else ""}
+    )
 
 
 def _open_request(group: VolumeGroup, ident: str) -> VolumeOperation | None:
@@ -166,10 +168,7 @@ async def _locate(call: ApiCall, name: str) -> VolumeGroup:
 
 def _require_upgraded(view: StoreView, action: str) -> None:
     if view.format < formats.V0_3:
-        raise FailedPrecondition(
-            f"{action} needs this release of swarmlet on all managers",
-            advice="upgrade the other managers",
-        )
+        raise formats.older_manager(f"does not support {action}")
 
 
 async def move_volume(call: ApiCall) -> ApiResponse:

@@ -169,7 +169,7 @@ class FakeExecEngine:
         self.begun = itertools.count()
         self.commands: list[tuple[str, Sequence[str]]] = []
 
-    async def create_exec(self, container: str, command: Sequence[str], *, attach: bool) -> str:
+    async def create_exec(self, container: str, command: Sequence[str]) -> str:
         await trio.lowlevel.checkpoint()
         self.commands.append((container, command))
         number = next(self.begun)
@@ -257,7 +257,7 @@ def frame(text: bytes) -> bytes:
     ("code", "output", "expected"),
     [
         (7, [frame(b"no ")[:5], frame(b"no ")[5:] + frame(b"way\n")], (7, "no way\n")),
-        (1, [frame(b"x" * 30_000)] * 100, (1, "x" * 4088)),
+        (1, [frame(b"x" * 30_000)] * 100, (1, "x" * 4096)),
         (None, [], (-1, "Health check exceeded timeout (5s)")),
         (EngineError("no curl", status=400), [], (-1, "no curl")),
     ],

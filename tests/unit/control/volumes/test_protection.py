@@ -6,6 +6,7 @@ from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import grouping, operations, protection, user_requests
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.control.volumes.node_requests import secret_of
+from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.leader import VOLUME_AT_RISK, volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
@@ -18,7 +19,9 @@ from swarmlet.model.volumes.requests import (
     RESTORE_ID_LABEL,
     RESTORED_LABEL,
     NodeVolume,
+    VolumeReply,
 )
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import DeleteSecret
@@ -440,6 +443,58 @@ def ask_verify(world, name="data", service_id="web", backup_id=""):
     request = user_requests.verify(world.group(name), backup, "", world.new_id())
     world.ok(operations.write(request))
     world.rest()
+
+
+def test_a_failed_scheduled_verification_is_no_problem_once_verify_is_removed():
+    world = backed_up(backup_verify="true")
+    world.failing = {Phase.TRIAL}
+    wait(world, 3600)
+    assert "was restored, but refused" in problems(world)
+    world.service(with_volumes("web", "data", **BACKUPS))
+    world.rest()
+    assert problems(world) == ""
+
+
+def test_without_verify_a_failed_manual_verification_is_a_problem_until_the_next_backup():
+    world = backed_up()
+    world.failing = {Phase.TRIAL}
+    ask_verify(world)
+    wait(world, 10)
+    assert "was restored, but refused" in problems(world)
+    backup = backup_spec(world.store, world.group(), {})
+    world.ok(operations.write(user_requests.back_up(world.store, world.group(), backup, "r")))
+    world.rest()
+    assert problems(world) == ""
+
+
+@pytest.mark.parametrize(
+    ("keep", "schedule", "applied"),
+    [
+        ("7d", True, Retention()),
+        ("1", True, Retention()),
+        ("7d", False, Retention(last=2, days=7)),
+        ("5,7d", False, Retention(last=5, days=7)),
+        ("1", False, Retention(last=1)),
+    ],
+)
+def test_a_manual_backup_applies_keep_only_if_no_schedule_does(keep, schedule, applied):
+    wanted = {key: value for key, value in BACKUPS.items() if schedule or "schedule" not in key}
+    world = deployed(**wanted, backup_keep=keep)
+    world.secrets(a_secret())
+    spec = backup_spec(world.store, world.group(), {})
+    backup = user_requests.back_up(world.store, world.group(), spec, "r").requested.backup
+    assert (backup.retention or Retention(last=backup.keep)) == applied
+
+
+@pytest.mark.parametrize("request_id", ["", "r"])
+def test_a_commands_output_is_stored_only_for_a_request_and_is_in_no_message(request_id):
+    world = backed_up()
+    op = VolumeOperation(kind=Kind.BACKUP, target="n1", names=("data",), request_id=request_id)
+    reply = VolumeReply(error="it ended with status 1", output="rows")
+    world.ok(command := operations.conclude(world.store, world.group(), op, reply, world.now))
+    assert world.group().result(Kind.BACKUP).output == ("rows" if request_id else "")
+    assert "rows" not in command.event + problems(world)
+    assert ("swarmlet volume backup data shows its output" in problems(world)) == (not request_id)
 
 
 def test_a_scheduled_verification_does_not_clear_a_failed_manual_one():

@@ -42,8 +42,9 @@ class Node:
         backup = BackupSpec(**{"repository": str(self.repository), **spec})
         return {"names": names, "attempt": next(self._attempts), "backup": backup, "secret": secret}
 
-    async def back_up(self, *, stamp=0, verified_id="", **spec):
+    async def back_up(self, *, stamp=0, verified_id="", is_scheduled=False, **spec):
         stored = {"last": self.last, "inherits": False, "stamp": stamp, "verified_id": verified_id}
+        stored["is_scheduled"] = is_scheduled
         request = rpc.BackUpVolumes(container="", max_pause=60, **stored, **self._common(**spec))
         reply = await self.server.handle(request)
         self.last = reply.record
@@ -158,6 +159,16 @@ async def test_retention_spares_the_verified_backup_and_those_of_an_earlier_volu
     verified = reply.record.backup_id
     latest = (await node.back_up(pause=False, keep=1, verified_id=verified)).record.backup_id
     assert await node.listed() == [earlier, verified, latest]
+
+
+@needs_restic
+async def test_a_manual_backup_names_the_backups_that_it_removes(node):
+    first = await node.back_up(pause=False, keep=1)
+    second = await node.back_up(pause=False, keep=1)
+    assert first.warnings == ()
+    assert f"removes 1 of the backups: {first.record.backup_id[:8]} of " in second.warnings[0]
+    assert (await node.back_up(pause=False, keep=1, is_scheduled=True)).warnings == ()
+    assert len(await node.listed()) == 1
 
 
 def test_backups_after_one_that_is_dated_in_the_future_are_kept_by_their_true_days():

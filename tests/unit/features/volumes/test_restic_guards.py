@@ -114,7 +114,7 @@ async def test_a_backup_succeeds_with_a_warning_if_expired_ones_cannot_be_delete
     last = BackupRecord(repository="/restic", repository_id="repository", backup_id="old")
     reply = await back_up(node, last=last, keep=1)
     assert reply.record.backup_id == "new"
-    assert "older ones stay until the next backup" in reply.warnings[0]
+    assert "older ones may stay until the next backup" in reply.warnings[-1]
 
 
 async def test_no_restic_snapshot_is_saved_if_the_command_before_the_backup_fails(node, program):

@@ -330,7 +330,7 @@ async def test_volume_operations_are_refused_until_all_managers_are_upgraded(
     cluster, log_format, target, body
 ):
     cluster.world.store.format = log_format
-    assert b"upgrade the other managers" in (await cluster.post(target, **body)).body
+    assert b'"advice":"upgrade ' in (await cluster.post(target, **body)).body
 
 
 @pytest.mark.parametrize(
