@@ -180,13 +180,13 @@ def back_up(
 ) -> VolumeGroup:
     """Record a request to back up a volume group. Raises FailedPrecondition.
 
-    The data may be damaged, so this backup must not displace a good one: a schedule applies
-    ``keep`` later. Without a schedule, a rule by days spares the previous backup.
+    The data may be damaged, so this backup must not displace the day's good one. A ``keep`` by
+    days, weeks or months is left to the schedule; without one, it spares the previous backup.
     """
     _require_idle(group)
     _require_data(view, group)
     if labels.SCHEDULE.read(group_labels(view, group)):
-        backup = replace(backup, keep=0, retention=None)
+        backup = replace(backup, retention=None)
     elif rule := backup.retention:
         backup = replace(backup, retention=rule._replace(last=max(rule.last, 2)))
     op = VolumeOperation(kind=Kind.BACKUP, target=group.primary, names=group.names, backup=backup)

@@ -471,13 +471,13 @@ def test_without_verify_a_failed_manual_verification_is_a_problem_until_the_next
     ("keep", "schedule", "applied"),
     [
         ("7d", True, Retention()),
-        ("1", True, Retention()),
+        ("3", True, Retention(last=3)),
         ("7d", False, Retention(last=2, days=7)),
         ("5,7d", False, Retention(last=5, days=7)),
         ("1", False, Retention(last=1)),
     ],
 )
-def test_a_manual_backup_applies_keep_only_if_no_schedule_does(keep, schedule, applied):
+def test_a_manual_backup_does_not_displace_the_days_earlier_one(keep, schedule, applied):
     wanted = {key: value for key, value in BACKUPS.items() if schedule or "schedule" not in key}
     world = deployed(**wanted, backup_keep=keep)
     world.secrets(a_secret())
