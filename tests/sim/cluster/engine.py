@@ -3,6 +3,7 @@
 An image's name selects what its containers do. A volume is a file of numbered writes.
 """
 
+import hashlib
 import json
 import math
 import shutil
@@ -81,6 +82,9 @@ class MachineEngine(FakeEngine):
     def __init__(self, machine, root: Path) -> None:
         super().__init__(root, images=IMAGES)
         self.machine = machine
+        # As with real engines, no two machines have the same ID: managers ignore a duplicate.
+        digests = (hashlib.sha256(f"{machine.name}/{n}".encode()).digest() for n in self._ids)
+        self._ids = map(int.from_bytes, digests)
         self.root = root
         self.paused: set[str] = set()
         (root / "volumes").mkdir(parents=True)
