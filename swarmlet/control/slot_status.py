@@ -387,11 +387,11 @@ class SlotEvaluator:
         if version is not None:
             last = fallback.last_old_task(version, self._stable_tasks(slot.key)) or last
         slot.rank = self._rank(slot.key, last)
-        start = self.next_start(slot.key, version=version)
-        if start is None and last is not None and last.status.state is TaskState.COMPLETE:
-            return  # its work is done
         # The successor of a rejected task would be rejected while it waits.
         rejected = last is not None and restart.was_rejected(last)
+        start = self.next_start(slot.key, from_end=rejected, version=version)
+        if start is None and last is not None and last.status.state is TaskState.COMPLETE:
+            return  # its work is done
         restarts = start is not None and slot.rank < SlotRank.FREE
         if restarts and (not rejected or self._is_due(slot, start)):
             yield SlotCondition.STARTABLE

@@ -75,6 +75,20 @@ def test_a_lost_old_task_is_replaced_with_the_old_version_while_the_update_is_pa
     assert task.id not in {other.id for other in world.running()}
 
 
+def test_a_slot_restarts_although_an_earlier_rejected_task_was_reported_last():
+    world = Updating(replicas=1).change()
+    assert world.state is UpdateState.PAUSED
+    crash(world, *world.running())
+    world.fates[GOOD] = TaskState.REJECTED
+    world.run()
+    del world.fates[GOOD]
+    assert world.after(30) == {GOOD: 1}
+    (rejected,) = (t for t in world.store.tasks() if t.status.state is TaskState.REJECTED)
+    crash(world, *world.running())
+    world.report(rejected.id, TaskState.REJECTED)  # a node repeats all statuses in a new session
+    assert world.after(30) == {GOOD: 1}
+
+
 @pytest.mark.parametrize("event", [lose_node, drain, preempt])
 @pytest.mark.parametrize("slot", [0, 1])
 def test_a_lost_old_task_is_replaced_with_the_old_version_until_a_new_task_runs(event, slot):
