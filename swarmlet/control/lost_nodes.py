@@ -110,18 +110,19 @@ def successor_not_before(view: StoreView, slot: Iterable[Task], now: Instant) ->
 
 
 def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[TaskChange]:
-    """Mark a returning node's tasks that no longer run there; stop those that were replaced.
+    """Record which tasks of a returning node run there; stop the others if they were replaced.
 
     Call this before the node becomes ready. Otherwise it would restart the replaced tasks first,
-    and budgets and load balancers would count on the others until its first report.
+    and until its first report, the cluster would decide by what ran there earlier.
     """
     node, changes = view.node(node_id), list[TaskChange]()
     was_silent = node and node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
-    for task in (t for t in view.tasks_on_node(node_id) if was_silent and t.id not in running):
-        others, status = view.tasks_in_slot(task.slot_key), replace(task.status, halted=True)
-        if may_resume(node, task) and any(_replaces(view, other, task) for other in others):
+    for task in view.tasks_on_node(node_id) if was_silent else ():
+        halted = task.id not in running
+        others, status = view.tasks_in_slot(task.slot_key), replace(task.status, halted=halted)
+        if halted and may_resume(node, task) and any(_replaces(view, o, task) for o in others):
             changes.append(TaskChange(id=task.id, desired=TaskState.SHUTDOWN, status=status))
-        elif task.is_up:
+        elif status.state is TaskState.RUNNING and status != task.status:
             changes.append(TaskChange(id=task.id, status=status))
     return changes
 

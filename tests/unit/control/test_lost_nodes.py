@@ -197,6 +197,18 @@ def test_a_halted_task_of_a_returning_node_gives_way_to_its_running_successor(wo
     assert survivors(world) == [second.id]
 
 
+def test_a_task_that_restarted_while_its_node_was_cut_off_stays_when_the_node_returns(world):
+    first = original(world)
+    world.report(first.id, TaskState.RUNNING, halted=True)
+    lose(world)
+    world.ok(ChangeTasks(changes=tuple(lost_nodes.stop_ended(world.store, "n0", [first.id]))))
+    for task in world.store.tasks():
+        if task.id != first.id:
+            world.report(task.id, TaskState.RUNNING)
+    world.node_state("n0", NodeState.READY)
+    assert survivors(world) == [first.id]
+
+
 def test_the_oldest_of_three_tasks_in_a_slot_stays_when_their_nodes_return(world):
     first = original(world)
     second = lose(world)
