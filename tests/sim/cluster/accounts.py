@@ -166,6 +166,8 @@ class Account:
         if machine is not self.home:
             self._replace_data(machine, self.writes_on(machine))
             self.damaged.add(machine)
+        elif machine in self.damaged and self.stamp_on(machine) >= self.group.stamp:
+            self.expected &= self.writes_on(machine)  # the state is as old as the volume
         self._backed_up = frozenset()
 
     def _on_attempt(self, op) -> None:

@@ -269,7 +269,8 @@ class Checks:
                 tasks = view.tasks_of_service(service.id)
                 self.broken_at_pause[service.id] = broken_slots(tasks)
                 named = [task for task in tasks if task.id in status.message]
-                has_cause = not named or self._has_failed(view, named[0])
+                may_be_early = named and named[0].late_at and self.world.counts["wrong clock"]
+                has_cause = not named or may_be_early or self._has_failed(view, named[0])
                 self.require(has_cause, 10, f"{service.spec.name} has not failed: {status.message}")
 
     def _has_failed(self, view, task) -> bool:
