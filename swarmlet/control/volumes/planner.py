@@ -41,7 +41,7 @@ KEEP_FAILURE: Final = 2 * MAX_RETRY
 #: The interval between searches for a target while no node suits.
 TARGET_RECHECK: Final = 10 * SECOND
 
-#: The interval between checks of a repository that another group uses.
+#: The interval between checks of a repository that another group uses, or of a node's session.
 REPOSITORY_RECHECK: Final = SECOND
 
 #: The retry intervals of an install, for which tasks wait, and of a failing verification.
@@ -345,9 +345,15 @@ class _Planner:
         return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
 
     def _must_queue(self, op: VolumeOperation) -> bool:
-        """Whether an operation waits for a budget, or for a repository that is in use."""
+        """Whether an operation waits for a budget, a node's session, or a repository in use."""
         if op.kind is Kind.MOVE:
             return self._awaits_budget()
+        if op.kind in {Kind.VERIFY, Kind.RESTORE}:
+            # A new leader learns a node's release only when the node has connected.
+            nodes = [op.target] if op.target else [node.id for node in self._view.nodes()]
+            if any(is_ready(self._view, n) and not self._inputs.format_of(n) for n in nodes):
+                self._delays.append(REPOSITORY_RECHECK)
+                return True
         is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
         place = labels.REPOSITORY.get(self._labels, "") if is_scheduled else ""
         key = repository_key(place) if place else op.repository

@@ -420,6 +420,21 @@ def test_a_blocked_failover_is_named_before_the_older_backup():
     assert "still takes over" not in problems(world)
 
 
+@pytest.mark.parametrize("kind", [Kind.VERIFY, Kind.RESTORE])
+def test_a_new_leader_takes_no_node_for_an_older_release_before_it_has_connected(kind, monkeypatch):
+    world = backed_up()
+    backup = BackupSpec(repository="/b", service_id="web", sources={"data": "data"})
+    target = "n1" if kind is Kind.RESTORE else ""
+    op = VolumeOperation(kind=kind, target=target, names=("data",), request_id="r", backup=backup)
+    with monkeypatch.context() as patch:
+        patch.setattr(world, "format_of", lambda _: 0)
+        world.ok(operations.write(replace(world.group(), requested=op)))
+        world.rest()
+        assert (world.group().requested, world.group().result(kind)) == (op, None)
+    world.rest()
+    assert not world.group().result(kind).failures
+
+
 def test_each_backup_is_verified_on_another_node_and_a_failure_stays_visible():
     world = backed_up(backup_verify="true")
     assert (world.group().verified_id, world.group().result(Kind.VERIFY).target) == ("1", "n2")
