@@ -20,6 +20,8 @@ from swarmlet.state.store import StoreView
 #: A scheduled backup is overdue after this time, or when the next one is due too.
 BACKUP_GRACE: Final = 3600 * SECOND
 
+_NO_ROOM: Final = "no other node has room for the tasks, or their host ports free"
+
 #: The largest difference between the clocks of two leaders that does not count as a wrong clock.
 _MAX_AHEAD: Final = 900 * SECOND
 
@@ -306,7 +308,8 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
 
 
 def _cannot_take_over(view: StoreView, copy: VolumeCopy, reason: str) -> Problem:
-    return Problem(f"the copy on {node_name(view, copy.node_id)} would not take over: {reason}")
+    verb = "be enough" if reason == _NO_ROOM else "take over"  # preemption may make room
+    return Problem(f"the copy on {node_name(view, copy.node_id)} would not {verb}: {reason}")
 
 
 def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
@@ -323,7 +326,7 @@ def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
     ):
         if not settings.has_partners(view, group, node.id):
             return "the failover waits for a node that meets the affinities of the service"
-        return "no other node has room for the tasks, or their host ports free"
+        return _NO_ROOM
     return needs_decision(view, group, copy, group.lost_at) if group.lost_at else ""
 
 

@@ -27,7 +27,7 @@ from swarmlet.state import formats
 from swarmlet.state.commands import DeleteSecret
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import a_secret, result_of
+from tests.fakes.world import a_node, a_secret, a_service, result_of
 from tests.unit.control.volumes.test_volumes import deployed, move, notes, places
 
 COPIES = {"volumes_copies": "2"}
@@ -418,6 +418,18 @@ def test_a_blocked_failover_is_named_before_the_older_backup():
     )
     world.node_state("n2", NodeState.DOWN)
     assert "still takes over" not in problems(world)
+
+
+def test_a_copy_without_room_for_the_tasks_is_not_said_to_stay_unused():
+    world, service = VolumeWorld(), with_volumes("web", "data", **COPIES)
+    resources = a_service(cpus=4).spec.task_template.resources
+    template = replace(service.spec.task_template, resources=resources)
+    world.nodes(a_node("n1", cpus=4), a_node("n2", cpus=2), a_node("n3", cpus=2))
+    world.service(replace(service, spec=replace(service.spec, task_template=template)))
+    world.rest()
+    assert "the copy on host-n2 would not be enough: no other node has room" in problems(world)
+    lose(world)
+    assert world.group().primary == "n2"
 
 
 @pytest.mark.parametrize("kind", [Kind.VERIFY, Kind.RESTORE])
