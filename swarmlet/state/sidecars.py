@@ -137,7 +137,7 @@ def with_group(view: StoreView, task: Task) -> Task:
 def _planned_member(main: Task, sidecar: Service) -> GroupMember:
     spec, volumes = sidecar.spec, list[str]()
     if main.slot and not volume_labels.is_opted_out(spec.labels):
-        volumes = slot_volumes(spec.task_template, sidecar.id, spec.name, main.slot)
+        volumes = list(slot_volumes(spec.task_template, sidecar.id, spec.name, main.slot))
     return GroupMember(
         service_id=sidecar.id,
         name=spec.name,

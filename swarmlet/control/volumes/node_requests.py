@@ -8,7 +8,7 @@ from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
-from swarmlet.model.volumes.records import BackupSpec, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import BackupSpec, VolumeGroup, VolumeOperation, slot_volumes
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
@@ -118,7 +118,8 @@ def _backup_request(
 def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:
     """The labels for a restored volume. Backups lack them, so they come from a service's mount."""
     for service in services_of(view, group):
-        for mount in service.spec.task_template.container.mounts:
-            if mount.source == name and mount.volume_options:
-                return mount.volume_options.labels
+        spec, slot = service.spec, dict(group.owners).get(service.id, 0)
+        mount = slot_volumes(spec.task_template, service.id, spec.name, slot).get(name)
+        if mount and mount.volume_options:
+            return mount.volume_options.labels
     return {}

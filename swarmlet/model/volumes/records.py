@@ -8,7 +8,7 @@ import msgspec
 
 from swarmlet.model.objects import Task
 from swarmlet.model.problems import ClusterProblem
-from swarmlet.model.specs import TaskSpec
+from swarmlet.model.specs import Mount, TaskSpec
 from swarmlet.model.volumes.labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Instant
@@ -233,15 +233,15 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
         return next((result for result in self.results if result.kind is kind), None)
 
 
-def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, number: int) -> list[str]:
-    """The names of a slot's local volumes. Names that depend on node or task are omitted."""
-    values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(number)}
-    names = {
-        re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], mount.source)
+def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, slot: int) -> dict[str, Mount]:
+    """A slot's local volumes by name, in order. Names that depend on node or task are omitted."""
+    values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(slot)}
+    mounts = {
+        re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], mount.source): mount
         for mount in spec.container.mounts
         if is_local_volume(mount)
     }
-    return sorted(name for name in names if re.fullmatch(VOLUME_NAME, name))
+    return {name: mounts[name] for name in sorted(mounts) if re.fullmatch(VOLUME_NAME, name)}
 
 
 def task_volumes(task: Task) -> list[str]:

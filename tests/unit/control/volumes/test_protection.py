@@ -5,12 +5,12 @@ from msgspec.structs import replace
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import grouping, operations, protection, user_requests
 from swarmlet.control.volumes import notes as volume_notes
-from swarmlet.control.volumes.node_requests import secret_of
+from swarmlet.control.volumes.node_requests import requests, secret_of
 from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.leader import VOLUME_AT_RISK, volume_metrics
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
+from swarmlet.model.specs import Availability, Mount, RestartPolicy, UpdateConfig, VolumeOptions
 from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
@@ -418,6 +418,20 @@ def test_a_blocked_failover_is_named_before_the_older_backup():
     )
     world.node_state("n2", NodeState.DOWN)
     assert "still takes over" not in problems(world)
+
+
+@pytest.mark.parametrize("source", ["data1", "data{{.Task.Slot}}"])
+def test_a_restored_volume_gets_the_labels_of_its_mount(source):
+    """``stack rm --volumes`` finds a stack's volumes by their label."""
+    world, service = VolumeWorld(), with_volumes("web", source, **COPIES)
+    options, template = VolumeOptions(labels={"of": "shop"}), service.spec.task_template
+    mounts = (Mount(type="volume", source=source, target="/d", volume_options=options),)
+    template = replace(template, container_spec=replace(template.container, mounts=mounts))
+    world.service(replace(service, spec=replace(service.spec, task_template=template)))
+    world.rest()
+    op = VolumeOperation(kind=Kind.RESTORE, target="n2", names=("data1",), phase=Phase.INSTALL)
+    ((_, install),) = requests(world.store, world.group("data1"), op, {})
+    assert install.labels == {"data1": {"of": "shop"}}
 
 
 def test_a_copy_without_room_for_the_tasks_is_not_said_to_stay_unused():
