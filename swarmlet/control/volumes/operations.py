@@ -290,7 +290,7 @@ def _promote(
         empty=False,
         idle_since=0,
         lost_at=Instant(0),
-        restored_as=op.snapshot if op.kind is Kind.RESTORE else group.restored_as,
+        restored_as=op.attempt if op.kind is Kind.RESTORE else group.restored_as,
         results=tuple(r for r in group.results if r.kind in kept),
     )
     command = write(_record(group, op, message, now), message, warning=op.kind is Kind.FAILOVER)

@@ -174,7 +174,7 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     requested: VolumeOperation | None = None
     operation: VolumeOperation | None = None
     copies: tuple[VolumeCopy, ...] = ()
-    #: The snapshot of the last restore. Older copies are refreshed at once.
+    #: The attempt that installed the last restore. Older copies are refreshed at once.
     restored_as: int = 0
     stale: tuple[StaleData, ...] = ()
     results: tuple[OperationResult, ...] = ()

@@ -4,7 +4,13 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import operations, protection
 from swarmlet.model.objects import NodeState
-from swarmlet.model.volumes.records import BackupRecord, BackupSpec, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import (
+    BackupRecord,
+    BackupSpec,
+    VolumeCopy,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import VolumeReply
@@ -30,6 +36,21 @@ def losses(group, node_id, *down):
 def test_a_copy_from_before_the_last_restore_does_not_take_over_automatically():
     store, restored = VolumeWorld().store, replace(GROUP, restored_as=COPY.snapshot + 1)
     assert protection.needs_decision(store, GROUP, COPY, START) == ""
+    assert "before the last restore" in protection.needs_decision(store, restored, COPY, START)
+
+
+def test_a_copy_made_while_a_restore_fetched_its_backup_does_not_take_over_automatically():
+    store, fetched, installed = VolumeWorld().store, COPY.snapshot - 1, COPY.snapshot + 1
+    restore = VolumeOperation(
+        kind=Kind.RESTORE,
+        phase=Phase.INSTALL,
+        target="n1",
+        names=NAMES,
+        snapshot=fetched,
+        attempt=installed,
+    )
+    group = replace(GROUP, copies=(COPY,), operation=restore)
+    (restored,) = operations.conclude(store, group, restore, VolumeReply(), START).groups
     assert "before the last restore" in protection.needs_decision(store, restored, COPY, START)
 
 
