@@ -246,30 +246,28 @@ class Engine:
             )
         )
 
-    async def execute(
-        self, container: str, command: Sequence[str], seconds: float, lock: trio.Lock | None = None
-    ) -> tuple[int | None, str]:
-        """Run a command in a container, and hold ``lock`` until it has started.
+    async def execute(self, container: str, command: Sequence[str]) -> str:
+        """Start a detached command in a container, and return its exec ID."""
+        exec_id = await self.create_exec(container, command, attach=False)
+        await self.http.call(EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": True}))
+        return exec_id
 
-        Returns its exit code (None if it still runs after ``seconds``) and the end of its output.
-        """
-        async with contextlib.AsyncExitStack() as stack:
-            async with lock or trio.Lock():
-                exec_id = await self.create_exec(container, command)
-                chunks = await stack.enter_async_context(self.start_attached(exec_id))
-                with trio.move_on_after(READ_TIMEOUT):  # Docker answers before it starts a process
-                    while (state := await self.inspect_exec(exec_id))["ExitCode"] is None:
-                        if state["Pid"]:
-                            break
-                        await trio.sleep(_EXEC_POLL[0])
+    async def capture(
+        self, container: str, command: Sequence[str], seconds: float
+    ) -> tuple[int | None, str]:
+        """Run a command; return its exit code (None after ``seconds``) and its output's end."""
+        exec_id = await self.create_exec(container, command)
+        async with self.start_attached(exec_id) as chunks:
             with trio.move_on_after(seconds):
                 output = await read_output(chunks, slice(-_LAST_BYTES, None))
                 return await self.wait_exit_code(exec_id, seconds), output
         return None, ""
 
-    async def create_exec(self, container: str, command: Sequence[str]) -> str:
-        """Create an exec in a container, with its output captured, and return its ID."""
-        body = {"Cmd": list(command), "AttachStdout": True, "AttachStderr": True}
+    async def create_exec(
+        self, container: str, command: Sequence[str], *, attach: bool = True
+    ) -> str:
+        """Create an exec in a container, and return its ID. ``attach`` captures its output."""
+        body = {"Cmd": list(command), "AttachStdout": attach, "AttachStderr": attach}
         with self.own_events.creating_exec(container, command):
             response = await self.http.call(
                 EngineRequest("POST", f"/containers/{container}/exec", body=body)

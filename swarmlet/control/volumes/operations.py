@@ -146,7 +146,7 @@ def conclude(
             group = replace(group, refuted_id=op.backup.backup_id)
         reason = tried + reply.error
         if reply.output and not op.request_id and view.format >= formats.V0_4:
-            reason += f"; swarmlet volume {op.kind} {group.id} shows its output"
+            reason += f"; swarmlet volume verify {group.id} shows its output"
         return fail(view, group, op, reason, now, reply.output if op.request_id else "")
     if op.phase is Phase.INSTALL:
         return _promote(view, group, op, reply, now)

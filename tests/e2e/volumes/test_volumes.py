@@ -36,6 +36,13 @@ def try_the_backup_beside_production(db):
     db.cli("volume", "rm", "--yes", "beside")
 
 
+def leave_a_background_process(db):
+    """It prints after the two seconds for which Docker keeps a command's output open."""
+    db.cli("volume", "backup", "app_data", "--command", "(sleep 3; echo late; : >/tmp/late) &")
+    has_ended = ("m1", "exec", "app_db", "sh", "-c", "test -e /tmp/late")
+    eventually(lambda: not db.cluster.swarmlet(*has_ended, check=False).returncode, "it goes on")
+
+
 @pytest.mark.timeout(900)
 def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
     cluster = db.cluster
@@ -55,6 +62,7 @@ def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
         before = db.acknowledged()
         db.cli("volume", "backup", "--command", "pg_dump -f $PGDATA/dump.sql", "app_data")
     try_the_backup_beside_production(db)
+    leave_a_background_process(db)
     db.run("psql", "-c", "drop table t")
     assert "set aside as volume app_data-aside-" in db.cli("volume", "restore", "-y", "app_data")
     db.wait_on("w1")

@@ -233,21 +233,15 @@ async def test_the_digest_of_an_image_that_a_user_tagged_is_not_offered_for_remo
     assert await engine.untagged_digests() == pulled
 
 
-async def test_a_command_holds_the_lock_until_it_starts_and_returns_the_end_of_its_output():
-    engine, lock, held = Engine("/nowhere"), trio.Lock(), []
-    states = iter([(0, None), (7, None), (7, 3)])
+async def test_a_captured_command_returns_its_exit_code_and_the_end_of_its_output():
+    engine = Engine("/nowhere")
     stream = b"".join(frame_line(LogLine(2, text)) for text in (b"x" * 9000, b"the end"))
-
-    async def inspect_exec(_ident):
-        held.append(lock.locked())
-        pid, code = next(states)
-        return {"Pid": pid, "ExitCode": code, "Running": code is None}
 
     async def chunks():
         for start in range(0, len(stream), 5):
             yield stream[start : start + 5]
 
-    engine.create_exec, engine.inspect_exec = AsyncMock(), inspect_exec
+    engine.create_exec = AsyncMock()
+    engine.inspect_exec = AsyncMock(return_value={"ExitCode": 3, "Running": False})
     engine.start_attached = lambda _ident: aclosing(chunks())
-    assert await engine.execute("c", ["dump"], 60, lock) == (3, "the end".rjust(500, "x"))
-    assert held == [True, True, False]
+    assert await engine.capture("c", ["check"], 60) == (3, "the end".rjust(500, "x"))

@@ -73,12 +73,15 @@ class VolumeBackups:
     async def _run_command(self, request: BackUpVolumes) -> None:
         if not (request.backup.command and request.container):
             return
-        argv = ("sh", "-c", request.backup.command)
-        lock = self._pauser.between_pauses()  # the engine cannot enter a frozen container
-        status, output = await self._engine.execute(request.container, argv, COMMAND_TIMEOUT, lock)
+        async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
+            # Detached: an engine closes captured output, and so ends background processes.
+            argv = ("sh", "-c", request.backup.command)
+            ident = await self._engine.execute(request.container, argv)
+        status = await self._engine.wait_exit_code(ident, COMMAND_TIMEOUT)
         if status != 0:
             end = f"ended with status {status}" if status else "did not end within an hour"
-            raise FailedPrecondition(f"the command before the backup {end}", why=output)
+            way = "to see its output, run it with swarmlet exec"
+            raise FailedPrecondition(f"the command before the backup {end}; {way}")
 
     # --- tar --------------------------------------------------------------------------------------
 

@@ -109,7 +109,7 @@ class VerificationRunner:
         while True:
             status, output, outcome = None, "", f"did not end within {run_limit:g} s"
             try:
-                status, output = await self._engine.execute(container_id, argv, run_limit)
+                status, output = await self._engine.capture(container_id, argv, run_limit)
             except (EngineError, NotFound) as exc:
                 outcome = f"could not be run: {exc.message}"
             if status == 0:

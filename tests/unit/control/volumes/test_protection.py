@@ -530,12 +530,12 @@ def test_a_manual_backup_does_not_displace_the_days_earlier_one(keep, schedule, 
 @pytest.mark.parametrize("request_id", ["", "r"])
 def test_a_commands_output_is_stored_only_for_a_request_and_is_in_no_message(request_id):
     world = backed_up()
-    op = VolumeOperation(kind=Kind.BACKUP, target="n1", names=("data",), request_id=request_id)
+    op = VolumeOperation(kind=Kind.VERIFY, target="n1", names=("data",), request_id=request_id)
     reply = VolumeReply(error="it ended with status 1", output="rows")
     world.ok(command := operations.conclude(world.store, world.group(), op, reply, world.now))
-    assert world.group().result(Kind.BACKUP).output == ("rows" if request_id else "")
+    assert world.group().result(Kind.VERIFY).output == ("rows" if request_id else "")
     assert "rows" not in command.event + problems(world)
-    assert ("swarmlet volume backup data shows its output" in problems(world)) == (not request_id)
+    assert ("swarmlet volume verify data shows its output" in problems(world)) == (not request_id)
 
 
 def test_a_scheduled_verification_does_not_clear_a_failed_manual_one():

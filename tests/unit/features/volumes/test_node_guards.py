@@ -50,9 +50,11 @@ class ContainerEngine(FolderEngine):
     async def remove(self, container_id):
         self.users = [user for user in self.users if user["Id"] != container_id]
 
-    async def execute(self, _container, _argv, _seconds, lock):
-        async with lock:
-            return self.exit_code, "dump: not found"
+    async def execute(self, _container, _argv):
+        return "command"
+
+    async def wait_exit_code(self, _command, _timeout):
+        return self.exit_code
 
     def mount(self, state, *, is_task, writable=True):
         labels = {TASK_LABEL: "t1"} if is_task else {}
@@ -369,7 +371,7 @@ async def test_a_fencing_token_is_on_disk_before_its_work_can_fail(node):
 async def test_removing_a_volume_cancels_its_running_backup(node, is_background):
     has_started = trio.Event()
 
-    async def never_ends(*_):
+    async def never_ends(_command, _timeout):
         has_started.set()
         await trio.sleep_forever()
 
@@ -379,7 +381,7 @@ async def test_removing_a_volume_cancels_its_running_backup(node, is_background)
         with pytest.raises(FailedPrecondition, match="a later attempt"):
             await node.handle(rpc.BackUpVolumes, backup=backup, **fields)
 
-    node.engine.execute = never_ends
+    node.engine.wait_exit_code = never_ends
     async with trio.open_nursery() as nursery:
         nursery.start_soon(back_up)
         await has_started.wait()
@@ -427,9 +429,8 @@ async def test_retention_deletes_an_expired_backup_but_no_snapshot_of_another_pr
 
 async def test_no_backup_is_made_if_its_command_fails(node):
     node.engine.exit_code = 1
-    with pytest.raises(FailedPrecondition, match=r"ended with status 1$") as failure:
+    with pytest.raises(FailedPrecondition, match="ended with status 1"):
         await node.back_up("c", command="dump")
-    assert failure.value.why == "dump: not found"
     assert not node.archive.exists()
 
 
