@@ -50,6 +50,7 @@ class SwarmletError(Exception):
     describes the state that a command left behind when it failed half-way.
     """
 
+    why: str = ""
     outcome: str = ""
     code: ClassVar[str] = "internal"
     http_status: ClassVar[int] = 500
@@ -58,7 +59,7 @@ class SwarmletError(Exception):
     def __init__(self, message: str, *, why: str = "", advice: str = "") -> None:
         super().__init__(message)
         self.message = message
-        self.why = why
+        self.why = why or self.why
         self.advice = advice
 
 

@@ -86,9 +86,9 @@ class CertificatesUnreadable(NotAllowed):
     def __init__(self, certs: Path, why: str) -> None:
         super().__init__(
             f"ca.pem, cert.pem and key.pem in {certs} cannot be read",
+            why=why,
             advice="set their folder with --certs; swarmlet client create creates these files",
         )
-        self.why = why
 
 
 class DaemonUnreachable(Unavailable):
@@ -97,10 +97,8 @@ class DaemonUnreachable(Unavailable):
     code = "daemon-unreachable"
 
     def __init__(self, address: DaemonAddress, why: str) -> None:
-        super().__init__(
-            f"cannot reach the swarmlet daemon on {address}", advice=_connection_hint(address)
-        )
-        self.why = why
+        message = f"cannot reach the swarmlet daemon on {address}"
+        super().__init__(message, why=why, advice=_connection_hint(address))
 
 
 class DaemonTimeout(DaemonUnreachable):

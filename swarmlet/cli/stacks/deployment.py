@@ -152,7 +152,7 @@ class RecordedDeployment:
             if self.atomic and may_go_on and isinstance(error, DidNotConverge):
                 _extend(error, "the release goes on, and the cluster takes all back if it fails")
                 raise
-            reason = filter(None, (error.message, getattr(error, "why", "")))
+            reason = filter(None, (error.message, error.why))
             self._report("failed", rewrite_docker_message(": ".join(reason)))
             if self.atomic and record.get("State") == "failed" and isinstance(error, RemoteError):
                 # The cluster was first: its rollback removed a service, or refused a write.

@@ -42,7 +42,7 @@ def main() -> None:
             try:
                 _reply(result=_OPERATIONS[request["operation"]](**request["arguments"]))
             except SwarmletError as error:
-                _reply(error=error.message, why=getattr(error, "why", ""), advice=error.advice)
+                _reply(error=error.message, why=error.why, advice=error.advice)
             except OSError as exc:
                 _reply(error=str(exc), advice="correct that, then repeat the command")
     finally:
