@@ -120,10 +120,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         yield protection.unavailable_note(view, group) or place
     yield from progress(view, group)
     yield from _waiting_lines(view, group)
-    for copy in protection.complete_copies(group):
-        node = node_name(view, copy.node_id)
-        state = " (down)" if is_lost(view, copy.node_id) else ""
-        yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"
+    yield from _copy_lines(view, group)
     done = (result for result in group.results if result.message and not result.failures)
     yield from (f"{result.message} ({format_time(result.at)})" for result in done)
     yield from map(str, protection.problems(view, group))
@@ -190,3 +187,10 @@ def _waiting_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     ending = next((task for task in tasks if not task.is_active), None)
     if ending and any(task.is_active and task.status.state is TaskState.READY for task in tasks):
         yield f"new tasks start when {ending.name} has stopped"
+
+
+def _copy_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
+    for copy in protection.complete_copies(group):
+        node = node_name(view, copy.node_id)
+        state = " (down)" if is_lost(view, copy.node_id) else ""
+        yield f"copy on node {node}{state} with the data of {format_time(copy.data_at)}"

@@ -316,10 +316,12 @@ class _Planner:
         if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
             event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
+        if view.node(op.target) is None:
+            return write(replace(group, operation=None))
         is_waiting, is_restored = op.failed and not op.attempt, self._is_requested(Kind.RESTORE)
-        is_needless = is_waiting and (self._has_primary() or is_restored or self._failover())
-        is_over = is_needless or view.node(op.target) is None
-        return write(replace(group, operation=None)) if is_over else None
+        if is_waiting and (self._has_primary() or is_restored or self._failover()):
+            return write(replace(group, operation=None))
+        return None
 
     # --- the next operation ---------------------------------------------------------------------
 

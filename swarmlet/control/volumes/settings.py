@@ -210,6 +210,13 @@ def choose_target(
     return nodes[0].id if is_copy and nodes else ""
 
 
+def verifying_service(view: StoreView, group: VolumeGroup) -> Service | None:
+    """The service to start on a backup to verify it, preferably one with verify labels."""
+    asking = {labels.VERIFY.name, labels.VERIFY_COMMAND.name, labels.REPOSITORY.name}
+    services = services_of(view, group)
+    return max(services, key=lambda s: len(asking & s.spec.labels.keys()), default=None)
+
+
 def choose_verifier(
     view: StoreView, group: VolumeGroup, service: Service, is_capable: Callable[[str], bool]
 ) -> str:
@@ -236,9 +243,7 @@ def choose_verifier(
 
 def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> BackupSpec:
     """The backup spec with the service and command that verify it. Raises InvalidInput."""
-    asking = {labels.VERIFY.name, labels.VERIFY_COMMAND.name, labels.REPOSITORY.name}
-    services = services_of(view, group)  # the one with the most of these labels is started
-    service = max(services, key=lambda s: len(asking & s.spec.labels.keys()), default=None)
+    service = verifying_service(view, group)
     if service is None:
         raise InvalidInput(
             f"no service with settings for volumes mounts {group.title}",
@@ -272,7 +277,11 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     services = sorted(
         services_of(view, group), key=lambda s: s.spec.labels.get(labels.COMMAND.name) != command
     )
-    keep = labels.KEEP.get({} if labels.REPOSITORY.name in overrides else settings, Retention())
+    keep = (
+        Retention()
+        if labels.REPOSITORY.name in overrides
+        else labels.KEEP.get(settings, Retention())
+    )
     is_number = keep == Retention(last=keep.last)
     return BackupSpec(
         repository=repository,

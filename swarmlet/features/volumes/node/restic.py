@@ -283,12 +283,15 @@ def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
 
 
 def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
-    times = re.fullmatch(r"(\d+)-(\d+)", "".join(snapshot.values("read")))
-    read = (int(times[1]), int(times[2])) if times else None
-    date = parse_instant(snapshot.time)
+    date, read = parse_instant(snapshot.time), _read_times(snapshot)
     if made := re.fullmatch(r"\d{1,19}", "".join(snapshot.values("made"))):
         return Backup(snapshot.id, Instant(int(made[0])), names, read, postdated_to=date)
     return Backup(snapshot.id, date, names, read)
+
+
+def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:
+    match = re.fullmatch(r"(\d+)-(\d+)", "".join(snapshot.values("read")))
+    return (int(match[1]), int(match[2])) if match else None
 
 
 def _set_attributes(path: Path, file: _File) -> None:

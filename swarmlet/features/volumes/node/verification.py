@@ -10,7 +10,7 @@ from swarmlet.agent.tasks.executor import ImagePuller, TemplateContextProvider
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.convert import HealthCheck
+from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.model.runtimes import RUNTIME
@@ -114,12 +114,7 @@ class VerificationRunner:
                 outcome = f"could not be run: {exc.message}"
             if status == 0:
                 return
-            container = convert.parse_container(await self._engine.inspect(container_id))
-            if not container.running:
-                cause = ", out of memory" if container.oom_killed else ""
-                raise FailedPrecondition(
-                    f"the service ended on it with status {container.exit_code}{cause}"
-                )
+            _require_running(convert.parse_container(await self._engine.inspect(container_id)))
             if trio.current_time() >= deadline:
                 outcome = f"ended with status {status}" if status else outcome
                 raise FailedPrecondition(f"{description} {outcome}", why=output)
@@ -129,3 +124,11 @@ class VerificationRunner:
 def _start_time(check: HealthCheck) -> float:
     """Seconds until an engine would mark a starting container as unhealthy."""
     return max((check.start_period + check.retries * check.interval) / SECOND, START_TIME)
+
+
+def _require_running(container: Container) -> None:
+    if not container.running:
+        cause = ", out of memory" if container.oom_killed else ""
+        raise FailedPrecondition(
+            f"the service ended on it with status {container.exit_code}{cause}"
+        )
