@@ -46,10 +46,22 @@ class ContainerEvent(NamedTuple):
 #: Seconds between polls for the exit code of a command in a container: first, and at most.
 _EXEC_POLL: Final = (0.02, 1.0)
 
-_LAST_BYTES: Final = 500  # kept of a command's output
+
+async def run_attached(
+    engine: "Engine", exec_id: str, seconds: float, kept: slice
+) -> tuple[int | None, str]:
+    """Start an exec; return its exit code and the ``kept`` bytes of its output.
+
+    The exit code is None if the command still runs after ``seconds``.
+    """
+    async with engine.start_attached(exec_id) as chunks:
+        with trio.move_on_after(seconds):
+            output = await _read_output(chunks, kept)
+            return await engine.wait_exit_code(exec_id, seconds), output
+    return None, ""
 
 
-async def read_output(chunks: AsyncIterator[bytes], kept: slice) -> str:
+async def _read_output(chunks: AsyncIterator[bytes], kept: slice) -> str:
     """Read a multiplexed stream to its end, and return the ``kept`` bytes of its text."""
     frames, output, head = b"", b"", FRAME_HEADER.size
     async for chunk in chunks:
@@ -251,17 +263,6 @@ class Engine:
         exec_id = await self.create_exec(container, command, attach=False)
         await self.http.call(EngineRequest("POST", f"/exec/{exec_id}/start", body={"Detach": True}))
         return exec_id
-
-    async def capture(
-        self, container: str, command: Sequence[str], seconds: float
-    ) -> tuple[int | None, str]:
-        """Run a command; return its exit code (None after ``seconds``) and its output's end."""
-        exec_id = await self.create_exec(container, command)
-        async with self.start_attached(exec_id) as chunks:
-            with trio.move_on_after(seconds):
-                output = await read_output(chunks, slice(-_LAST_BYTES, None))
-                return await self.wait_exit_code(exec_id, seconds), output
-        return None, ""
 
     async def create_exec(
         self, container: str, command: Sequence[str], *, attach: bool = True

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.healthcheck import ContainerHealth, WasPaused, health_after_check
 from swarmlet.agent.tasks.store import TaskHandle
-from swarmlet.engine.client import Engine, read_output
+from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core.convert import NO_EXIT, Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.runtime.clock import SECOND, Nanos, Seconds, WallClock
@@ -148,17 +148,13 @@ async def run_check(
         return NO_EXIT, None, None if has_ended else running
     try:
         exec_id = await engine.create_exec(container, command)
-        async with engine.start_attached(exec_id) as chunks:
-            with trio.move_on_after(seconds):
-                output = await read_output(chunks, slice(_KEPT_BYTES))
-                if (code := await engine.wait_exit_code(exec_id, seconds)) is not None:
-                    return code, output, None
+        code, output = await run_attached(engine, exec_id, seconds, slice(_KEPT_BYTES))
     except EngineError as exc:
         if exc.status == _CONFLICT:
             raise
         # A check that cannot start has failed (moby, daemon/health.go).
         return NO_EXIT, exc.message, None
-    return NO_EXIT, None, exec_id
+    return (NO_EXIT, None, exec_id) if code is None else (code, output, None)
 
 
 class _CheckedContainer:

@@ -316,9 +316,8 @@ def fail(
     where = "to" if op.kind in {Kind.MOVE, Kind.COPY, Kind.FAILOVER} else "on"
     node = f" {where} node {node_name(view, op.target)}" if op.target else ""
     message = f"{op.kind}{node} failed: {reason}"
-    group = _record(group, op, message, now, failures=1 + (last.failures if last else 0))
-    *others, result = group.results
-    group = replace(group, results=(*others, replace(result, output=output)))
+    failures = 1 + (last.failures if last else 0)
+    group = _record(group, op, message, now, failures=failures, output=output)
     if op.phase is Phase.INSTALL:
         group = replace(group, operation=replace(op, attempt=0, failed=True))
     return write(group, "" if last and last.message == message else message, warning=True)
@@ -330,7 +329,13 @@ def skip_verification(group: VolumeGroup, op: VolumeOperation, now: Instant) -> 
 
 
 def _record(
-    group: VolumeGroup, op: VolumeOperation, message: str, now: Instant, failures: int = 0
+    group: VolumeGroup,
+    op: VolumeOperation,
+    message: str,
+    now: Instant,
+    *,
+    failures: int = 0,
+    output: str = "",
 ) -> VolumeGroup:
     """Store an operation's result and end it. A user's failed move stays queued for a retry."""
     result = OperationResult(
@@ -340,6 +345,7 @@ def _record(
         message=message,
         request_id=op.request_id,
         failures=failures,
+        output=output,
     )
     requested = group.requested
     is_retried = failures and op.kind is Kind.MOVE

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio
 from swarmlet.api.core.log_lines import LogLine, frame_line
-from swarmlet.engine.client import Engine
+from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core.networks import GATEWAY_MODE
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound, PreparationFailed
@@ -241,7 +241,6 @@ async def test_a_captured_command_returns_its_exit_code_and_the_end_of_its_outpu
         for start in range(0, len(stream), 5):
             yield stream[start : start + 5]
 
-    engine.create_exec = AsyncMock()
     engine.inspect_exec = AsyncMock(return_value={"ExitCode": 3, "Running": False})
     engine.start_attached = lambda _ident: aclosing(chunks())
-    assert await engine.capture("c", ["check"], 60) == (3, "the end".rjust(500, "x"))
+    assert await run_attached(engine, "e", 60, slice(-500, None)) == (3, "the end".rjust(500, "x"))

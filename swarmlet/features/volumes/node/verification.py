@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.tasks.executor import ImagePuller, TemplateContextProvider
 from swarmlet.agent.tasks.secrets import PayloadStore
-from swarmlet.engine.client import Engine
+from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
@@ -22,6 +22,9 @@ from swarmlet.runtime.clock import SECOND
 #: In seconds: the shortest start timeout, and the retry delay.
 START_TIME: Final = 60.0
 _RETRY: Final = 1.0
+
+#: The part of a failed command's output that the user gets.
+_LAST_BYTES: Final = slice(-500, None)
 
 
 def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
@@ -109,7 +112,8 @@ class VerificationRunner:
         while True:
             status, output, outcome = None, "", f"did not end within {run_limit:g} s"
             try:
-                status, output = await self._engine.capture(container_id, argv, run_limit)
+                exec_id = await self._engine.create_exec(container_id, argv)
+                status, output = await run_attached(self._engine, exec_id, run_limit, _LAST_BYTES)
             except (EngineError, NotFound) as exc:
                 outcome = f"could not be run: {exc.message}"
             if status == 0:
