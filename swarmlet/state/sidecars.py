@@ -47,7 +47,7 @@ def version_to_start(sidecar: Service) -> Service:
 
 
 def with_main_replicas(view: StoreView, sidecar: Service) -> ServiceSpec:
-    """A sidecar's spec with its main service's replica count, which Docker's client waits for."""
+    """A sidecar's spec with its main service's replicas: Docker's client waits for that many."""
     main = main_of(view, sidecar)
     if sidecar.spec.is_global or sidecar.spec.is_job:
         return sidecar.spec

@@ -105,7 +105,7 @@ def image_problems(view: StoreView, node: Node, lost: frozenset[str]) -> Iterato
 
 
 def port_problem(service: Service, hosts: Collection[HostListeners]) -> ClusterProblem | None:
-    """The problem of a published port that a program on a host also uses, unless overridden."""
+    """Report a published port that a program on a host also uses, unless a label allows it."""
     labels = service.spec.labels
     ports = () if OVERRIDE.name in labels else set(ingress_ports(service.ports))
     conflicts = find_conflicts(ports, hosts, addresses=publish_addresses(labels)) if ports else ()

@@ -17,7 +17,7 @@ from swarmlet.state.store import StoreView
 
 
 def growth(main: Task, task: Task) -> Task:
-    """A dummy task that reserves what a sidecar needs beyond its main task's share for it."""
+    """A task that asks only for what a sidecar needs beyond its group's reservation for it."""
     members = main.group.members if main.group else ()
     held = next((m.reservations for m in members if m.service_id == task.service_id), Resources())
     needed = task.spec.reservations
