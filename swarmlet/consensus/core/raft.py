@@ -411,7 +411,7 @@ class RaftCore(SyncObjAdapter):
         return [*jobs, *older_files]  # the segment just written is an older file by then
 
     def _reseal(self) -> list[Callable[[], None]]:
-        """Switch to a new key; return the job that re-encrypts old files, which must run alone."""
+        """Switch to a new key; return the job that re-encrypts old files. Snapshots wait for it."""
         self._resealing = self._new_key is not None and not self._snapshotting
         if self._new_key is None or self._snapshotting:
             return []
