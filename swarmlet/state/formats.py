@@ -51,8 +51,10 @@ V0_3: Final = 7
 #: additions to its spec, and gets a network of its stack in place of the ingress network.
 #: A client can have several certificates, and a deployer can be limited to deployments.
 V0_4: Final = 8
+#: The format of swarmlet 0.5.
+V0_5: Final = 9
 #: The newest format that this version reads.
-NEWEST: Final = V0_4
+NEWEST: Final = V0_5
 
 #: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
