@@ -13,6 +13,8 @@ states are in the store. Rules (docs/design/manager.md):
   last connection on.
 * When the timeouts become shorter, silence counts from the change.
 * When the detector itself was late (the leader was frozen), all deadlines move by as much.
+* While the leader is steadily slow, no node goes down, and none is suspect as soon as usual. It is
+  slow if its ticks keep coming late, or if the heartbeats of its own working node do.
 * If most other nodes are silent but answer probes, the leader is the unreachable one: no node that
   answers probes goes down. Nor does any while the leader has no link, or receives no heartbeats at
   all, not even from its own working node.
@@ -21,6 +23,7 @@ states are in the store. Rules (docs/design/manager.md):
 """
 
 import enum
+from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Final
 
@@ -40,6 +43,18 @@ MASS_SILENCE_GRACE: Final = 60.0
 
 #: A tick that is later than this many seconds means that the leader stalled, not the nodes.
 STALL_THRESHOLD: Final = 1.0
+
+#: The leader is slow if its ticks of the last SLOW_WINDOW seconds were late by more than SLOW_DELAY
+#: together. One tick counts for at most TICK, so that a single stall is no slowness.
+SLOW_WINDOW: Final = 5.0
+SLOW_DELAY: Final = 1.0
+
+#: Silence after which even a slow leader calls a node suspect, so that clients avoid a dead one.
+SLOW_SUSPECT_AFTER: Final = 10.0
+
+#: For how long the silence of the leader's own working node is put down to slowness. Afterwards
+#: its agent has some other fault, which must not end all failure detection.
+OWN_SILENCE_LIMIT: Final = 60.0
 
 #: Longest time between two ticks, so that a freeze is noticed.
 TICK: Final = 0.5
@@ -131,6 +146,11 @@ class FailureDetector:
         #: When there was last no mass silence, and until when one lasts unless more nodes return.
         self._majority_heard_at = started_at
         self._recovers_until = float("-inf")
+        #: The times of the recent ticks that were late, each with its delay.
+        self._late_ticks: deque[tuple[float, float]] = deque()
+        self._own_heartbeat_at = started_at
+        #: When the leader last found itself slow.
+        self._slow_at = float("-inf")
 
     def configure(self, settings: LivenessTimeouts, now: float) -> None:
         """Change the timeouts. If they shrink, silence counts from now."""
@@ -143,6 +163,8 @@ class FailureDetector:
     def on_heartbeat(self, node_id: str, now: float) -> None:
         """Record a heartbeat, which clears any suspicion of the node."""
         record = self._record(node_id, now)
+        if node_id == self._own_id:
+            self._own_heartbeat_at = now
         if self._awaited_nodes and node_id in self._awaited_nodes:
             self._awaited_nodes.remove(node_id)
             self._last_arrival = max(self._last_arrival, now)
@@ -196,6 +218,8 @@ class FailureDetector:
         ``has_link``: the leader's own network interface has a link.
         """
         self._compensate_for_stall(now)
+        if self._are_ticks_late(now) or self._is_own_heartbeat_late(now):
+            self._slow_at = now
         if self._awaited_nodes is None:
             self._awaited_nodes = {node_id for node_id in nodes if not self.has_seen(node_id)}
         for removed_id in self._records.keys() - nodes.keys():
@@ -309,11 +333,35 @@ class FailureDetector:
             for record in self._records.values():
                 record.heard_at = min(now, record.heard_at + late)
 
+    def _are_ticks_late(self, now: float) -> bool:
+        """Record the delay of this tick, and return whether the recent ones add up to slowness."""
+        if now > self._expected:
+            self._late_ticks.append((now, min(now - self._expected, TICK)))
+        while self._late_ticks and self._late_ticks[0][0] < now - SLOW_WINDOW:
+            self._late_ticks.popleft()
+        return sum(delay for _, delay in self._late_ticks) > SLOW_DELAY
+
+    def _is_own_heartbeat_late(self, now: float) -> bool:
+        """Whether the leader's own node works, and yet its heartbeats do not arrive in time.
+
+        A node whose engine is lost has no session and fails its probe, so it still goes down.
+        """
+        record = self._records.get(self._own_id)
+        if record is None or now - self._own_heartbeat_at > OWN_SILENCE_LIMIT:
+            return False
+        is_working = record.session is SessionState.CONNECTED or _is_reachable_by_peer(record, now)
+        return is_working and now >= record.heard_at + self.settings.suspect_after
+
     def _evaluate(self, record: _NodeLiveness, now: float) -> tuple[NodeState, float]:
         """The state of a node by the length of its silence, and when that state ends."""
         if record.session is SessionState.GONE:
             return NodeState.DOWN, float("inf")
         suspect_at, down_at = self._deadlines(record, now)
+        # What a slow leader did not hear proves nothing, so silence counts from its recovery.
+        down_at = max(down_at, self._slow_at + self.settings.down_after)
+        if not record.silent:  # a suspect stays one, so that it is still probed
+            after_recovery = self._slow_at + self.settings.suspect_after
+            suspect_at = max(suspect_at, min(after_recovery, record.heard_at + SLOW_SUSPECT_AFTER))
         if now < suspect_at:
             return NodeState.READY, suspect_at
         if now < down_at:

@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.control.liveness import (
+    OWN_SILENCE_LIMIT,
     RESTART_GRACE,
     STALL_THRESHOLD,
     TICK,
@@ -461,3 +462,60 @@ def test_after_mass_silence_the_grace_period_lasts_while_nodes_return(per_tick, 
             states[transition.node_id] = transition.state
             times += [now] * (transition.state is DOWN)
     assert times == [down_at] * down
+
+
+def crawl(bench: Bench, seconds: float, *, late: float, heard: Collection[str] = ()) -> None:
+    """Let time pass while each tick comes ``late``, and only the nodes in ``heard`` get through."""
+    end = bench.now + seconds
+    while bench.now < end:
+        bench.now = bench._wake_at + late
+        for name in heard:
+            bench.detector.on_heartbeat(name, bench.now)
+        bench.tick()
+
+
+@pytest.mark.parametrize("heard", [(), ("me",)])
+@pytest.mark.parametrize("late", [0.4, 0.9, 1.5])
+def test_a_leader_whose_ticks_keep_coming_late_calls_no_node_down(late, heard):
+    bench = Bench("me", "w", me="me")
+    bench.live(seconds=2)
+    crawl(bench, 120, late=late, heard=heard)
+    assert DOWN not in {state for _, _, state in bench.history}
+
+
+def test_a_leader_whose_own_heartbeats_are_late_calls_no_node_down():
+    bench = Bench("me", "w", "x", me="me")
+    bench.live(seconds=2)
+    bench.live(dead=("me", "w"), seconds=30)
+    assert DOWN not in {state for _, _, state in bench.history}
+
+
+def test_a_slow_leader_keeps_clients_away_from_a_node_that_stays_silent():
+    bench = Bench("me", "w", me="me")
+    bench.live(seconds=2)
+    crawl(bench, 20, late=0.5, heard=["me"])
+    assert bench.states == {"me": READY, "w": SUSPECT}
+
+
+def test_a_dead_node_goes_down_once_the_leader_has_recovered():
+    bench = Bench("me", "w", me="me")
+    bench.live(seconds=2)
+    crawl(bench, 20, late=0.5, heard=["me"])
+    bench.live(dead=["w"], seconds=10)
+    assert bench.states == {"me": READY, "w": DOWN}
+
+
+def test_the_node_of_the_leader_goes_down_when_its_engine_is_lost():
+    bench = Bench("me", "w", me="me")
+    bench.live(seconds=2)
+    bench.detector.on_disconnect("me", bench.now)
+    bench.live(dead=["me"], seconds=4)
+    assert bench.states == {"me": DOWN, "w": READY}
+
+
+def test_an_own_agent_that_never_connects_again_does_not_end_failure_detection():
+    bench = Bench("me", "w", "x", me="me")
+    bench.live(seconds=2)
+    bench.detector.on_disconnect("me", bench.now)
+    bench.live("me", dead=["w"], seconds=OWN_SILENCE_LIMIT + 10)
+    assert bench.states["w"] is DOWN
