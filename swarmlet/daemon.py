@@ -1,7 +1,8 @@
 """``swarmlet daemon``: the composition root, the only module that builds the whole object graph.
 
 It connects settings → :class:`~swarmlet.node.node.LocalNode` (this machine in its cluster) → API
-server, on one trio event loop. SIGTERM ends the session and leaves every container running.
+server, on one trio event loop. SIGTERM ends the session and leaves every container running, unless
+the whole host shuts down.
 """
 
 import errno
@@ -9,7 +10,6 @@ import os
 import resource
 import signal
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Mapping
@@ -41,6 +41,7 @@ from swarmlet.model import daemon_ports
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.https.acme_settings import LETS_ENCRYPT, parse_directory
+from swarmlet.model.objects import HostShutdown
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
 from swarmlet.runtime import clock, garbage, lazy
@@ -54,11 +55,15 @@ else:
 
 log = structlog.get_logger()
 
-#: Timeout in seconds for the goodbye and the leadership transfer at shutdown.
-STOP_TIMEOUT: Final = 3.0
+#: Timeout in seconds for systemctl. A busy machine that shuts down answers slowly, and without an
+#: answer its tasks would be stopped without warning to their clients.
+SYSTEMCTL_TIMEOUT: Final = 15.0
 
-#: Timeout in seconds for systemctl, which can hang in a thread that STOP_TIMEOUT cannot cancel.
-SYSTEMCTL_TIMEOUT: Final = 1.0
+#: The systemd targets after which a machine comes back by itself.
+REBOOT_TARGETS: Final = frozenset({"reboot.target", "kexec.target", "soft-reboot.target"})
+
+#: Seconds by which the daemon extends systemd's stop timeout, again and again, while tasks stop.
+STOP_EXTENSION: Final = 60.0
 
 #: The limit of file descriptors that the daemon sets (the unit's LimitNOFILE).
 DESCRIPTORS: Final = 65_536
@@ -114,20 +119,31 @@ def raise_descriptors() -> int:
     return limit
 
 
-def host_is_stopping() -> bool:
-    """Whether systemd reports that the whole machine is shutting down."""
-    if not Path("/run/systemd/system").exists():
-        return False
-    with suppress(OSError, subprocess.TimeoutExpired):
-        result = subprocess.run(
-            ["/usr/bin/systemctl", "is-system-running"],
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=SYSTEMCTL_TIMEOUT,
-        )
-        return result.stdout.strip() == "stopping"
-    return False
+async def host_shutdown() -> HostShutdown | None:
+    """How the whole machine is shutting down, according to systemd; None if it is not."""
+    if not await trio.Path("/run/systemd/system").exists():
+        return None
+    command = ["/usr/bin/systemctl", "list-jobs", "--no-legend", "--full"]
+    with trio.move_on_after(SYSTEMCTL_TIMEOUT), suppress(OSError):
+        result = await trio.run_process(command, capture_stdout=True, check=False)
+        return shutdown_in_jobs(result.stdout.decode(errors="replace"))
+    return None
+
+
+def shutdown_in_jobs(jobs: str) -> HostShutdown | None:
+    """The shutdown that systemd's jobs are part of. A line has a job's ID, unit, type and state."""
+    rows = (line.split() for line in jobs.splitlines())
+    starting = {row[1] for row in rows if row[2:3] == ["start"]}
+    if starting & REBOOT_TARGETS:
+        return HostShutdown.REBOOT
+    return HostShutdown.POWER_OFF if "shutdown.target" in starting else None
+
+
+async def _extend_stop_timeout() -> NoReturn:
+    """Keep systemd from killing the daemon while tasks use their grace periods."""
+    while True:
+        notify(f"EXTEND_TIMEOUT_USEC={round(STOP_EXTENSION * 1e6)}")
+        await trio.sleep(STOP_EXTENSION / 6)
 
 
 def start_delay(failed: int) -> float:
@@ -221,9 +237,11 @@ async def run(config: DaemonConfig) -> None:
             log.info("ready", socket=config.socket)
             await _until_stopped()
             notify("STOPPING=1")
-            log.info("stopping")
-            with trio.move_on_after(STOP_TIMEOUT):
-                await node.stop(host_stops=await trio.to_thread.run_sync(host_is_stopping))
+            shutdown = await host_shutdown()
+            log.info("stopping", host=shutdown)
+            if shutdown is not None:
+                nursery.start_soon(_extend_stop_timeout)
+            await node.stop(shutdown)
             nursery.cancel_scope.cancel()
 
 

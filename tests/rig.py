@@ -16,6 +16,7 @@ from swarmlet.agent.tasks.worker import Worker
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.engine.core.networks import Endpoint
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.ids import new_id
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import ContainerSpec, PortConfig, ResourceRequirements, TaskSpec
@@ -64,6 +65,7 @@ class NoPlaces:
     def __init__(self) -> None:
         self.halted: frozenset[str] = frozenset()
         self.ever_halted: set[str] = set()
+        self.tables = ForwardingTables()
 
     async def prepare(self, task: Assignment) -> list[Endpoint]:
         assert not task.attachments

@@ -15,7 +15,7 @@ from swarmlet import __version__
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.errors import EngineUnavailable, IdentityInUse, OlderLeader, SwarmletError
 from swarmlet.model.defaults import HEARTBEAT
-from swarmlet.model.objects import NodeDescription, TaskState, TaskStatus
+from swarmlet.model.objects import HostShutdown, NodeDescription, TaskState, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
@@ -40,6 +40,7 @@ from swarmlet.rpc.core.messages import (
     RequestReport,
     SessionRefused,
     SessionSettings,
+    ShutdownNotice,
     StatusAck,
     StatusReport,
     TrafficReport,
@@ -233,6 +234,7 @@ class AgentSession:
         self._cluster_size = 0
         self._role = Role.WORKER
         self._leaving = False
+        self._shutdown: HostShutdown | None = None
         self._backoff_timer = trio.CancelScope()
         self._dial_timeout = DIAL_FIRST
         self._session_count = 0
@@ -294,6 +296,13 @@ class AgentSession:
         if report != self._requests:
             self._requests = report
             self._requests_changed.set()
+
+    async def announce_shutdown(self, shutdown: HostShutdown) -> None:
+        """Tell the leader that this host shuts down: now, and in each later session."""
+        self._shutdown = shutdown
+        if self._channel is not None:
+            with suppress(ConnectionLost):
+                await self._channel.send(ShutdownNotice(shutdown=shutdown))
 
     async def send_goodbye(self, reason: GoodbyeReason) -> None:
         """Send the leader the reason why this node stops, and start no further session.
@@ -426,6 +435,7 @@ class AgentSession:
                 running=running,
                 digests=self._digests,
                 position=self._last_leader.position,
+                shutdown=self._shutdown,
             )
             if not await self._handshake(channel, hello):
                 return
@@ -436,6 +446,8 @@ class AgentSession:
             self._session_count += 1
             self._disconnected.clear()
             self._connected.set()
+            if self._shutdown is not None and hello.shutdown is None:  # it began in the handshake
+                await self.announce_shutdown(self._shutdown)
             await self._run_session(channel, description)
         finally:
             if self._channel is not None:

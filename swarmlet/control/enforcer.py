@@ -176,6 +176,7 @@ def _tasks_to_evict(
         if task.id in overcommitted
         or not is_eligible(_placement_spec(view, task, templates), node)
         or (task.group and _has_misplaced_sidecar(view, task, node, overcommitted))
+        or (node.is_shutting_down and task.status.state < TaskState.STARTING)  # it cannot start
         or (
             lost_nodes.is_down(node)
             and not lost_nodes.awaits_reconnect(node, task, now, steady_since)

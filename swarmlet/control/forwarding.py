@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control.host_shutdown import starts_successor_first
 from swarmlet.control.https.route_notes import passwords_of
 from swarmlet.control.network_policies.records import policy_record
 from swarmlet.model.allowed_clients import allowed_ranges
@@ -125,6 +126,7 @@ def service_record(service: Service, routes: tuple[RouteRecord, ...] = ()) -> Se
         routes=routes,
         canary_header=CANARY_HEADER.read(service.spec.labels) if routes else None,
         stopped=bool(routes) and is_switched_off(service.spec),
+        starts_first=starts_successor_first(service.spec),
     )
     return published_at(record, service.spec.labels)
 

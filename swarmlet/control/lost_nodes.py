@@ -23,6 +23,7 @@ from swarmlet.model.objects import Credentials, Node, NodeState, Task, TaskState
 from swarmlet.runtime.clock import JUMP, SECOND, Instant, Nanos
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import is_stopped_with_host
 
 #: How long a successor runs until it keeps the slot for good. A switch restarts and a VM is moved
 #: in less; a user who restores a backup into the successor needs longer, and must not lose that
@@ -42,19 +43,28 @@ def is_down(node: Node | None) -> bool:
 
 
 def may_resume(node: Node | None, task: Task) -> bool:
-    """Whether a task may still run on a down node, and may continue if that node returns.
+    """Whether a task is away with its node, and may continue if that node returns.
 
-    A task that had not started has nothing to lose, and does not resume.
+    The node is down, or has stopped the task to shut down. A task that had not started has nothing
+    to lose, and does not resume.
     """
     return (
         node is not None
-        and is_down(node)
+        and (is_down(node) or is_stopped_with_host(node, task))
         and not node.is_drained
         and not has_left(node)
         and task.is_active
         and task.desired is TaskState.RUNNING
         and task.status.state >= TaskState.STARTING
     )
+
+
+def is_withdrawn(view: StoreView, task: Task) -> bool:
+    """Whether a task has stopped taking clients because its host shuts down."""
+    node = view.node(task.node_id)
+    if node is None or not node.is_shutting_down or not task.is_active:
+        return False
+    return task.status.state is TaskState.RUNNING and not task.serves
 
 
 def has_left(node: Node) -> bool:
@@ -116,8 +126,12 @@ def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[
     and until its first report, the cluster would decide by what ran there earlier.
     """
     node, changes = view.node(node_id), list[TaskChange]()
-    was_silent = node and node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
-    for task in view.tasks_on_node(node_id) if was_silent else ():
+    if node is None:
+        return changes
+    was_silent = node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
+    if not (was_silent or node.is_shutting_down):
+        return changes
+    for task in view.tasks_on_node(node_id):
         halted = task.id not in running
         others, status = view.tasks_in_slot(task.slot_key), replace(task.status, halted=halted)
         if halted and may_resume(node, task) and any(_replaces(view, o, task) for o in others):
@@ -139,8 +153,11 @@ def _replaces(view: StoreView, other: Task, task: Task) -> bool:
 def displayed_task(view: StoreView, task: Task) -> Task:
     """A task as users see it: on a down node, its desired state is shown as SHUTDOWN.
 
-    So clients send it no traffic, and count only its successor.
+    So clients send it no traffic, and count only its successor. The same holds for a task that
+    takes no more clients because its host shuts down.
     """
+    if is_withdrawn(view, task):
+        return replace(task, desired=TaskState.SHUTDOWN)
     if not may_resume(view.node(task.node_id), task):
         return displayed_main(view, task) if task.group else task
     status = replace(task.status, err=task.status.err or MAY_RUN)

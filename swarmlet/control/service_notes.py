@@ -8,6 +8,7 @@ from swarmlet.control import (
     connectivity,
     external_proxies,
     fallback,
+    host_shutdown,
     planned_work,
     runtimes,
     serving,
@@ -58,6 +59,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "placing": placement_notes.policy_notes,
     "eviction": placement_notes.eviction_notes,
     "stopping": external_proxies.notes,
+    "reboot": host_shutdown.notes,
     "clients": allowed_clients.notes,
     "policy": network_policies.notes,
 }

@@ -10,7 +10,7 @@ from functools import cache, cached_property
 
 import msgspec
 
-from swarmlet.control import fallback, lost_nodes, restart, updater
+from swarmlet.control import fallback, host_shutdown, lost_nodes, restart, updater
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
@@ -192,9 +192,8 @@ class SlotEvaluator:
 
     def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
         """Whether a slot has a task besides ``retained`` that may still run on a live node."""
-        others = (
-            t for t in self._stable_tasks(key) if t not in retained and may_run(self._view, t)
-        )
+        running = (t for t in self._stable_tasks(key) if may_run(self._view, t))
+        others = (t for t in running if t not in retained and not self._makes_way(t))
         return any(t.desired < TaskState.REMOVE or not self._wakes_first for t in others)
 
     @cached_property
@@ -287,10 +286,7 @@ class SlotEvaluator:
             if task.late_at:
                 self._is_late(slot, task)
             if task.is_active:
-                is_lost = task.node_id in self._down and lost_nodes.may_resume(
-                    self._view.node(task.node_id), task
-                )
-                (lost if is_lost else wanted_tasks).append(task)
+                (lost if self._is_lost(slot, task) else wanted_tasks).append(task)
         if len(wanted_tasks) > 1:  # the enforcer stops those whose node will not come back
             wanted_tasks = [t for t in wanted_tasks if t.node_id not in self._down] or wanted_tasks
         self._choose(slot, wanted_tasks)
@@ -306,6 +302,22 @@ class SlotEvaluator:
                 yield SlotCondition.UNREADY
             yield from self._filled_slot_conditions(slot, slot.task, attempts, feasible=feasible)
             slot.followups = tuple(self._followups(slot, slot.task, lost))
+
+    def _is_lost(self, slot: SlotStatus, task: Task) -> bool:
+        """Whether an active task gets a successor, because its node is down or shuts down."""
+        view, node = self._view, self._view.node(task.node_id)
+        if node is None:
+            return False
+        if not node.is_shutting_down:
+            return lost_nodes.may_resume(node, task)
+        if host_shutdown.waits_for_reboot(view, self._service, task):
+            deadline = host_shutdown.reboot_deadline(node, self._now, self._steady_since)
+            if not self._is_due(slot, deadline):
+                return False
+        return lost_nodes.may_resume(node, task) or self._makes_way(task)
+
+    def _makes_way(self, task: Task) -> bool:
+        return host_shutdown.makes_way(self._view, self._service, task)
 
     def _choose(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
         """Keep the best task, and its replacement while that starts; stop the others.

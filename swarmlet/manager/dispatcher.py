@@ -26,7 +26,7 @@ from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT
-from swarmlet.model.objects import Credentials, NodeDescription, NodeState, NodeStatus
+from swarmlet.model.objects import Credentials, HostShutdown, NodeDescription, NodeState, NodeStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
@@ -45,6 +45,7 @@ from swarmlet.rpc.core.messages import (
     RequestReport,
     SessionRefused,
     SessionSettings,
+    ShutdownNotice,
     StatusReport,
     TrafficReport,
     UsageResponse,
@@ -125,6 +126,8 @@ class Dispatcher:
         self.ports: dict[str, int] = {}
         # The address at which other nodes reach each node; the state may lag behind.
         self.hosts: dict[str, str] = {}
+        # What each node has last said about a shutdown of its host; the state may lag behind.
+        self.shutdowns: dict[str, HostShutdown | None] = {}
         self._started = trio.Event()
         self._stopped = False
         self._settings = assignments.session_settings(replica.view)
@@ -291,6 +294,7 @@ class Dispatcher:
             self._committer.submit(ChangeTasks(changes=tuple(stops)))
         self._liveness.on_heartbeat(session.node_id)
         self.ports[session.node_id] = hello.listen_port
+        self.shutdowns[session.node_id] = hello.shutdown
         self.traffic.forget(session.node_id)
         if hello.reads == formats.FIRST:
             self.traffic.sleep_blockers[session.node_id] = OLD_RELEASE
@@ -366,6 +370,7 @@ class Dispatcher:
             return
         warnings = "; ".join(self._clone_warnings.get(node_id, {}).values())
         status = NodeStatus(state=NodeState.READY, addr=host, since=self._now(), message=warnings)
+        status = self._with_shutdown(status, session)
         same_status = replace(node.status, since=status.since) == status
         description = self._validate_description(session, hello.description)
         if node.description == description and same_status:
@@ -373,6 +378,18 @@ class Dispatcher:
         status = node.status if same_status else status
         change = NodeChange(id=node_id, description=description, status=status)
         await self._committer.submit(ChangeNodes(changes=(change,))).wait()
+
+    def _with_shutdown(self, status: NodeStatus, session: DispatcherSession) -> NodeStatus:
+        """A node's status with the shutdown that it has announced, if the managers can store it."""
+        if self._replica.view.format < formats.V0_5:
+            return status
+        return replace(status, shutdown=self.shutdowns[session.node_id])
+
+    def _record_shutdown(self, session: DispatcherSession, notice: ShutdownNotice) -> None:
+        self.shutdowns[session.node_id] = notice.shutdown
+        if node := self._replica.view.node(session.node_id):
+            change = NodeChange(id=node.id, status=self._with_shutdown(node.status, session))
+            self._committer.submit(ChangeNodes(changes=(change,)))
 
     def _handle_description(
         self, session: DispatcherSession, description: NodeDescription, nursery: trio.Nursery
@@ -442,6 +459,8 @@ class Dispatcher:
                     nursery.start_soon(self._report, session, message, open_reports)
                 case DescriptionUpdate():
                     self._handle_description(session, message.description, nursery)
+                case ShutdownNotice():
+                    self._record_shutdown(session, message)
                 case Goodbye():
                     session.goodbye = message.reason
                     return

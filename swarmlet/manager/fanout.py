@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from swarmlet.control import external_proxies, forwarding
+from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.network_policies.records import PolicyDependants
 from swarmlet.manager.core.drain import DrainTracker
 from swarmlet.manager.core.forwarding_sync import FIRST_SEQ, ForwardingSync, RecordTable
@@ -325,7 +326,7 @@ class Fanout:
         if self._table.refresh(view, record_id) and session is not None:
             self._schedule(task.node_id)  # the node may have entered a network
         record = self._table.records.get(record_id)
-        if record is None or not forwarding.is_stopping(task):
+        if record is None or not (forwarding.is_stopping(task) or _awaits_withdrawal(view, task)):
             self._stopping.discard(task.id)
         elif task.id not in self._stopping:
             self._stopping.add(task.id)
@@ -436,4 +437,11 @@ class Fanout:
     def _release(self, task_id: str) -> None:
         task = self._replica.view.task(task_id)
         if task is not None and (session := self._session_of(task.node_id)):
+            if task.is_active:  # its host shuts down: the assignment now says "withdrawn"
+                session.resend(task_id)
             session.mark_task_dirty(task_id)
+
+
+def _awaits_withdrawal(view: StoreView, task: Task) -> bool:
+    """Whether a task still has a process, which its node is about to stop for a shutdown."""
+    return task.is_up and is_withdrawn(view, task)

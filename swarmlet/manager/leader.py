@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.control import dirty, enforcer, orchestrator, reaper
+from swarmlet.control import dirty, enforcer, host_shutdown, orchestrator, reaper
 from swarmlet.control.decision import Decision
 from swarmlet.control.liveness import (
     FailureDetector,
@@ -38,7 +38,8 @@ from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
-from swarmlet.model.objects import NodeState, NodeStatus
+from swarmlet.model.naming import NODE_SHUT_DOWN
+from swarmlet.model.objects import HostShutdown, Node, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
@@ -95,6 +96,7 @@ class Leader:
         self._detector = FailureDetector(
             self._settings(), trio.current_time(), own_id=reachability.own_id
         )
+        self._follows_reboot = False
         self._liveness_due = Wakeup()
         self._warned_members: set[str] = set()
         self._transition_recorded: dict[str, trio.Event] = {}
@@ -150,6 +152,7 @@ class Leader:
 
         ``previous`` is the previous leader's ID, if any.
         """
+        self._follows_reboot = host_shutdown.is_any_manager_rebooting(self._replica.view)
         async with trio.open_nursery() as nursery:
             if previous:
                 nursery.start_soon(self._shorten_grace, previous)
@@ -258,11 +261,15 @@ class Leader:
             recorded = self._transition_recorded.get(transition.node_id)
             if node is None or (recorded is not None and not recorded.is_set()):
                 continue  # removed, or its last transition is not committed yet
+            message = transition.message
+            if transition.state is NodeState.DOWN and self.dispatcher.shutdowns.get(node.id):
+                message = NODE_SHUT_DOWN  # even if its goodbye was lost
             status = NodeStatus(
                 state=transition.state,
-                message=transition.message,
+                message=message,
                 addr=self.dispatcher.hosts.get(node.id, node.status.addr),
                 since=self._now(),
+                shutdown=self._shutdown_of(node),
             )
             changes.append(NodeChange(id=node.id, status=status))
             log.info("node-state", node=node.id, hostname=node.hostname, state=transition.state)
@@ -270,6 +277,16 @@ class Leader:
             # Not awaited: the detector would take a slow commit for a stall of the leader.
             recorded = self._committer.submit(ChangeNodes(changes=tuple(changes)))
             self._transition_recorded.update((change.id, recorded) for change in changes)
+
+    def _shutdown_of(self, node: Node) -> HostShutdown | None:
+        """The shutdown to record for a node whose state changes."""
+        if node.id in self.dispatcher.shutdowns:
+            return self.dispatcher.shutdowns[node.id]
+        # If all machines reboot together, the later ones find no leader to tell. Without this
+        # rule, the first to boot would start their databases on empty volumes.
+        if self._follows_reboot and not node.is_shutting_down:
+            return HostShutdown.REBOOT
+        return node.status.shutdown
 
     def _warn_of_lost_logs(self) -> None:
         """Log an error, once, for each manager that has lost its Raft log."""

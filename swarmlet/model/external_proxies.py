@@ -79,10 +79,13 @@ def _is_true(text: str) -> bool:
 
 def shutdown_delay(spec: ServiceSpec) -> int:
     """Nanoseconds that a task keeps running after the API stops listing it, if others serve."""
-    if spec.is_job:
-        return 0
-    traefik = traefik_labels(spec.labels)
-    return SHUTDOWN_DELAY.get(spec.labels, TRAEFIK_DELAY if traefik and not traefik.uses_vip else 0)
+    return 0 if spec.is_job else labelled_delay(spec.labels)
+
+
+def labelled_delay(labels: Mapping[str, str]) -> int:
+    """The shutdown delay that a service's labels ask for, in nanoseconds."""
+    traefik = traefik_labels(labels)
+    return SHUTDOWN_DELAY.get(labels, TRAEFIK_DELAY if traefik and not traefik.uses_vip else 0)
 
 
 def is_behind_proxy(spec: ServiceSpec) -> bool:

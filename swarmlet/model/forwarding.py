@@ -143,6 +143,8 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     policy: NetworkPolicy | None = None
     #: The ports in mode host that have a fixed number; only while any service has a policy.
     host_ports: tuple[PublishedPort, ...] = ()
+    #: Whether a task whose host shuts down gets its successor while it still serves.
+    starts_first: bool = False
 
     @property
     def is_exposed(self) -> bool:

@@ -549,13 +549,25 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
         return [plugin.name for plugin in self.plugins if plugin.type == "Runtime"]
 
 
+class HostShutdown(enum.StrEnum):
+    """How a machine goes down in order: after a reboot it comes back by itself."""
+
+    REBOOT = "reboot"
+    POWER_OFF = "power-off"
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """A node's liveness as the leader determines it. ``addr`` is an IP address without a port."""
+    """A node's liveness as the leader determines it. ``addr`` is an IP address without a port.
+
+    ``shutdown`` is set from the moment that the node announces one until it has booted. The node
+    stays READY while it stops its tasks.
+    """
 
     state: NodeState = NodeState.UNKNOWN
     message: str = ""
     addr: str = ""
     since: Instant = Instant(0)
+    shutdown: HostShutdown | None = None
 
 
 class Node(StoreObject, frozen=True, kw_only=True, gc=False):
@@ -603,9 +615,13 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def schedulable(self) -> bool:
-        return (
-            self.status.state is NodeState.READY and self.spec.availability is Availability.ACTIVE
-        )
+        is_up = self.status.state is NodeState.READY and not self.is_shutting_down
+        return is_up and self.spec.availability is Availability.ACTIVE
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the node has announced a shutdown, and has not booted since."""
+        return self.status.shutdown is not None
 
 
 class RootCa(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -35,7 +35,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model import paths
 from swarmlet.model.logs.settings import read_log_settings
-from swarmlet.model.objects import NodeDescription, TaskStatus
+from swarmlet.model.objects import HostShutdown, NodeDescription, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
@@ -205,6 +205,11 @@ class Agent:
 
     async def _open_images(self) -> TaskImages:
         return await self.open_images()
+
+    async def stop_for_host(self, shutdown: HostShutdown) -> None:
+        """Announce the host's shutdown, and stop the tasks. They start again after the boot."""
+        await self.session.announce_shutdown(shutdown)
+        await self._worker.stop_for_host()
 
     async def tear_down(self, *, notify_managers: bool = True) -> None:
         """Stop and remove every container of this node's tasks, then their networks.

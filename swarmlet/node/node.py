@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, 
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
@@ -32,7 +32,7 @@ from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.model.https import acme_settings
 from swarmlet.model.listeners import Listener
 from swarmlet.model.networks import DEFAULT_DATA_PORT
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import HostShutdown, Service
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.node import addresses, metrics
 from swarmlet.node.daemon_ports import DaemonPortKeeper
@@ -51,6 +51,9 @@ from swarmlet.state.store import ChangeSet, StoreView
 
 if TYPE_CHECKING:
     from swarmlet.manager.manager import Manager
+
+#: Timeout in seconds for the leadership transfer and the goodbye.
+GOODBYE_TIMEOUT: Final = 3.0
 
 
 class LocalNode:
@@ -87,11 +90,17 @@ class LocalNode:
         """Run the stored membership until cancelled. Raises Damaged or DiskFailed, both fatal."""
         await self._membership_state.run(task_status=task_status)
 
-    async def stop(self, *, host_stops: bool) -> None:
-        """Report a shutdown of the host or the daemon to the leader. Containers keep running."""
-        if self._membership_state.membership is not None:
-            reason = GoodbyeReason.SHUTDOWN if host_stops else GoodbyeReason.RESTART
-            await self._membership_state.membership.send_goodbye(reason)
+    async def stop(self, shutdown: HostShutdown | None) -> None:
+        """Say goodbye to the leader. Unless the host shuts down, containers keep running."""
+        membership = self._membership_state.membership
+        if membership is None:
+            return
+        if shutdown is not None:
+            # The goodbye makes other nodes reset their connections to this one, so it comes last.
+            await membership.agent.stop_for_host(shutdown)
+        reason = GoodbyeReason.SHUTDOWN if shutdown else GoodbyeReason.RESTART
+        with trio.move_on_after(GOODBYE_TIMEOUT):
+            await membership.send_goodbye(reason)
 
     def part(self, kind: type[Part]) -> Part:
         return self._membership_state.member().features.part(kind)

@@ -19,6 +19,7 @@ from swarmlet.model.objects import (
     JobStatus,
     Node,
     NodeDescription,
+    NodeStatus,
     Revision,
     ScalingStatus,
     Service,
@@ -51,7 +52,7 @@ V0_3: Final = 7
 #: additions to its spec, and gets a network of its stack in place of the ingress network.
 #: A client can have several certificates, and a deployer can be limited to deployments.
 V0_4: Final = 8
-#: The format of swarmlet 0.5.
+#: The format of swarmlet 0.5. The status of a node says whether its host shuts down.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -82,6 +83,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "behind_nat": V0_3,
         "checks_readiness": V0_4,
     },
+    NodeStatus: {"shutdown": V0_5},
     JobRun: {"timed_out": V0_3},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {

@@ -24,7 +24,14 @@ def may_run(view: StoreView, task: Task) -> bool:
     if state < TaskState.ASSIGNED or state.ended:
         return False
     node = view.node(task.node_id)
-    return node is not None and node.status.state is not NodeState.DOWN
+    if node is None or node.status.state is NodeState.DOWN:
+        return False
+    return not is_stopped_with_host(node, task)
+
+
+def is_stopped_with_host(node: Node, task: Task) -> bool:
+    """Whether a task's process has ended on a node that starts nothing before its next boot."""
+    return node.is_shutting_down and task.status.halted
 
 
 def is_done(service: Service, task: Task) -> bool:

@@ -5,37 +5,54 @@ import os
 import resource
 import subprocess
 import time
-from pathlib import Path
 from unittest import mock
 
 import pytest
 import structlog
+import trio
 from swarmlet import daemon
 from swarmlet.config import load
 from swarmlet.errors import InvalidInput
+from swarmlet.model.objects import HostShutdown
 
 
-def systemctl(outcome: object) -> bool:
-    """Return ``host_is_stopping()`` for the given result or exception of systemctl."""
+async def host_shutdown(outcome: object) -> HostShutdown | None:
+    """Return ``host_shutdown()`` for the given result or exception of systemctl."""
     with (
-        mock.patch.object(Path, "exists", return_value=True),
-        mock.patch.object(subprocess, "run", side_effect=[outcome]) as run,
+        mock.patch.object(trio.Path, "exists", mock.AsyncMock(return_value=True)),
+        mock.patch.object(trio, "run_process", mock.AsyncMock(side_effect=outcome)),
     ):
-        stopping = daemon.host_is_stopping()
-    assert run.call_args.kwargs["timeout"] < daemon.STOP_TIMEOUT
-    return stopping
+        return await daemon.host_shutdown()
 
 
-@pytest.mark.parametrize("state", ["stopping", "running"])
-def test_host_shutdown_is_detected_through_systemctl(state):
-    answer = subprocess.CompletedProcess([], returncode=0, stdout=f"{state}\n")
-    assert systemctl(answer) is (state == "stopping")
+STOPS = " 412 swarmletd.service stop running\n 413 shutdown.target start waiting\n"
 
 
-@pytest.mark.parametrize("failure", [OSError(2, "none"), subprocess.TimeoutExpired("systemctl", 1)])
-def test_a_failing_systemctl_does_not_count_as_a_host_shutdown(failure):
-    """The bus may be gone during a shutdown, and the daemon must still say goodbye."""
-    assert systemctl(failure) is False
+@pytest.mark.parametrize(
+    ("jobs", "expected"),
+    [
+        ("", None),
+        ("412 swarmletd.service restart running\n", None),
+        ("412 swarmletd.service stop running\n9 reboot.target stop waiting\n", None),
+        (STOPS + "1300 reboot.target start waiting\n", HostShutdown.REBOOT),
+        (STOPS + "1300 kexec.target start waiting\n", HostShutdown.REBOOT),
+        (STOPS + "1300 poweroff.target start waiting\n", HostShutdown.POWER_OFF),
+    ],
+)
+async def test_the_jobs_of_systemd_tell_a_reboot_from_a_power_off_and_a_restart(jobs, expected):
+    answer = subprocess.CompletedProcess([], returncode=0, stdout=jobs.encode())
+    assert await host_shutdown([answer]) is expected
+
+
+async def test_a_missing_systemctl_does_not_count_as_a_host_shutdown():
+    assert await host_shutdown(OSError(2, "none")) is None
+
+
+async def test_a_systemctl_that_hangs_does_not_keep_the_daemon_from_stopping(autojump_clock):
+    async def hang(*_arguments, **_options):
+        await trio.sleep_forever()
+
+    assert await host_shutdown(hang) is None
 
 
 def test_a_missing_systemd_notify_socket_is_no_failure(tmp_path, monkeypatch):

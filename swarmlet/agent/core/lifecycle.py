@@ -3,12 +3,11 @@
 ``next_step`` takes a task's observed state, and returns the next action and any new status to
 report. It keeps no state, so a restarted daemon continues from what the engine shows. Observed
 states only advance; a restart by policy is a new task, created by a manager. The one exception
-restarts a container *within* its task, if it went down with the host or the engine (see the second
-section).
+restarts a container *within* its task: if it was stopped for the host's shutdown, or went down with
+the host or the engine (:mod:`.host_exits`).
 """
 
 import enum
-from collections.abc import Sequence
 from typing import Final
 
 import msgspec
@@ -16,15 +15,18 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.serving import Serving
 from swarmlet.engine.core.convert import Container
-from swarmlet.engine.incarnation import Incarnation
+from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.quantities import format_bytes
 from swarmlet.rpc.core.messages import Assignment
-from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.clock import Instant
 
 # --- the next step ------------------------------------------------------------------------------
 
 UNHEALTHY: Final = "dockerexec: unhealthy container"
+
+#: Why a task takes no clients while its host shuts down.
+HOST_SHUTS_DOWN: Final = "its node shuts down"
 
 
 class TaskAction(enum.Enum):
@@ -36,6 +38,15 @@ class TaskAction(enum.Enum):
     START = enum.auto()
     STOP = enum.auto()  # stop signal, grace period, SIGKILL
     REMOVE = enum.auto()
+
+
+class ShutdownPhase(enum.IntEnum):
+    """How far the shutdown of the host has come for one task."""
+
+    NONE = enum.auto()
+    QUEUED = enum.auto()  # it serves until its turn
+    WITHDRAWN = enum.auto()  # it leaves the load balancers
+    STOPPING = enum.auto()
 
 
 class ActionFailure(msgspec.Struct, frozen=True):
@@ -50,8 +61,10 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
 
     ``hold``: create and start nothing until a manager answers. ``slot_busy``: another task of the
     slot must stop first. ``host_ended``: the container went down with its host or engine.
-    ``remark``: a warning for the user about a running task. ``failed_check``: the report of its
-    failing health check (:mod:`.check_report`). ``serving``: its ports and its readiness.
+    ``interrupted``: the host began to shut down while the task ran; this is kept on disk until the
+    task runs again. ``remark``: a warning for the user about a running task. ``failed_check``: the
+    report of its failing health check (:mod:`.check_report`). ``serving``: its ports and its
+    readiness.
     """
 
     status: TaskStatus | None = None
@@ -59,6 +72,8 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     image_missing: bool = False
     failure: ActionFailure | None = None
     host_ended: bool = False
+    interrupted: bool = False
+    shutdown: ShutdownPhase = ShutdownPhase.NONE
     hold: bool = False
     slot_busy: bool = False
     remark: str = ""
@@ -68,6 +83,10 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
         return max(self.status.state, task.state) if self.status else task.state
+
+    def must_stop(self, task: Assignment) -> bool:
+        """Whether the task's container is to stop now: for good, or for the host's shutdown."""
+        return task.desired > TaskState.RUNNING or self.shutdown is ShutdownPhase.STOPPING
 
 
 class LifecycleStep(msgspec.Struct, frozen=True):
@@ -92,6 +111,11 @@ def next_step(task: Assignment, observed: ObservedTask, now: Instant) -> Lifecyc
     ):
         return _step_created(task, observed, now)
     return _step_exited(task, observed, container, now)
+
+
+def runs_once(task: Assignment) -> bool:
+    """Whether a task is meant to run only once: a job, or restart condition none."""
+    return task.job or restart_policy(task.spec).condition == "none"
 
 
 def is_cleaned_up(task: Assignment, observed: ObservedTask) -> bool:
@@ -154,8 +178,12 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
 def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """The next step of a task whose container runs. It is starting until it first serves."""
     health, serving = observed.container and observed.container.health, observed.serving
-    if health == "unhealthy":
+    if health == "unhealthy" or observed.must_stop(task):
         return _report_check(observed, TaskAction.STOP)
+    if observed.shutdown is ShutdownPhase.WITHDRAWN:
+        return _with_serving(
+            LifecycleStep(TaskAction.WAIT), observed, Serving(serving.listens, HOST_SHUTS_DOWN)
+        )
     if task.serving and observed.container and observed.container.state == "paused":
         health = health if observed.state(task) <= TaskState.STARTING else ""
         serving = Serving(serving.listens, "its container is paused; to go on: docker unpause")
@@ -184,8 +212,7 @@ def _step_exited(
     task: Assignment, observed: ObservedTask, container: Container, now: Instant
 ) -> LifecycleStep:
     succeeded = container.exit_code == 0 and not container.error and not container.oom_killed
-    # A completed job is never started again, even if its engine stopped at that moment.
-    if observed.host_ended and container.health != "unhealthy" and not (task.job and succeeded):
+    if _starts_again(task, observed, container, succeeded=succeeded):
         should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
         return LifecycleStep(TaskAction.START if should_run else TaskAction.WAIT)
     if container.health == "unhealthy":
@@ -197,6 +224,21 @@ def _step_exited(
     if succeeded:
         return _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
     return _fail(observed, now, _cause(container))
+
+
+def _starts_again(
+    task: Assignment, observed: ObservedTask, container: Container, *, succeeded: bool
+) -> bool:
+    """Whether a container that has ended starts again within its task."""
+    if observed.interrupted:
+        # Only a task that got no signal can have finished its work. After a signal, the exit code
+        # 0 means that it has obeyed. A service that ends early may have lost a task that it needs.
+        is_unsignalled = observed.shutdown in {ShutdownPhase.QUEUED, ShutdownPhase.WITHDRAWN}
+        return not (is_unsignalled and succeeded and runs_once(task))
+    # A completed job is never started again, even if its engine stopped at that moment.
+    if task.job and succeeded:
+        return False
+    return observed.host_ended and container.health != "unhealthy"
 
 
 def _cause(container: Container) -> str:
@@ -252,67 +294,3 @@ def _report_check(observed: ObservedTask, action: TaskAction) -> LifecycleStep:
     if status is None or status.failed_check == observed.failed_check:
         return LifecycleStep(action)
     return LifecycleStep(action, replace(status, failed_check=observed.failed_check))
-
-
-# --- after a restart of host or engine ----------------------------------------------------------
-# Which containers went down with their host or engine, and which ended by themselves? Pure.
-#
-# What Docker 20.10 shows, found by trial (the last by its consequence only):
-#
-# * host or engine tree killed: exit code 255, and ``FinishedAt`` is the moment at which the *next*
-#   engine found them dead, after its own start;
-# * engine stopped in order (no live-restore): it stops every container first, so exit codes are the
-#   containers' own (0, 143, 137 after its time-out) and all ends lie in its last seconds;
-# * only dockerd killed: its successor kills what still runs, like a stop in order, but after its
-#   own start.
-#
-# So an exit is blamed on the host if the engine restarted since the container was last seen
-# running, and either the next engine found it dead, or (if it found none dead, so the stop was
-# orderly) it ended in the old engine's last seconds, that is, close to the latest exit of all.
-#
-# Podman never records the exit time of a container that went down with the host.
-
-#: An engine gives containers 10 s (or their own grace) and itself 15 s before it kills the rest.
-SHUTDOWN_SPAN: Final = 30 * SECOND
-
-#: The engine's start is known to 10 ms, but clocks are set while a machine boots.
-CLOCK_SLACK: Final = 2 * SECOND
-
-#: The exit code that an engine records for a container that it finds dead.
-FOUND_DEAD: Final = 255
-
-
-class ContainerExit(msgspec.Struct, frozen=True):
-    """An exited container. ``seen_in`` identifies the engine process under which it last ran.
-
-    ``finished_at`` is 0 if the time is unknown.
-    """
-
-    task_id: str
-    exit_code: int
-    finished_at: Instant
-    seen_in: str
-
-
-def ended_by_host(exits: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
-    """The IDs of the tasks whose containers were ended by a reboot or by an engine restart."""
-    unknown = frozenset(ended.task_id for ended in exits if not ended.finished_at)
-    return unknown | _killed_by_restart([ended for ended in exits if ended.finished_at], engine)
-
-
-def _killed_by_restart(exits: Sequence[ContainerExit], engine: Incarnation) -> frozenset[str]:
-    earlier_exits = [ended for ended in exits if ended.seen_in and ended.seen_in != engine.name]
-    discovered_ids = {
-        ended.task_id for ended in earlier_exits if _was_discovered_dead(ended, engine)
-    }
-    if discovered_ids or not earlier_exits:
-        return frozenset(discovered_ids)
-    last = max(ended.finished_at for ended in earlier_exits)
-    return frozenset(d.task_id for d in earlier_exits if last - d.finished_at <= SHUTDOWN_SPAN)
-
-
-def _was_discovered_dead(ended: ContainerExit, engine: Incarnation) -> bool:
-    """Whether the restarted engine found the container already dead, judging by its exit time."""
-    if ended.exit_code == FOUND_DEAD:
-        return ended.finished_at >= engine.started_at - CLOCK_SLACK
-    return bool(engine.started_at) and ended.finished_at >= engine.started_at

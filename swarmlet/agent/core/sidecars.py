@@ -39,12 +39,16 @@ class MainTask(NamedTuple):
             return None
         return None if self.halted or self.observed.state(self.task).ended else container
 
+    @property
+    def must_stop(self) -> bool:
+        return self.observed.must_stop(self.task)
+
     def needs(self, sidecar: Assignment) -> bool:
         """Whether ``sidecar`` is a companion and its main task is ending but still running."""
         container = self.observed.container
         if container is None or not container.running or self.halted:
             return False
-        is_ending = self.task.desired > TaskState.RUNNING or self.live_container is None
+        is_ending = self.must_stop or self.live_container is None
         return is_ending and sidecars.is_companion(sidecar.service_labels)
 
 
@@ -67,7 +71,7 @@ def may_start(task: Assignment, main: MainTask | None) -> bool:
     of its retries. Companions start at once.
     """
     live = main.live_container if main else None
-    if main is None or live is None or main.task.desired > TaskState.RUNNING:
+    if main is None or live is None or main.must_stop:
         return False
     condition = sidecars.START.read(task.service_labels)
     if live.health != "starting" or condition == sidecars.STARTED:
@@ -102,7 +106,7 @@ def sidecar_step(
     if container is None:
         is_absent = main is None or main.observed.container is None
         return lifecycle.next_step(task, replace(observed, hold=observed.hold or is_absent), now)
-    is_leaving = main is not None and main.task.desired > TaskState.RUNNING
+    is_leaving = main is not None and main.must_stop
     is_lost = not container.created and (is_leaving or has_lost_namespace(main, container, joined))
     if container.running and is_lost:
         step = LifecycleStep(TaskAction.STOP)

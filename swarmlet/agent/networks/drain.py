@@ -1,7 +1,7 @@
 """Connection draining: a task that is to stop waits for its busy clients."""
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from typing import Final
 
 import structlog
@@ -9,7 +9,7 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model import defaults
-from swarmlet.model.forwarding import ForwardingTables, Reachability, ServiceRecord
+from swarmlet.model.forwarding import ForwardingTables, Reachability, ServiceRecord, TaskRecord
 from swarmlet.model.networks import NODE_POOL
 from swarmlet.model.objects import TaskState
 from swarmlet.net.kernel.conntrack import ConnectionCounts
@@ -115,12 +115,18 @@ def has_requests(tables: ForwardingTables, counts: Iterable[ConnectionCounts]) -
 
 def has_other_backends(tables: ForwardingTables, task: Assignment) -> bool:
     """Whether a task's service has another reachable task for its clients to move to."""
+    return task.service_id in tables.services and any(other_backends(tables, task))
+
+
+def other_backends(tables: ForwardingTables, task: Assignment) -> Iterator[TaskRecord]:
+    """The other tasks of a task's service that take new clients."""
     ready = {peer.number for peer in tables.peers.values() if peer.reach is Reachability.READY}
-    return task.service_id in tables.services and any(
-        other.service_id == task.service_id
+    return (
+        other
+        for other in tables.tasks.values()
+        if other.service_id == task.service_id
         and other.id != task.task_id
         and other.serving
         and other.weight > 0
         and (other.node == tables.me or other.node in ready)
-        for other in tables.tasks.values()
     )

@@ -34,7 +34,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model import template_expansion, templates
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
+from swarmlet.model.objects import ImageSource, NodeDescription
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, has_templates
@@ -239,11 +239,9 @@ class TaskExecutor:
                     await self._engine.connect(
                         endpoint.network, handle.container_ref, endpoint.address
                     )
-        if not handle.task.main_task:
+        if not handle.task.main_task or await self._may_join(handle):
             await self._engine.start(handle.container_ref)
-        elif await self._may_join(handle):
-            await self._engine.start(handle.container_ref)
-            handle.observe(host_ended=False)
+            self._watcher.mark_running(handle)
 
     async def _stop(self, handle: TaskHandle) -> None:
         # No call limit here: a stop mostly waits for the grace period.
@@ -255,9 +253,9 @@ class TaskExecutor:
             main = self._handles.main_of(handle)
             if main is None or sidecars.has_lost_namespace(main, container, handle.joined):
                 has_lost_main, served = True, None
-                if not (stops_last and main and main.task.desired > TaskState.RUNNING):
+                if not (stops_last and main and main.must_stop):
                     grace = min(sidecars.LOST_GRACE, convert.stop_seconds(handle.task.spec))
-            elif served or main.task.desired > TaskState.RUNNING:  # clients use the main's address
+            elif served or main.must_stop:  # clients use the main's address
                 served = replace(main.task, desired=max(main.task.desired, handle.task.desired))
         if served:
             with trio.CancelScope() as scope:
@@ -318,8 +316,8 @@ class TaskExecutor:
 
 
 def _needs_draining(handle: TaskHandle) -> bool:
-    """Whether to drain a task's connections: a manager stops it, and it has not failed."""
-    stop_requested = handle.task.desired > TaskState.RUNNING and not handle.gone
+    """Whether to drain a task's connections: its stop is planned, and it has not failed."""
+    stop_requested = handle.observed.must_stop(handle.task) and not handle.gone
     return stop_requested and not (handle.is_drained or handle.observed.state(handle.task).ended)
 
 

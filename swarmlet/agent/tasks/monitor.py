@@ -2,7 +2,7 @@
 
 This is the agent's only source of container states. A gap in the event stream invalidates them,
 because the engine may have restarted. A container that ended with its engine does not fail its task
-(:mod:`swarmlet.agent.core.lifecycle`).
+(:mod:`swarmlet.agent.core.host_exits`).
 """
 
 import math
@@ -16,7 +16,8 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.core import check_report, healthcheck
-from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
+from swarmlet.agent.core.host_exits import ContainerExit, ended_by_host
+from swarmlet.agent.core.lifecycle import runs_once
 from swarmlet.agent.tasks.prober import HealthChecker, check_when_due, passes_early
 from swarmlet.agent.tasks.serving import ServingWatcher, is_in_container
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
@@ -26,6 +27,7 @@ from swarmlet.engine.core.convert import Container, HealthCheckResult
 from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.model.defaults import stop_grace
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Instant, Rng, Seconds, WallClock
@@ -148,7 +150,7 @@ class EngineWatcher:
         self._track_process(handle, container)
         self._handles.wake_group(handle)
         if container is not None and container.running:
-            handle.observe(host_ended=False)
+            self.mark_running(handle)
             if handle.seen_in != self._incarnation.name:
                 handle.seen_in = self._incarnation.name
                 self._changed()
@@ -180,6 +182,13 @@ class EngineWatcher:
     def mark_starting(self, handle: TaskHandle) -> bool:
         """Clear a task's "has no process" flag before a start. Returns whether the flag was set."""
         return self._set_halted(handle, halted=False)
+
+    def mark_running(self, handle: TaskHandle) -> None:
+        """Record that a task's container has started, so that its next exit counts as its own."""
+        handle.observe(host_ended=False)
+        if handle.observed.interrupted and not handle.awaits_boot:
+            handle.observe(interrupted=False)
+            self._changed()
 
     def _track_process(self, handle: TaskHandle, container: Container | None) -> None:
         if container is None or container.created:
@@ -355,11 +364,14 @@ class EngineWatcher:
                 exit_code=container.exit_code,
                 finished_at=container.finished_at,
                 seen_in=handle.seen_in,
+                grace=stop_grace(handle.task.spec.container),
+                runs_once=runs_once(handle.task),
             )
             for task_id, container in containers.items()
             if not (container.running or container.created)
             and (handle := self._handles.get(task_id)) is not None
             and not handle.observed.state(handle.task).ended
+            and not handle.observed.interrupted
         ]
         for task_id in ended_by_host(exits, self._incarnation):
             log.warning("task-ended-by-host", task=task_id)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.core.check_report import CheckReport
 from swarmlet.agent.core.healthcheck import EarlyHealth
-from swarmlet.agent.core.lifecycle import ObservedTask
+from swarmlet.agent.core.lifecycle import ObservedTask, ShutdownPhase
 from swarmlet.agent.core.sidecars import MainTask
 from swarmlet.engine.core.convert import Container
 from swarmlet.errors import DiskFailed
@@ -41,12 +41,16 @@ FILE: Final = "assignments.msgpack"
 
 
 class StoredTask(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A task on disk. ``seen_in`` is the engine incarnation under which its container last ran."""
+    """A task on disk. ``seen_in`` is the engine incarnation under which its container last ran.
+
+    ``interrupted``: the host began to shut down while the task ran.
+    """
 
     task: Assignment
     status: TaskStatus | None = None
     seen_in: str = ""
     joined: Instant = Instant(0)
+    interrupted: bool = False
 
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -146,11 +150,21 @@ class TaskHandle:
         return self.task.desired > TaskState.RUNNING and container is not None and container.running
 
     @property
+    def has_process(self) -> bool:
+        """Whether the task's container runs, or a call that may start or stop it is under way."""
+        container = self.observed.container
+        return container is not None and (container.running or self.acting)
+
+    @property
+    def awaits_boot(self) -> bool:
+        """Whether the host shuts down, so that the task must not be started before the boot."""
+        return self.observed.shutdown is not ShutdownPhase.NONE
+
+    @property
     def is_leaving_volumes(self) -> bool:
         """Whether the task must stop but may still use its volumes: it runs or is starting."""
-        container = self.observed.container
         is_unwanted = self.task.desired > TaskState.RUNNING or self.observed.state(self.task).ended
-        return is_unwanted and container is not None and (container.running or self.acting)
+        return is_unwanted and self.has_process
 
     @property
     def container_ref(self) -> str:
@@ -275,10 +289,16 @@ class TaskHandles:
         """The IDs of the tasks whose process has ended."""
         return frozenset(task_id for task_id, handle in self._by_id.items() if handle.halted)
 
-    def incomplete(self) -> frozenset[str]:
-        """The IDs of the main tasks that have lost a running sidecar."""
+    def out_of_service(self) -> frozenset[str]:
+        """The IDs of the tasks that lack a sidecar, or are withdrawn for the host's shutdown."""
         groups = self._by_main.items()
-        return frozenset(main for main, sidecars in groups if _has_lost_member(sidecars.values()))
+        incomplete = (main for main, sidecars in groups if _has_lost_member(sidecars.values()))
+        withdrawn = (
+            task_id
+            for task_id, handle in self._by_id.items()
+            if handle.observed.shutdown >= ShutdownPhase.WITHDRAWN
+        )
+        return frozenset((*incomplete, *withdrawn))
 
     def to_stored(self) -> list[StoredTask]:
         return [
@@ -287,6 +307,7 @@ class TaskHandles:
                 status=handle.observed.status,
                 seen_in=handle.seen_in,
                 joined=handle.joined,
+                interrupted=handle.observed.interrupted,
             )
             for handle in self._by_id.values()
         ]
@@ -315,11 +336,12 @@ PERSIST_TIMEOUT: Final = Seconds(2.0)
 
 
 class _PersistedState(NamedTuple):
-    """The fields of a task that must be on disk before its container starts."""
+    """The fields of a task that must be on disk before its container starts or is interrupted."""
 
     desired: TaskState
     seen_in: str
     joined: Instant
+    interrupted: bool
 
 
 class TaskPersister:
@@ -345,7 +367,9 @@ class TaskPersister:
 
         One write serves all waiters.
         """
-        expected = _PersistedState(handle.task.desired, handle.seen_in, handle.joined)
+        expected = _PersistedState(
+            handle.task.desired, handle.seen_in, handle.joined, handle.observed.interrupted
+        )
         if self._holds(handle, expected):
             return
         self._dirty.set()
@@ -382,7 +406,7 @@ class TaskPersister:
             self._retry_at = trio.current_time() + TRY_AGAIN
         else:
             self._on_disk = {
-                k.task.task_id: _PersistedState(k.task.desired, k.seen_in, k.joined)
+                k.task.task_id: _PersistedState(k.task.desired, k.seen_in, k.joined, k.interrupted)
                 for k in records
             }
             saved, self._retry_at = True, math.inf

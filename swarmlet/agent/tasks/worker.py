@@ -2,7 +2,7 @@
 
 :mod:`swarmlet.agent.core.lifecycle` decides the next step of a task and :mod:`.executor` carries it
 out. :mod:`.monitor` observes the engine, :mod:`.store` holds the state of each task, and
-:mod:`.secrets` provides its secrets and configs.
+:mod:`.secrets` provides its secrets and configs. :mod:`.shutdown` stops all tasks with the host.
 """
 
 import os
@@ -21,6 +21,7 @@ from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.executor import OpenImages, TaskExecutor
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.shutdown import TaskShutdown
 from swarmlet.agent.tasks.store import (
     StoredTask,
     TaskHandle,
@@ -48,12 +49,19 @@ ALONE_AFTER: Final = Seconds(5.0)
 LEADER_TIMEOUT: Final = Seconds(25.0)
 LEADER_POLL: Final = 0.1
 
+#: Seconds that a shutdown waits for the engine's first list of containers.
+LISTING_TIMEOUT: Final = Seconds(10.0)
+
 #: Seconds between polls for the removal of the last container when a node leaves.
 IDLE_CHECK: Final = 0.05
 
 #: Parallel engine calls. Creating and starting are limited by CPU and disk: a few more calls than
 #: CPUs keep both busy, while many more only slow each call and delay stops.
 PARALLEL: Final = (os.cpu_count() or 1) * 2 + 2
+
+#: Seconds for which a task's next step may fail before the task's status names the cause. Most
+#: such failures pass within a moment, as when a network's record is still on its way.
+OBSTACLE_AFTER: Final = Seconds(5.0)
 
 #: The status message of a task whose process has ended, until the cause is known.
 HALTED: Final = "its container ended"
@@ -161,6 +169,14 @@ class Worker:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 2):
                 await self._persister.save()
 
+    async def stop_for_host(self) -> None:
+        """Stop all tasks because the host shuts down. They start again after the boot."""
+        self._supervisor.hold_for_good()
+        # A daemon that has only just started does not know yet which containers run.
+        with trio.move_on_after(LISTING_TIMEOUT):
+            await self._containers_listed.wait()
+        await TaskShutdown(self._handles, self._networks, self._persister).run()
+
     # --- queries --------------------------------------------------------------------------------
 
     def engine_downtime(self) -> Seconds:
@@ -237,10 +253,11 @@ class Worker:
         """Restore a task from disk. An assignment that has already arrived takes precedence."""
         handle = self._handles.get(record.task.task_id)
         if handle is not None:
-            handle.observe(status=record.status)
+            handle.observe(status=record.status, interrupted=record.interrupted)
             handle.seen_in, handle.joined = record.seen_in, record.joined
             return
-        handle = TaskHandle(record.task, ObservedTask(status=record.status), seen_in=record.seen_in)
+        observed = ObservedTask(status=record.status, interrupted=record.interrupted)
+        handle = TaskHandle(record.task, observed, seen_in=record.seen_in)
         handle.joined = record.joined
         self._handles.add(handle)
         if self._assignments_received.is_set():
@@ -338,7 +355,7 @@ class Worker:
         self._handles.wake_group(handle)
         if handle.task.main_task:
             handle.has_served |= handle.observed.state(handle.task) is TaskState.RUNNING
-            self._networks.set_incomplete(self._handles.incomplete())
+            self._networks.set_incomplete(self._handles.out_of_service())
 
     def _on_halted(self, handle: TaskHandle) -> None:
         """Update forwarding when a task loses or regains its process, and report a loss."""
@@ -397,6 +414,11 @@ class TaskSupervisor:
         self._rng = rng
         self._warned_incarnation = ""
         self._released = False  # a manager has sent assignments, or the wait timed out
+        self._host_stops = False
+
+    def hold_for_good(self) -> None:
+        """Create and start no more containers, because the host shuts down."""
+        self._host_stops = True
 
     def release(self) -> None:
         """Allow containers to be created and started, which is blocked when the daemon starts."""
@@ -411,6 +433,7 @@ class TaskSupervisor:
         Returns when the task is unassigned and its container is removed.
         """
         retry, last_error = Backoff(rng=self._rng), ""
+        busy_since = trio.current_time()
         while not (handle.gone and lifecycle.is_cleaned_up(handle.task, handle.observed)):
             handle.wakeup.clear()
             try:
@@ -418,21 +441,32 @@ class TaskSupervisor:
                 if not await self._advance(handle):
                     retry.reset()  # not after each call: one may work and the next fail
                     await handle.wakeup.wait()
+                    busy_since = trio.current_time()
+                continue
             except EngineUnavailable as exc:
                 self._warn_once(exc)
                 log.info("engine-unavailable", task=handle.task.task_id, reason=exc.message)
-                handle.stale = True
-                await retry.wait()
+                obstacle = exc.message
             except EngineError as exc:
                 # A stop or a removal failed: a process may hang in the kernel.
                 if exc.message != last_error:
                     log.warning("engine-refused", task=handle.task.task_id, reason=exc.message)
-                last_error, handle.stale = exc.message, True
-                await retry.wait()
-            except Exception:
+                obstacle = last_error = exc.message
+            except Exception as exc:
                 log.exception("task-supervisor-failed", task=handle.task.task_id)
-                handle.stale = True
-                await retry.wait()
+                obstacle = f"{type(exc).__name__} in swarmletd; the node's log has the details"
+            if trio.current_time() - busy_since >= OBSTACLE_AFTER:
+                self._report_obstacle(handle, obstacle)
+            handle.stale = True
+            await retry.wait()
+
+    def _report_obstacle(self, handle: TaskHandle, obstacle: str) -> None:
+        """Put the reason why a task cannot start into its status. Its next status clears it."""
+        status = handle.observed.status
+        if status is None or not _may_start(handle) or status.err == obstacle:
+            return
+        if status.state < TaskState.RUNNING or status.halted:
+            self._publish(handle, msgspec.structs.replace(status, err=obstacle))
 
     def _warn_once(self, exc: EngineUnavailable) -> None:
         """Log that the engine's firewall rules are missing, once per run of the engine."""
@@ -446,7 +480,7 @@ class TaskSupervisor:
         if handle.stale:
             await self._watcher.inspect(handle)
             return True
-        on_hold = not self._released or self._executor.awaits_payloads(handle)
+        on_hold = self._host_stops or not self._released or self._executor.awaits_payloads(handle)
         handle.observe(hold=on_hold, slot_busy=self._handles.slot_busy(handle))
         self._watcher.watch_serving(handle)
         step = self._next_step(handle)

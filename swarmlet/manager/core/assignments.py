@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.filters import has_runtime
 from swarmlet.control.images.store import image_source
+from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.manager.core.peers import manager_peers
 from swarmlet.model import daemon_ports, defaults
 from swarmlet.model.access.grants import VOLUME
@@ -98,6 +99,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         confined_to=stack if is_confined else "",
         granted_volumes=grants.of(VOLUME) if is_confined else (),
         serving=_serving_rule(view, service, task) if service else None,
+        withdrawn=is_withdrawn(view, task),
     )
 
 

@@ -26,6 +26,7 @@ from swarmlet.model.lineage import LeaderPosition
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.model.objects import (
     Credentials,
+    HostShutdown,
     ImageSource,
     NodeDescription,
     TaskState,
@@ -63,6 +64,7 @@ class Hello(SessionMessage, frozen=True, kw_only=True, tag="Hello"):
     running: tuple[str, ...] = ()  # tasks with a process; also empty while that is unknown
     digests: tuple[tuple[str, bytes], ...] = ()  # of the last ForwardingUpdate received
     position: LeaderPosition | None = None  # the last received; a manager that lacks it refuses
+    shutdown: HostShutdown | None = None  # as in ShutdownNotice, for a session that begins later
 
 
 class DescriptionUpdate(SessionMessage, frozen=True, kw_only=True, tag="Described"):
@@ -78,6 +80,12 @@ class StatusReport(SessionMessage, frozen=True, kw_only=True, tag="Report"):
 
     seq: int
     statuses: tuple[tuple[str, TaskStatus], ...]
+
+
+class ShutdownNotice(SessionMessage, frozen=True, kw_only=True, tag="ShutdownNotice"):
+    """The node's host shuts down. The node now stops its tasks, and then says goodbye."""
+
+    shutdown: HostShutdown
 
 
 class GoodbyeReason(enum.StrEnum):
@@ -221,6 +229,8 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     main_task: str = ""
     #: None for a job, and while the managers cannot store whether a task serves.
     serving: ServingRule | None = None
+    #: While the task's host shuts down: no node sends the task new connections any more.
+    withdrawn: bool = False
 
     @property
     def name(self) -> str:
@@ -338,6 +348,7 @@ AgentMessage = (
     | DescriptionUpdate
     | Heartbeat
     | StatusReport
+    | ShutdownNotice
     | Goodbye
     | ProbeResponse
     | UsageResponse

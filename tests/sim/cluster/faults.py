@@ -138,6 +138,22 @@ class Faults:
             for machine in self.world.machines.values():
                 nursery.start_soon(self.power_cut, machine)
 
+    async def reboot(self, machine) -> None:
+        await machine.shut_down()
+        await self._last()
+        machine.power_on()
+
+    async def nightly_reboots(self, _machine) -> None:
+        """Reboot all machines within seconds of each other."""
+
+        async def reboot_soon(machine) -> None:
+            await trio.sleep(self.rng.uniform(0, 4))
+            await self.reboot(machine)
+
+        async with trio.open_nursery() as nursery:
+            for machine in self.world.machines.values():
+                nursery.start_soon(reboot_soon, machine)
+
     async def older_release(self, machine) -> None:
         """Make a worker report for a while that it reads only the previous log format."""
         async with self.world.operator.lock:

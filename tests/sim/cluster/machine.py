@@ -13,10 +13,11 @@ import trio
 from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.server import Api
 from swarmlet.config import DaemonConfig
-from swarmlet.daemon import STOP_TIMEOUT, start_delay
+from swarmlet.daemon import start_delay
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import DiskFailed, EngineError, EngineUnavailable, first_of
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.model.objects import HostShutdown
 from swarmlet.model.specs import Role
 from swarmlet.node.node import LocalNode
 from swarmlet.runtime.clock import Instant
@@ -233,20 +234,25 @@ class Machine:
         self.is_enabled = True
         self._changed.set()
 
-    async def stop_daemon(self) -> None:
+    async def shut_down(self, shutdown: HostShutdown = HostShutdown.REBOOT) -> None:
+        """Switch the machine off in order, as systemd does; :meth:`power_on` boots it again."""
+        await self.stop_daemon(shutdown)
+        self.power_off()
+
+    async def stop_daemon(self, shutdown: HostShutdown | None = None) -> None:
         """Stop the daemon as ``systemctl stop`` does; :meth:`power_on` starts it again."""
         self.is_enabled = False
         if self.is_up:
             process, stopped = self.process, trio.Event()
 
             async def say_goodbye() -> None:
-                with trio.move_on_after(STOP_TIMEOUT):
-                    await process.node.stop(host_stops=False)
+                await process.node.stop(shutdown)
                 stopped.set()
 
             process.start_soon(say_goodbye)
-            with trio.move_on_after(STOP_TIMEOUT):
-                await stopped.wait()
+            while process.is_alive and not stopped.is_set():  # another fault may kill it
+                with trio.move_on_after(0.5):
+                    await stopped.wait()
         self.kill()
         await self.wait_ended()
 

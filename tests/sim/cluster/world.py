@@ -44,7 +44,7 @@ ACTIONS = (
     ("change_lock",),
 )
 FAULTS = (
-    ("crash", "restart"),
+    ("crash", "restart", "reboot", "nightly_reboots"),
     ("power_cut", "blackout"),
     ("long_absence",),
     ("isolation", "partition"),

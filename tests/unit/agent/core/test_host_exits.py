@@ -1,6 +1,7 @@
 """Which containers went down with their host."""
 
-from swarmlet.agent.core.lifecycle import ContainerExit, ended_by_host
+import pytest
+from swarmlet.agent.core.host_exits import ContainerExit, ended_by_host
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -8,10 +9,26 @@ START = 1_000_000 * SECOND
 NOW = Incarnation(name="second", started_at=Instant(START))
 
 
-def exited(task: str, code: int, seconds: float, *, seen_in: str = "first") -> ContainerExit:
+def exited(task, code, seconds, *, seen_in="first", grace=10, runs_once=True) -> ContainerExit:
     """A container's exit, ``seconds`` after the start of the current engine."""
-    at = Instant(START + int(seconds * SECOND))
-    return ContainerExit(task_id=task, exit_code=code, finished_at=at, seen_in=seen_in)
+    return ContainerExit(
+        task_id=task,
+        exit_code=code,
+        finished_at=Instant(START + int(seconds * SECOND)),
+        seen_in=seen_in,
+        grace=grace * SECOND,
+        runs_once=runs_once,
+    )
+
+
+@pytest.mark.parametrize("neighbour", [exited("b", 0, -60), exited("b", 255, 0.1)])
+def test_a_service_of_an_earlier_engine_starts_again_whenever_it_ended(neighbour):
+    assert ended_by_host([exited("db", 0, -900, runs_once=False), neighbour], NOW) == {"db", "b"}
+
+
+def test_a_neighbour_that_used_its_long_grace_period_does_not_make_an_exit_look_earlier():
+    exits = [exited("done", 0, -600), exited("quick", 0, -300), exited("slow", 0, -9, grace=300)]
+    assert ended_by_host(exits, NOW) == {"quick", "slow"}
 
 
 def test_a_container_found_dead_after_a_power_cut_went_down_with_its_host():
@@ -55,5 +72,5 @@ def test_a_clock_that_was_set_while_the_host_booted_does_not_hide_a_power_cut():
 
 def test_an_exit_without_a_finish_time_is_blamed_on_the_host():
     """This holds however the other containers ended."""
-    lost = ContainerExit(task_id="a", exit_code=255, finished_at=Instant(0), seen_in="first")
+    lost = exited("a", 255, -START / SECOND)
     assert ended_by_host([lost, exited("b", 0, -14), exited("c", 0, -300)], NOW) == {"a", "b"}

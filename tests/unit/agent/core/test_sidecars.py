@@ -127,11 +127,11 @@ def test_node_without_managers_sends_no_connections_to_a_group_that_lost_a_membe
     sidecar = TaskHandle(assignment("app"), ObservedTask(status=status))
     handles.add(sidecar)
     sidecar.has_served = True
-    assert not handles.incomplete()
+    assert not handles.out_of_service()
     sidecar.halted = True
-    assert "main" in handles.incomplete()
+    assert "main" in handles.out_of_service()
     sidecar.task = replace(sidecar.task, desired=TaskState.SHUTDOWN)
-    assert "main" not in handles.incomplete()
+    assert "main" not in handles.out_of_service()
 
 
 def test_create_body_of_a_sidecar_has_nothing_that_engines_refuse():

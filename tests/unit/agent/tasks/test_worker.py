@@ -13,7 +13,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
-from swarmlet.agent.tasks import monitor, prober, store
+from swarmlet.agent.tasks import monitor, prober, store, worker
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
 from swarmlet.agent.tasks.worker import PARALLEL
 from swarmlet.engine.client import Engine
@@ -159,6 +159,22 @@ async def test_a_task_is_retried_while_the_engine_lacks_its_firewall_rules(rig, 
         rig.assign(assignment)
         await eventually(lambda: fake.count("POST .*/start") >= 2)
     await rig.until(assignment, TaskState.RUNNING)
+
+
+@pytest.mark.parametrize(
+    ("call", "state"),
+    [("/containers/create", TaskState.PREPARING), (".*/start", TaskState.STARTING)],
+)
+async def test_a_task_that_cannot_go_on_reports_the_cause_until_it_runs(
+    rig, fake, monkeypatch, call, state
+):
+    monkeypatch.setattr(worker, "OBSTACLE_AFTER", 0)
+    assignment = task()
+    with fake.fault(f"POST {call}", refuse(500, "iptables: No chain/target/match by that name.")):
+        rig.assign(assignment)
+        status = await eventually(lambda: (s := rig.status(assignment.task_id)) and s.err and s)
+        assert (status.state, "firewall rules" in status.err) == (state, True)
+    assert not (await rig.until(assignment, TaskState.RUNNING)).err
 
 
 async def test_an_exit_during_a_gap_in_the_event_stream_is_noticed(rig, fake):
