@@ -360,6 +360,8 @@ class Checks:
         self._stopped.add(container["Name"])
         if self._db_nodes.get(container["Name"]) != machine.last_node_id or machine in self.wiping:
             return  # no client was sent to it, or a user has given it up
+        if machine.shutdown is not None:
+            return  # it stops for its host
         others = self._running_dbs()
         if any(other["CreatedAt"] < container["CreatedAt"] for other in others):
             return  # it is a replacement itself, and gives way to the original

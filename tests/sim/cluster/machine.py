@@ -107,6 +107,8 @@ class Machine:
         self.boots = 0
         #: Whether the service manager starts the daemon.
         self.is_enabled = True
+        #: Set while the machine shuts down in order.
+        self.shutdown: HostShutdown | None = None
         self.clock_error = 0
         #: The newest log format that its daemon claims to read.
         self.reads = FORMAT
@@ -236,17 +238,19 @@ class Machine:
 
     async def shut_down(self, shutdown: HostShutdown = HostShutdown.REBOOT) -> None:
         """Switch the machine off in order, as systemd does; :meth:`power_on` boots it again."""
-        await self.stop_daemon(shutdown)
+        self.shutdown = shutdown
+        await self.stop_daemon()
         self.power_off()
+        self.shutdown = None
 
-    async def stop_daemon(self, shutdown: HostShutdown | None = None) -> None:
+    async def stop_daemon(self) -> None:
         """Stop the daemon as ``systemctl stop`` does; :meth:`power_on` starts it again."""
         self.is_enabled = False
         if self.is_up:
             process, stopped = self.process, trio.Event()
 
             async def say_goodbye() -> None:
-                await process.node.stop(shutdown)
+                await process.node.stop(self.shutdown)
                 stopped.set()
 
             process.start_soon(say_goodbye)
