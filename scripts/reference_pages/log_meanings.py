@@ -1,6 +1,7 @@
 """The meaning of each log event, for ``docs/reference/log-events.md``.
 
 Keep the events sorted. ``scripts/reference`` reads their levels and fields from the calls.
+A warning or an error also needs a line in ``log_problems.py``.
 """
 
 # ruff: noqa: E501 - one line for each event, so that changes merge

@@ -18,6 +18,7 @@ from swarmlet.api.routing import Route
 from swarmlet.engine.client import Engine
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import Unavailable
+from swarmlet.model.node_faults import Faults
 from swarmlet.model.objects import Service
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.obs.audit_log import AuditLog
@@ -44,6 +45,10 @@ class NodePart:
 
     async def metrics(self) -> Iterable[MetricSample]:
         return ()
+
+    def faults(self) -> Faults:
+        """What is broken in this part now, for the list of problems."""
+        return {}
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
         """Extra (topic, text) lines for ``service why``, such as the service's current load."""
@@ -93,6 +98,8 @@ class FeatureContext(NamedTuple):
     parts: Sequence[NodePart]
     #: The ACME directory for a cluster that names none; "" for the cluster's own CA.
     acme_directory: str = ""
+    #: What is broken in the node's core, apart from its network.
+    core_faults: Callable[[], Faults] = dict
 
     def part(self, kind: type[T]) -> T:
         return next(part for part in self.parts if isinstance(part, kind))

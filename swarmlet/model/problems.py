@@ -5,6 +5,7 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.node_faults import NodeFault
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -20,6 +21,8 @@ class ProblemKind(enum.StrEnum):
     MANAGER_UNREACHABLE = "manager-unreachable"
     QUORUM_AT_RISK = "quorum-at-risk"
     DISK_FULL = "disk-full"
+    NETWORK_BROKEN = "network-broken"
+    DAEMON_FAULT = "daemon-fault"
     RESTART_NEEDED = "restart-needed"
     POLICY_UNENFORCED = "policy-unenforced"
     PROXY_FAILED = "proxy-failed"
@@ -49,11 +52,6 @@ class ProblemKind(enum.StrEnum):
         """Whether such a problem happens at one moment, and so has no end."""
         return self in {self.SERVICE_ROLLBACK, self.STACK_ROLLBACK, self.WRITES_LOST}
 
-    @property
-    def is_new(self) -> bool:
-        """Whether swarmlet 0.3 lacks this kind, and would fail on a list that has it."""
-        return self in _NEW_KINDS
-
     def id_for(self, key: str) -> str:
         """The ID of the problem of this kind for an object's name, or for a node's ID."""
         return f"{self}/{key}"
@@ -75,7 +73,11 @@ _WHY: Final = "swarmlet service why {}"
 _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 
 #: The usual severity, title and advice of each kind. ``{}`` stands for the object.
-_NEW_KINDS: Final = {
+KINDS_SINCE_0_5: Final = {
+    ProblemKind.NETWORK_BROKEN: (_DEGRADED, "the network of node {} is broken", _DOCTOR),
+    ProblemKind.DAEMON_FAULT: (_WARNING, "a part of the daemon of node {} does not work", _DOCTOR),
+}
+KINDS_SINCE_0_4: Final = {
     ProblemKind.QUORUM_LOST: (
         _OUTAGE,
         "the cluster has lost its quorum",
@@ -145,7 +147,7 @@ _NEW_KINDS: Final = {
     ),
     ProblemKind.WORK_WAITING: (_WARNING, "planned work on {} waits for its budget", _WHY),
 }
-_KINDS: Final = _NEW_KINDS | {
+_FIRST_KINDS: Final = {
     ProblemKind.NODE_DOWN: (_DEGRADED, "node {} is down", _DOCTOR),
     ProblemKind.MANAGER_UNREACHABLE: (_DEGRADED, "manager {} is unreachable", _DOCTOR),
     ProblemKind.DISK_FULL: (_WARNING, "node {} is short of disk space", "on {}: docker system df"),
@@ -167,6 +169,7 @@ _KINDS: Final = _NEW_KINDS | {
         "swarmlet route ls",
     ),
 }
+_KINDS: Final = _FIRST_KINDS | KINDS_SINCE_0_4 | KINDS_SINCE_0_5
 
 
 class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -213,6 +216,10 @@ class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
         return self.headline or _KINDS[self.kind][1].format(self.object)
 
 
+def kind_of(fault: NodeFault) -> ProblemKind:
+    return ProblemKind.NETWORK_BROKEN if fault.is_of_network else ProblemKind.DAEMON_FAULT
+
+
 class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
     """The bytes and inodes of a file system. ``inodes`` is 0 if their number is not fixed."""
 
@@ -248,3 +255,4 @@ class NodeFindings(msgspec.Struct, frozen=True, kw_only=True):
     logs: tuple[UnlimitedLog, ...] = ()
     lost_blobs: frozenset[str] = frozenset()
     memory_kills: dict[str, int] = {}
+    faults: tuple[NodeFault, ...] = ()

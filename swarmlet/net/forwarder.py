@@ -17,12 +17,14 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.errors import ENGINE_RULES_BACK, FailedPrecondition, ForwardingFailed
+from swarmlet.errors import FailedPrecondition, ForwardingFailed, TunnelFailed
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord, RefusalCount
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.net import encryption
 from swarmlet.net.encryption import OverlayEncryption
+from swarmlet.net.engine_rules import EngineRules
 from swarmlet.net.kernel import (
     conntrack,
     firewall,
@@ -66,9 +68,11 @@ from swarmlet.net.plan.ruleset import (
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.topology import Bridge, bridge_of, in_subnets, new_bridge
 from swarmlet.net.plan.traffic import LOG_PROBE, PacketCounts
+from swarmlet.net.repairs import Repairs
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.pacing import compute
 from swarmlet.runtime.polling import poll_until
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger()
@@ -85,6 +89,9 @@ OWNERS_TIMEOUT: Final = 2.0
 #: The first and the longest pause in seconds before a failed step is retried.
 FIRST_RETRY: Final = 0.2
 LAST_RETRY: Final = 10.0
+
+#: How many of the things that a plan leaves out are named in the list of problems.
+MAX_NAMED: Final = 3
 
 
 class Forwarder:
@@ -123,6 +130,10 @@ class Forwarder:
         #: Notified when the ports or their owners change.
         self._ports_changed = Wakeup()
         self.logger = ForwardingLogger()
+        self._engine_rules = EngineRules(directory)
+        self._repairs = Repairs()
+        self._refused = Setbacks()
+        self._skipped = Setbacks()
         self.seal_problem = ""
         #: The refusals that network policies counted before the tables were last replaced.
         self._refusals: network_policies.RefusalTotals = Counter()
@@ -160,7 +171,15 @@ class Forwarder:
 
     @property
     def engine_rules_gone(self) -> bool:
-        return self.logger.engine_rules_gone
+        return self._engine_rules.are_gone
+
+    def faults(self) -> Faults:
+        """What this node's forwarding has not been able to mend."""
+        return {
+            Fault.RULES_REFUSED: self._refused.lasting,
+            Fault.REPAIR_FAILS: self._repairs.lasting,
+            Fault.NETWORK_INCOMPLETE: self._skipped.lasting,
+        }
 
     def set_tables(self, tables: ForwardingTables) -> None:
         """Set the cluster's nodes, networks, services and tasks that the kernel should route to."""
@@ -399,6 +418,7 @@ class Forwarder:
             self._tables = self._target = ForwardingTables()
             self._plan, self._in_sync = ForwardingPlan(), False
             self._indexes = InterfaceIndexes()
+            self._engine_rules.forget()
             failures: list[str] = []
             tables = (IP_TABLE, BRIDGE_TABLE, IPV6_TABLE, SEAL_TABLE)
             for step in (
@@ -467,10 +487,13 @@ class Forwarder:
                     await self._step(tables)
                 except ForwardingFailed as exc:
                     self.logger.log_failure(exc)
+                    if not isinstance(exc, TunnelFailed):  # the next plan names it as a problem
+                        self._refused.failed(exc.message)
                     if self._can_log is None and any(s.on_demand for s in tables.services.values()):
                         await self._probe_log()
                 else:
                     self.logger.failure = ""
+                    self._refused.succeeded()
                     backoff.reset()
                     self._mark_applied(number)
                     continue
@@ -481,16 +504,20 @@ class Forwarder:
 
     async def _wait(self) -> None:
         """Wait for new records, a foreign change, or the next periodic comparison."""
-        deadline = min(self._resync.next_resync, self._encryption.retry_at)
+        deadline = min(self._resync.next_resync, self._next_retry())
         await self._wake.wait_until(max(deadline, 0.0) if self._tables.me else math.inf)
         self._wake.clear()
+
+    def _next_retry(self) -> float:
+        """When to compare everything, to make tunnels again or to see whether a repair has held."""
+        return min(self._encryption.retry_at, self._repairs.verify_at)
 
     async def _step(self, tables: ForwardingTables) -> None:
         """Apply these records, with a comparison of the kernel state if one is due."""
         self._target = tables
         was_in_sync, self._in_sync = self._in_sync, False
         now = trio.current_time()
-        to_check = self._resync.due(now, full=not was_in_sync or now >= self._encryption.retry_at)
+        to_check = self._resync.due(now, full=not was_in_sync or now >= self._next_retry())
         if to_check:
             self._resync.begin_resync(now, to_check)
             if to_check != KernelChange.PORTS or not await self._update_ports():
@@ -530,7 +557,7 @@ class Forwarder:
         old = self._plan
         desired = await self._compute(build_plan, tables, self._facts, old)
         observed = await self._kernel.read_state(tables, desired.links.sysctls)
-        self.logger.log_engine_chain(self._facts.accept_chain, observed.facts.accept_chain)
+        self._engine_rules.observe(are_present=observed.facts.accept_chain == ENGINE_CHAIN)
         self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
@@ -538,6 +565,8 @@ class Forwarder:
         listings = await self._listings(new) if KernelChange.RULES in to_check else None
         if in_sync:
             await self._report(old, observed, listings)
+        else:
+            self._repairs.verify_soon()
         changes = await self._compute(diff_links, observed.links, new.links)
         may_have_flows = bool(old.tables.tasks or tables.tasks or new.limits)
         full_reload = not in_sync or (listings is not None and may_have_flows)
@@ -576,6 +605,10 @@ class Forwarder:
         self.seal_problem = await network_policies.seal(self._commands, sealed, new)
         self._plan, self._plan_facts, self._in_sync = new, facts, True
         self.logger.log_skipped(new.problems)
+        if new.problems:
+            self._skipped.failed("; ".join(new.problems[:MAX_NAMED]))
+        else:
+            self._skipped.succeeded()
 
     async def _replace_rules(self, new: ForwardingPlan) -> None:
         totals = self._refusals
@@ -624,7 +657,9 @@ class Forwarder:
         rules = await self._compute(_expected_rules, old) if listings is None else listings
         baseline = without_pending(old, self._bridges, self._ports & observed.facts.ports.keys())
         host = ObservedHost(observed.links, rules, observed.bridges)
-        self.logger.log_repairs(await self._compute(find_drift, baseline, host))
+        differences = await self._compute(find_drift, baseline, host)
+        self.logger.log_repairs(differences)
+        self._repairs.compared(differences, is_complete=listings is not None)
 
     def _mark_applied(self, number: int) -> None:
         self._applied = number
@@ -658,8 +693,6 @@ class ForwardingLogger:
     def __init__(self) -> None:
         self.repairs = self.failures = 0
         self.failure = ""
-        #: Whether the engine's own firewall rules have disappeared.
-        self.engine_rules_gone = False
         self._problems: frozenset[str] = frozenset()
 
     def log_repairs(self, differences: Sequence[str]) -> None:
@@ -682,15 +715,3 @@ class ForwardingLogger:
         if exc.message != self.failure:
             log.error("forwarding-failed", reason=exc.message)
         self.failure = exc.message
-
-    def log_engine_chain(self, before: str, chain: str) -> None:
-        """Log an error if the engine's iptables chain is gone, as after a firewall reload."""
-        if chain == ENGINE_CHAIN:
-            self.engine_rules_gone = False
-        elif before == ENGINE_CHAIN:
-            self.engine_rules_gone = True
-            log.error(
-                "engine-firewall-rules-missing",
-                consequence="the engine cannot create networks or publish ports",
-                advice=ENGINE_RULES_BACK,
-            )

@@ -6,6 +6,7 @@ may run before the write is done.
 
 import errno
 import os
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -22,9 +23,33 @@ TRY_AGAIN: Final = 10.0
 #: The file mode for keys and credentials: no other user may read them.
 OWNER_ONLY: Final = 0o600
 
+#: Seconds for which a failed write counts, unless the file is written before. Not all are retried.
+FAILURE_COUNTS_FOR: Final = 60.0
+
+#: When and why the last write of a file has failed.
+_failures: Final[dict[Path, tuple[float, str]]] = {}
+
 
 def replace_file(path: Path, data: bytes, *, mode: int = OWNER_ONLY) -> None:
     """Replace a file atomically and durably, through a temporary file. Raises OSError."""
+    try:
+        _replace_file(path, data, mode)
+    except OSError as exc:
+        _failures[path] = time.monotonic(), exc.strerror or str(exc)
+        raise
+    _failures.pop(path, None)
+
+
+def recent_failures(directory: Path) -> Iterator[str]:
+    """Describe the files below a directory that :func:`replace_file` has lately failed to write."""
+    for path, (failed_at, reason) in sorted(_failures.copy().items()):  # threads change it
+        if time.monotonic() - failed_at > FAILURE_COUNTS_FOR:
+            _failures.pop(path, None)
+        elif path.is_relative_to(directory):
+            yield f"{path} cannot be written: {reason}"
+
+
+def _replace_file(path: Path, data: bytes, mode: int) -> None:
     temporary = path.parent / (path.name + TEMPORARY)
     # A leftover is removed, not reused: its mode may be another.
     temporary.unlink(missing_ok=True)

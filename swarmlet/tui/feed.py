@@ -23,7 +23,7 @@ from swarmlet.client.api import (
     split_lines,
 )
 from swarmlet.errors import SwarmletError, Unavailable
-from swarmlet.model.dashboard import Board, task_label
+from swarmlet.model.dashboard import ALL_PROBLEMS, Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line, shown_text
@@ -38,7 +38,7 @@ from swarmlet.tui.core.state import (
 
 # --- board --------------------------------------------------------------------------------------
 
-BOARD_PATH: Final = "/swarmlet/board?problems=2"
+BOARD_PATH: Final = f"/swarmlet/board?{ALL_PROBLEMS}"
 #: Seconds without an update after which another manager is tried. Updates come every two.
 READ_TIMEOUT: Final = 8.0
 #: Seconds before each retry; the last value repeats.

@@ -26,6 +26,7 @@ def feature_context(**fields):
         "now": wall_clock,
         "parts": [],
         "acme_directory": "",
+        "core_faults": dict,
     }
     return FeatureContext(**defaults | fields)
 

@@ -20,7 +20,7 @@ Json = dict[str, Any]
 
 log = structlog.get_logger(__name__)
 
-#: The message in ``network doctor``.
+#: The message in ``network doctor`` and in the list of problems.
 RULES_GONE: Final = (
     "the Docker Engine's firewall rules were removed: the engine cannot create networks or "
     "publish ports"

@@ -7,7 +7,7 @@ are saved, so a node that boots without managers still forwards.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from pathlib import Path
 from typing import Final, Protocol
 
@@ -30,6 +30,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.diagnostics import NodeCheck
 from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord, RefusalCount
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.planner import ForwardingPlan
@@ -39,6 +40,7 @@ from swarmlet.rpc.core.messages import Assignment, ForwardingUpdate
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Rng, Seconds
 from swarmlet.runtime.durable import TRY_AGAIN
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
@@ -182,6 +184,7 @@ class NetworkManager:
         #: Returns the seconds since this node's last session with a leader; 0 during a session.
         self.disconnected_for: Callable[[], float] = float
         self._save_error = ""
+        self._pruning = Setbacks()
         self.follower: RecordFollower | None = None
         self._routed = drain.RoutedServices()
         self._version = 1  # incremented with each change that must be saved
@@ -234,7 +237,16 @@ class NetworkManager:
 
     async def wait_ready(self) -> None:
         """Wait until the kernel has all forwarding updates so far. Raises EngineUnavailable."""
-        await _ready(self._forwarder.wait_applied())
+        await self._ready(self._forwarder.wait_applied())
+
+    async def _ready(self, awaitable: Coroutine[object, object, None]) -> None:
+        """Await a network operation. Raises EngineUnavailable after ``READY_WITHIN`` seconds."""
+        with trio.move_on_after(READY_WITHIN):
+            await awaitable
+            return
+        if failure := self._forwarder.failure:
+            raise EngineUnavailable(f"this node's network is not ready: {failure}")
+        raise EngineUnavailable("this node's network is not ready; the log says why")
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep kernel, DNS and engine up to date until cancelled. Cancelling undoes nothing."""
@@ -281,6 +293,26 @@ class NetworkManager:
     async def desired_plan(self) -> tuple[ForwardingPlan, str]:
         """The forwarding state that the kernel should have, and the error in applying it, or ""."""
         return await self._forwarder.desired_plan(), self._forwarder.failure
+
+    async def faults(self) -> Faults:
+        """What is broken in this node's network. It takes seconds if a process does not work."""
+        faults = {
+            **self._forwarder.faults(),
+            Fault.ENGINE_RULES_GONE: self._bridges.firewall_problem(),
+            Fault.TUNNEL_KEY: self.key_problem(),
+            Fault.OLD_NETWORKS: self._pruning.lasting,
+        }
+
+        async def relay_problem() -> str:
+            return "; ".join(await self._relay.problems())
+
+        async def ask(fault: Fault, check: Callable[[], Awaitable[str]]) -> None:
+            faults[fault] = await diagnostics.lasting_problem(check)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, Fault.DNS_SERVER, self._resolver.problem)
+            nursery.start_soon(ask, Fault.IPV6_RELAY, relay_problem)
+        return faults
 
     async def check(self, *, fix: bool = False) -> NodeCheck:
         """Compare the kernel and DNS with the plan; with ``fix``, repair them first."""
@@ -344,7 +376,7 @@ class NetworkManager:
         await self.wait_ready()  # the bridge's MTU is known then, too
         endpoints = [await self._endpoint(attachment) for attachment in attachments]
         self.set_nameservers({ident: nameservers})
-        await _ready(self._dns.wait_published())
+        await self._ready(self._dns.wait_published())
         await self._relay.wait_applied()
         await self._wait_proxy_policies(ident)
         return endpoints
@@ -356,7 +388,7 @@ class NetworkManager:
         task = self.tables.tasks.get(ident)
         service = self.tables.services.get(task.service_id) if task else None
         if service and service.policy and service.policy.destinations:
-            await _ready(self.follower.wait_policies())
+            await self._ready(self.follower.wait_policies())
         else:
             await self.follower.wait_applied()
 
@@ -480,16 +512,11 @@ class NetworkManager:
                 if exc.message != last_error:  # the engine may be down for hours
                     log.warning("networks-not-reconciled", reason=exc.message)
                 last_error = exc.message
+                if not isinstance(exc, EngineUnavailable):  # then the whole node is down
+                    self._pruning.failed(exc.message)
                 await retry.wait()
             else:
                 seen_version, last_error = version, ""
+                self._pruning.succeeded()
                 retry.reset()
                 await trio.sleep(SAVE_EVERY)
-
-
-async def _ready(awaitable: Coroutine[object, object, None]) -> None:
-    """Await a network operation. Raises EngineUnavailable after ``READY_WITHIN`` seconds."""
-    with trio.move_on_after(READY_WITHIN):
-        await awaitable
-        return
-    raise EngineUnavailable("this node's network is not ready; the log says why")

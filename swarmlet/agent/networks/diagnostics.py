@@ -1,5 +1,6 @@
 """Reports how this node's kernel and DNS differ from the plan, for ``network doctor``."""
 
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 import trio
@@ -28,6 +29,9 @@ MAX_LISTED: Final = 50
 
 #: Seconds without a session that a change of the leader does not explain.
 SESSION_GRACE: Final = Seconds(10.0)
+
+#: Seconds in which a DNS server or relay that has died is back. The leader's survey waits for 4.
+BACK_WITHIN: Final = Seconds(2.5)
 
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 
@@ -69,6 +73,15 @@ async def check_networking(
         data_port=tables.data_port,
         control_port=tables.control_port,
     )
+
+
+async def lasting_problem(check: Callable[[], Awaitable[str]]) -> str:
+    """Why a process does not work; "" if it does, or is back after the time of a restart."""
+    problem = "its process does not answer"
+    with trio.move_on_after(BACK_WITHIN):
+        while problem := await check():  # noqa: ASYNC110 - no event announces it
+            await trio.sleep(CHECK_INTERVAL)
+    return problem
 
 
 def session_problem(disconnected_for: float) -> str:

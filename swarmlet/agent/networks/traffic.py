@@ -12,10 +12,12 @@ import trio
 from swarmlet.agent.core.traffic import TaskMeter
 from swarmlet.agent.session import AgentSession
 from swarmlet.errors import ForwardingFailed
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.plan.services import ServicePlan
 from swarmlet.net.plan.traffic import PacketCounts
 from swarmlet.rpc.core.messages import TrafficReport
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
@@ -46,6 +48,8 @@ class TrafficMonitor:
         self._has_work = Wakeup()
         self._needs_log = trio.Event()
         self._failure = ""
+        self._counting = Setbacks()
+        self._detecting = Setbacks()
         self._cannot_wake = False
 
     def set_plan(self, plan: ServicePlan, node_count: int) -> None:
@@ -74,6 +78,9 @@ class TrafficMonitor:
                 else:
                     self._has_work.clear()
 
+    def faults(self) -> Faults:
+        return {Fault.TRAFFIC_COUNTS: self._counting.lasting or self._detecting.lasting}
+
     def _report(self, *, changed: bool) -> None:
         report = TrafficReport(
             tasks={task: meter.figures for task, meter in self._meters.items()},
@@ -91,6 +98,9 @@ class TrafficMonitor:
             if exc.message != self._failure:
                 log.warning("traffic-not-counted", reason=exc.message)
             changed, self._failure, self._meters = False, exc.message, {}
+            self._counting.failed(f"no task counts as idle: {exc.message}")
+        else:
+            self._counting.succeeded()
         return changed or metered_before != self._meters.keys()
 
     async def _sample(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
@@ -124,6 +134,7 @@ class TrafficMonitor:
             try:
                 await self._forwarder.watch_held_packets(self._on_client, self._on_listening)
             except ForwardingFailed as exc:
+                self._detecting.failed(f"no service sleeps: {exc.message}")
                 if not self._cannot_wake:
                     log.warning(
                         "client-detection-failed",
@@ -135,6 +146,7 @@ class TrafficMonitor:
             await trio.sleep(LOG_RETRY)
 
     def _on_listening(self) -> None:
+        self._detecting.succeeded()
         if self._cannot_wake:
             self._cannot_wake = False
             self._report(changed=True)

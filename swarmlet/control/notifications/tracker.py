@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.notifications.redaction import without_secrets
 from swarmlet.control.problems.listing import object_exists, worst_first
-from swarmlet.control.problems.subjects import open_problem
+from swarmlet.control.problems.subjects import is_known_in, open_problem
 from swarmlet.model.https.certificates import DAY
 from swarmlet.model.notifications.records import MAX_ENTRIES, MAX_SILENCE, ReportedProblem
 from swarmlet.model.problems import ClusterProblem
@@ -150,7 +150,7 @@ def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
     """
     old, has_older = view.reported_problems.get(problem.id), view.format < formats.V0_4
     if old is None or old.status == "resolved":
-        return not (has_older and problem.kind.is_new)
+        return is_known_in(view.format, problem.kind)
     return not (has_older or old.ended_at) and problem.severity > old.problem.severity
 
 

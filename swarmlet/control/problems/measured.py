@@ -5,22 +5,32 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control import forwarding
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.https.route_notes import NOBODY_ENTERS
 from swarmlet.control.problems.services import CRASH_GAP, absent_nodes, pushed_image
-from swarmlet.control.problems.subjects import node_problem, service_problem
+from swarmlet.control.problems.subjects import fault_id, node_problem, service_problem
 from swarmlet.control.roles import quorum
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
 from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.listeners import HostListeners, find_conflicts
+from swarmlet.model.node_faults import Fault, NodeFault
 from swarmlet.model.objects import STATE_DIFFERS, Node, Service
 from swarmlet.model.paths import name_some
-from swarmlet.model.problems import ClusterProblem, DiskSpace, ProblemKind, Severity, UnlimitedLog
+from swarmlet.model.problems import (
+    ClusterProblem,
+    DiskSpace,
+    ProblemKind,
+    Severity,
+    UnlimitedLog,
+    kind_of,
+)
 from swarmlet.model.publish_addresses import OVERRIDE, publish_addresses
 from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.plain_text import one_line
 from swarmlet.state.store import StoreView, ingress_ports
 
 #: A disk is nearly full below this share of free bytes or inodes, unless AMPLE_SPACE is free.
@@ -41,6 +51,9 @@ FAILING_SHARE: Final = 0.05
 MIN_ERRORS: Final = 5
 _ERROR_CAUSES: Final = (ProblemKind.SERVICE_UNHEALTHY, ProblemKind.ROUTE_UNSERVED)
 
+#: The faults that a full disk explains.
+_WRITES: Final = (Fault.STATE_FILES, Fault.AUDIT_LOG)
+
 
 def disk_problem(
     node: Node, disks: Iterable[DiskSpace], *, was_full: bool
@@ -58,6 +71,34 @@ def disk_problem(
         elif disk.free_inodes < factor * LOW_SHARE * disk.inodes:
             reasons.append(f"{disk.path} has room for {disk.free_inodes} more files")
     return node_problem(ProblemKind.DISK_FULL, node, "; ".join(reasons)) if reasons else None
+
+
+def fault_problem(node: Node, fault: NodeFault) -> ClusterProblem:
+    """The problem for something that a node knows to be broken in itself."""
+    kind = kind_of(fault)
+    problem = node_problem(kind, node, fault.reason)
+    causes = problem.caused_by
+    if fault.name in _WRITES:
+        causes += (ProblemKind.DISK_FULL.id_for(node.id),)
+    return replace(
+        problem,
+        id=fault_id(kind, node.id, fault.name),
+        headline=fault.title.replace("{}", problem.object),
+        advice=fault.advice.replace("{}", problem.object),
+        caused_by=causes,
+    )
+
+
+def network_notes(
+    view: StoreView, service: Service, problems: Iterable[ClusterProblem]
+) -> Iterator[str]:
+    """The lines of ``service why`` about broken networks on the nodes that a service uses."""
+    used = {task.node_id for task in view.active_tasks(service.id)}
+    if forwarding.is_published(view, service):  # its clients enter through any node
+        used = {node.id for node in view.nodes()}
+    for problem in problems:
+        if problem.kind is ProblemKind.NETWORK_BROKEN and used.intersection(problem.node_ids):
+            yield f"{problem.title}: {one_line(problem.reason)}; {problem.advice}"
 
 
 def log_problems(

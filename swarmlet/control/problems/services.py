@@ -20,11 +20,12 @@ from swarmlet.control.health import (
 )
 from swarmlet.control.https.route_notes import inactive_notes, lacks_guards
 from swarmlet.control.images.store import live_holders
-from swarmlet.control.problems.subjects import open_problem, service_problem
+from swarmlet.control.problems.subjects import fault_id, open_problem, service_problem
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes.protection import takeover_note
-from swarmlet.model.defaults import restart_policy
+from swarmlet.model.defaults import progress_timeout, restart_policy
+from swarmlet.model.node_faults import DELAY_TASKS
 from swarmlet.model.objects import (
     THE_CLUSTER,
     NodeState,
@@ -82,12 +83,13 @@ def service_problems(
     problems += (*_other_volumes(view, service, health), *_lost_image(view, service))
     if service.spec.is_job or health.state is ServiceState.SCHEDULED:
         failures = chain(_overdue_job(view, service, now), _job_failure(view, service, health))
-        problems += islice(failures, 1)
+        problems += islice(chain(failures, _hanging_job(view, service, now)), 1)
     elif problem := (
         (yield from _missing_tasks(view, service, health, now))
         or (yield from _repeated_crashes(view, service, now))
         or _closed_ports(view, service, now)
         or _no_node(view, service, health)
+        or _hanging_replica(view, service, health, now)
     ):
         problems.append(problem)
     if note := next(inactive_notes(view, service), None):
@@ -145,8 +147,10 @@ def _missing_tasks(
         problem = replace(problem, headline=headline, severity=severity)
     if service.is_paused and task and task.spec_version == service.spec_version:
         return replace(problem, caused_by=(ProblemKind.UPDATE_PAUSED.id_for(name),))
-    if task is None or not task.status.state.ended:
+    if task is None:
         return _with_absent_nodes(view, service, problem)
+    if not task.status.state.ended:
+        return _with_network_faults(task, _with_absent_nodes(view, service, problem))
     return problem
 
 
@@ -253,6 +257,14 @@ def _with_absent_nodes(
     return replace(problem, node_ids=node_ids, caused_by=causes)
 
 
+def _with_network_faults(task: Task, problem: ClusterProblem) -> ClusterProblem:
+    """Add the faults of a task's node for which it may wait. Only the listed ones stay."""
+    if not TaskState.ASSIGNED <= task.status.state <= TaskState.PREPARING:
+        return problem
+    causes = (fault_id(ProblemKind.NETWORK_BROKEN, task.node_id, fault) for fault in DELAY_TASKS)
+    return replace(problem, caused_by=(*problem.caused_by, *causes))
+
+
 def _repeated_crashes(
     view: StoreView, service: Service, now: Instant
 ) -> Steps[ClusterProblem | None]:
@@ -354,6 +366,64 @@ def _lost_image(view: StoreView, service: Service) -> Iterator[ClusterProblem]:
         )
 
 
+# --- tasks that hang ------------------------------------------------------------------------------
+
+
+def _hanging_replica(
+    view: StoreView, service: Service, health: ServiceHealth, now: Instant
+) -> ClusterProblem | None:
+    """A task that hangs while others serve, as in an update or a drain."""
+    problem = _hanging_task(view, service, ProblemKind.SERVICE_UNHEALTHY, now)
+    if problem and health.counts.running + health.ended >= health.counts.wanted:
+        return replace(problem, severity=Severity.WARNING)
+    return problem
+
+
+def _hanging_job(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:
+    if problem := _hanging_task(view, service, ProblemKind.JOB_FAILED, now):
+        # No outage: it may only be pulling a large image.
+        yield replace(problem, severity=Severity.DEGRADED)
+
+
+def _hanging_task(
+    view: StoreView, service: Service, kind: ProblemKind, now: Instant
+) -> ClusterProblem | None:
+    """The problem of the first task that its node neither starts nor stops as it was told."""
+    for key in view.unsteady_slots(service.id):
+        for task in view.tasks_in_slot(key):
+            node = view.node(task.node_id)
+            if node is None or node.id in view.down_nodes() or not _hangs(view, service, task, now):
+                continue
+            reason = f"it is still {task.status.state.api_name} on {node.display_name}"
+            if task.status.reason:
+                reason += f": {task.status.reason}"
+            elif task.status.state is TaskState.PREPARING:
+                reason += "; it may be pulling a large image, or else the node's log says why"
+            verb = "start" if task.is_active else "stop"
+            problem = service_problem(kind, service, reason, task.updated_at)
+            problem = replace(problem, headline=f"{slot_name(task)} does not {verb}")
+            return _with_network_faults(task, problem)
+    return None
+
+
+def _hangs(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
+    state = task.status.state
+    if not task.is_placed or _awaits_volume(view, task):
+        return False
+    if not task.is_active:
+        # That timeout includes the time to drain its connections, and its grace period.
+        return now - task.updated_at >= SLOW_START + progress_timeout(task.spec)
+    if state is TaskState.RUNNING or state == task.desired:  # it is ready, and awaits its turn
+        return False
+    if task.status.err:
+        return now - task.created_at >= BROKEN_AFTER
+    if state <= TaskState.PREPARING:
+        return now - task.updated_at >= SLOW_START
+    # A long start period of its health check, or the long grace of its predecessor, is no hang.
+    deadline = updater.progress_deadline(service, task)
+    return deadline is not None and now >= deadline
+
+
 # --- jobs -----------------------------------------------------------------------------------------
 
 
@@ -417,7 +487,9 @@ def _job_failure(
             problem = service_problem(
                 kind, service, reason.message, task.ended_at or task.created_at
             )
-            yield problem if task.ended_at else _with_absent_nodes(view, service, problem)
+            if not task.ended_at:
+                problem = _with_network_faults(task, _with_absent_nodes(view, service, problem))
+            yield problem
             return
     if reported := open_problem(view, kind.id_for(service.spec.name)):
         yield reported

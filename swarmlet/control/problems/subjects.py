@@ -3,9 +3,24 @@
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Node, Service
-from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.problems import KINDS_SINCE_0_4, KINDS_SINCE_0_5, ClusterProblem, ProblemKind
 from swarmlet.model.stacks import stack_of
+from swarmlet.state import formats
 from swarmlet.state.store import StoreView
+
+
+def is_known_in(level: int, kind: ProblemKind) -> bool:
+    """Whether a release that reads this format knows a kind. It fails on a list with another."""
+    if kind in KINDS_SINCE_0_5:
+        return level >= formats.V0_5
+    if kind in KINDS_SINCE_0_4:
+        return level >= formats.V0_4
+    return True
+
+
+def fault_id(kind: ProblemKind, node_id: str, fault: str) -> str:
+    """The ID of the problem that a node's fault becomes."""
+    return kind.id_for(f"{node_id}/{fault}")
 
 
 def node_problem(kind: ProblemKind, node: Node, reason: str, since: int = 0) -> ClusterProblem:

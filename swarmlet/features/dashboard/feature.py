@@ -27,6 +27,7 @@ from swarmlet.api.handler import (
     stale_reason,
 )
 from swarmlet.api.routing import VIEW, routes
+from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
 from swarmlet.features.dashboard.node import UsageMonitor, UsageSubscription
 from swarmlet.features.https.statistics import RouteStatistics
@@ -45,6 +46,7 @@ from swarmlet.model.https.reports import NameReport
 from swarmlet.model.objects import Task
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
 from swarmlet.state.store import ChangeSet, StoreView, full_change_set
 
 #: Longest interval between two lines, in seconds: the period of usage samples.
@@ -106,12 +108,19 @@ class RouteFactCollector:
 async def stream_board(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/board``: stream the rows of the dashboard. Managers only.
 
-    ``problems=2`` adds the list of problems, and ``problems=1`` those that swarmlet 0.3 knows. With
-    ``eager=1``, a line with all rows comes first, without waiting for usage and routes' figures.
+    ``problems=1`` adds the problems that swarmlet 0.3 knows, ``problems=2`` those of 0.4, and with
+    ``format=N`` those of the release that reads this format. With ``eager=1``, a line with all rows
+    comes first, without waiting for usage and routes' figures.
     """
     await fresh_view(call)
     headers = [(b"Content-Type", b"application/json")]
     return ApiResponse(headers=headers, stream=_BoardStream(call).run)
+
+
+def _format_of_client(call: ApiCall) -> int:
+    if (named := call.query.get("format", "")).isdecimal():
+        return int(named)
+    return formats.V0_4 if call.query["problems"] == "2" else formats.V0_3
 
 
 class _BoardStream:
@@ -166,10 +175,10 @@ class _BoardStream:
         self, change: ChangeSet, usage: UsageSubscription | None, *, full: bool
     ) -> None:
         problems = await self._problems.current() if self._problems else None
-        if problems and self._call.query["problems"] != "2":
-            problems = replace(
-                problems, found=tuple(p for p in problems.found if not p.kind.is_new)
-            )
+        if problems:
+            level = _format_of_client(self._call)
+            known = (problem for problem in problems.found if is_known_in(level, problem.kind))
+            problems = replace(problems, found=tuple(known))
         is_new = full or problems != self._sent_problems
         self._sent_problems = problems
         line = self._line(change, usage, problems if is_new else None, full=full)

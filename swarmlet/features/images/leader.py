@@ -23,8 +23,10 @@ from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, ImageReference, 
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import ChangeImages, ImageChange, PutImage
+from swarmlet.state.lookup import node_name
 from swarmlet.state.volumes import destinations
 
 log = structlog.get_logger()
@@ -63,6 +65,7 @@ class ImageLeader:
         self._mirror_queue: list[tuple[str, ImageReference]] = []
         #: Recent failures by image, then by node; the node "" is the registry.
         self._failures: dict[str, dict[str, str]] = {}
+        self.failed_copies = Setbacks()
         #: By image ID: the holders that must confirm that they still have its files.
         self._unconfirmed: dict[str, set[str]] = {}
         #: The time of the last request of each node that hands its images over, or leaves.
@@ -259,6 +262,11 @@ class ImageLeader:
         if is_recheck:
             await self._finish_recheck(image_id, node_id, has_failed=bool(problem))
         del self._copying[image_id]
+        if problem:
+            name = node_name(self._catalog.view, node_id)
+            self.failed_copies.failed(f"{name} gets no copy: {problem}")
+            # Only failures that return count: the copy may be made elsewhere, or not be needed.
+            self.failed_copies.succeeded()
         await self._finish(image_id, node_id, problem)
 
     async def _finish_recheck(self, image_id: str, node_id: str, *, has_failed: bool) -> None:

@@ -15,6 +15,7 @@ from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images import messages
 from swarmlet.features.images.messages import CatalogRequest, ImageReply
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.listener import RemoteNode
@@ -52,6 +53,7 @@ class NodeImages(NodePart):
         self._context = context
         self._root = context.directory / "images"
         self._starting = trio.Lock()
+        self._start_error = ""
         self._nursery: trio.Nursery | None = None
         context.agent.open_images = self.service
         context.nodes.handle(messages.CATALOG, self._answer_catalog)
@@ -80,6 +82,10 @@ class NodeImages(NodePart):
             MetricSample(IMAGE_RECEIVED, store.transfers.received),
             MetricSample(IMAGE_SENT, store.transfers.sent),
         ]
+
+    def faults(self) -> Faults:
+        stopped = self.running.failure if self.running else ""
+        return {Fault.IMAGE_STORE: self._start_error or stopped}
 
     def lost_blobs(self) -> list[str]:
         """The blobs that could not be repaired and were not pushed again since. Blocks."""
@@ -116,7 +122,12 @@ class NodeImages(NodePart):
         async with self._starting:
             if self.running is None:
                 with trio.CancelScope(shield=True):  # once built, the store holds its port
-                    self.running = await self._start()
+                    try:
+                        self.running = await self._start()
+                    except SwarmletError as exc:
+                        self._start_error = exc.message
+                        raise
+                    self._start_error = ""
             assert self.running is not None
             return self.running
 
@@ -154,6 +165,7 @@ class ImageLeaderTask(LeaderTask):
         self._replica = leader.replica
         self._images = node.part(NodeImages)
         self._leader: ImageLeader | None = None
+        self._crash = ""
         self._started = trio.Event()
         self._changed = Wakeup()
 
@@ -161,6 +173,10 @@ class ImageLeaderTask(LeaderTask):
         """How many images have too few copies."""
         if (view := self._replica.view).images:
             yield MetricSample(IMAGES_SHORT, images.count_short_of_copies(view))
+
+    def faults(self) -> Faults:
+        failing = self._leader.failed_copies.lasting if self._leader else ""
+        return {Fault.IMAGE_COPIES: self._crash or failing}
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         """Wake the image leader when nodes or the cluster's settings change."""
@@ -182,8 +198,9 @@ class ImageLeaderTask(LeaderTask):
         assert self._leader is not None
         try:
             await self._leader.run(self._changed)
-        except Exception:
+        except Exception as exc:
             log.exception("image-store-failed")  # a bug here must not stop the manager
+            self._crash = f"an internal error has stopped the copying: {exc!r}"
 
 
 @contextmanager

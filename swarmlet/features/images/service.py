@@ -99,17 +99,23 @@ class ImageService:
         self._connections = trio.CapacityLimiter(MAX_CONNECTIONS)
         self._anonymous: dict[trio.CancelScope, None] = {}
         self._damaged = Wakeup()
+        #: Why the repairs and the cleaning of the store have stopped, or "".
+        self.failure = ""
         blobs.on_damaged = self._repair_soon
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         self._token = trio.lowlevel.current_trio_token()
         listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._listener))
         try:
-            self._nursery.start_soon(_supervise, self._maintain)
+            self._nursery.start_soon(self._supervise_maintenance)
             task_status.started()
             await trio.serve_listeners(self._serve_local, [listener])
         finally:
             self.transfers.closed.set()
+
+    async def _supervise_maintenance(self) -> None:
+        await _supervise(self._maintain)
+        self.failure = "an internal error has stopped its repairs and its cleaning; see the log"
 
     def _on_loop(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
         if not self.transfers.closed.is_set():

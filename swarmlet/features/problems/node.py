@@ -1,8 +1,8 @@
-"""Measures this node's disks and logs, and on a manager lists the cluster's problems on request."""
+"""Finds what is wrong on this node, and on a manager lists the cluster's problems on request."""
 
 import math
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -11,11 +11,14 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control.problems import listing, measured
+from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.errors import RestartNeeded, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
+from swarmlet.model.node_faults import Fault, Faults, present_faults
+from swarmlet.model.objects import Service
 from swarmlet.model.problems import (
     ClusterProblem,
     DiskSpace,
@@ -24,9 +27,9 @@ from swarmlet.model.problems import (
     UnlimitedLog,
 )
 from swarmlet.rpc.nodes import NodeMethod
+from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.pacing import run_steps
-from swarmlet.state import formats
 from swarmlet.state.store import StoreView
 
 MEASURED_PROBLEMS: Final = NodeMethod[None, list[ClusterProblem]](
@@ -81,14 +84,25 @@ class ProblemFinder(NodePart):
         await run_steps(steps())
         return problems
 
+    async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
+        """The lines about nodes whose broken network concerns a service."""
+        manager = self._context.manager()
+        if manager is None:
+            return ()
+        # Without a leader, the call would only delay the answer.
+        if manager.member.leadership.leader is not None:
+            await self.refresh()
+        lines = measured.network_notes(manager.replica.view, service, self._measured or ())
+        return [("network", line) for line in lines]
+
     async def _measure(self, _request: None, _caller: str) -> list[ClusterProblem]:
         manager, _ = self._context.leading()
         term = manager.member.leadership.term
         if self._survey is None or self._survey.term != term:
             self._survey = survey.NodeSurvey(self._context, term)
         problems = await self._survey.problems(manager)
-        has_older = manager.replica.view.format < formats.V0_4
-        return [problem for problem in problems if not (has_older and problem.kind.is_new)]
+        level = manager.replica.view.format
+        return [problem for problem in problems if is_known_in(level, problem.kind)]
 
     def _known(self, view: StoreView) -> list[ClusterProblem]:
         """The last fetched problems. Without a leader, the quorum is checked locally."""
@@ -101,6 +115,7 @@ class ProblemFinder(NodePart):
         return [*known, *measured.quorum_problems(view, voters, voting)]
 
     async def _findings(self, _request: None, _caller: str) -> NodeFindings:
+        faults = present_faults(await self._faults())
         usage, now = self._context.agent.usage_collector, self._context.now()
         running, kills = list(usage.running()), dict(usage.memory_kills)
         policy_problem = self._context.agent.forwarder.policy_problem
@@ -121,11 +136,28 @@ class ProblemFinder(NodePart):
                 logs=(*logs, *self._recent_growth(logs, now)),
                 lost_blobs=frozenset(self._context.part(NodeImages).lost_blobs()),
                 memory_kills={ident: abs(now - at) for ident, at in kills.items()},
+                faults=faults,
             )
 
         return await trio.to_thread.run_sync(
             measure, abandon_on_cancel=True, limiter=self._disk_thread
         )
+
+    async def _faults(self) -> Faults:
+        """Ask each part of this node what is broken in it."""
+        context = self._context
+        faults = {
+            **await context.agent.networking.faults(),
+            **context.core_faults(),
+            Fault.STATE_FILES: "; ".join(durable.recent_failures(context.directory)),
+        }
+        if reason := context.audit_log.failure:
+            faults[Fault.AUDIT_LOG] = f"{context.audit_log.directory}: {reason}"
+        if manager := context.manager():
+            faults[Fault.SPLIT_CLUSTER] = manager.split_detector.describe()
+        for part in context.parts:
+            faults.update(part.faults())
+        return faults
 
     def _recent_growth(self, logs: list[UnlimitedLog], now: Instant) -> Iterator[UnlimitedLog]:
         """The recent growth of each log. Its average since the start would hide a sudden rise."""

@@ -43,6 +43,8 @@ DISK_SPACE: Final = NodeMethod[None, list[DiskSpace]]("disk-space", None, list[D
 NODE_FINDINGS: Final = NodeMethod[None, NodeFindings]("node-findings", None, NodeFindings)
 
 _OF_FINDINGS: Final = (
+    ProblemKind.NETWORK_BROKEN,
+    ProblemKind.DAEMON_FAULT,
     ProblemKind.RESTART_NEEDED,
     ProblemKind.POLICY_UNENFORCED,
     ProblemKind.LOG_UNLIMITED,
@@ -108,6 +110,7 @@ class NodeSurvey:
         self._memory_kills = {i: at for i, at in self._memory_kills.items() if view.task(i)} | kills
         found = list(measured.log_problems(view, node, findings.logs, self._found))
         found += measured.image_problems(view, node, findings.lost_blobs)
+        found += (measured.fault_problem(node, fault) for fault in findings.faults)
         if reason := findings.restart_reason:
             stale = node_problem(ProblemKind.RESTART_NEEDED, node, reason)
             is_removed = reason.startswith(RestartNeeded.CANNOT_START)

@@ -13,7 +13,7 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.web.local_api import LocalApi
 from swarmlet.model.access.roles import ClientRole
-from swarmlet.model.dashboard import Board
+from swarmlet.model.dashboard import ALL_PROBLEMS, Board
 from swarmlet.runtime.wakeup import Wakeup
 
 log: Final = structlog.get_logger(__name__)
@@ -69,7 +69,7 @@ class BoardFeed:
         with self.scope:
             while True:
                 try:
-                    await self._api.follow("/swarmlet/board?problems=2&eager=1", self._apply)
+                    await self._api.follow(f"/swarmlet/board?{ALL_PROBLEMS}&eager=1", self._apply)
                 except SwarmletError as error:
                     self._error = error.message
                 except Exception:  # raised, it would end the daemon

@@ -317,6 +317,12 @@ class Kernel:
     def set_tables(self, tables) -> None:
         self.tables = tables
 
+    def faults(self) -> dict:
+        return {}
+
+    async def problem(self) -> str:
+        return ""
+
     def bridge(self, network) -> SimpleNamespace:
         return SimpleNamespace(name=f"sl-{network.id[:12]}", mtu=1450)
 

@@ -17,8 +17,10 @@ from swarmlet.model.forwarding import (
     ServiceRecord,
     TaskRecord,
 )
+from swarmlet.model.node_faults import Fault
 from swarmlet.net import forwarder as module
 from swarmlet.net.encryption import TUNNEL_RETRY
+from swarmlet.net.engine_rules import EngineRules
 from swarmlet.net.forwarder import LAST_RETRY, OWNERS_TIMEOUT, SYSCTL_INTERVAL, Forwarder
 from swarmlet.net.kernel import iptables, rtnetlink, stale_flows
 from swarmlet.net.kernel.host import BridgeState, KernelState
@@ -29,6 +31,7 @@ from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, P
 from swarmlet.net.plan.links import LinkChanges, LinkState
 from swarmlet.net.plan.planner import MANY_TASKS
 from swarmlet.net.plan.ruleset import NftCommand, to_script
+from swarmlet.net.repairs import VERIFY_AFTER
 
 from tests.unit.net.clusters import keys, large_service, network
 from tests.unit.net.kernel_model import apply_changes
@@ -357,10 +360,12 @@ async def test_a_new_bridge_port_alone_does_not_cause_a_full_read_of_the_host(
     assert kernel.reads - before == (other != "nothing")
 
 
-async def test_a_changed_sysctl_is_found_by_polling_and_repaired(rig, nursery, autojump_clock):
+async def test_a_changed_sysctl_is_found_by_polling_and_repaired(
+    rig, rules_hold, nursery, autojump_clock
+):
     await nursery.start(rig.forwarder.run)
     rig.forwarder.set_tables(tables())
-    await rig.forwarder.wait_applied()
+    await trio.sleep(VERIFY_AFTER + 1)
     reads = rig.kernel.reads
     await trio.sleep(3 * SYSCTL_INTERVAL)
     assert rig.kernel.reads == reads
@@ -432,13 +437,25 @@ class Host:
 
 
 @pytest.fixture
-async def host(rig, nursery):
+def rules_hold(rig, monkeypatch):
+    """Let the kernel list the rules that were loaded, unless the returned switch is off."""
+    switch = mock.Mock(is_on=True)
+
+    async def listings(_desired):
+        await trio.lowlevel.checkpoint()
+        return module._expected_rules(rig.forwarder.plan) if switch.is_on else {}
+
+    monkeypatch.setattr(rig.forwarder, "_listings", listings)
+    return switch
+
+
+@pytest.fixture
+async def host(rig, rules_hold, nursery):
     host = Host(rig)
     await nursery.start(rig.forwarder.run)
     records = tables()
     rig.forwarder.set_tables(replace(records, me=2))
     await rig.forwarder.wait_applied()
-    # Rules do not count here: FakeNft lists none.
     await host.repairs()
     return host
 
@@ -493,6 +510,90 @@ async def test_missing_engine_firewall_rules_are_logged_once_per_disappearance(
         assert capsys.readouterr().out.count("engine-firewall-rules-missing") == logged
 
 
+def test_a_restarted_daemon_still_knows_that_the_engine_has_lost_its_rules(tmp_path):
+    def are_gone(*observations: bool) -> bool:
+        rules = EngineRules(tmp_path)
+        for are_present in observations:
+            rules.observe(are_present=are_present)
+        return rules.are_gone
+
+    assert not are_gone(False)  # an engine that has no such rules
+    assert not are_gone(True)
+    assert are_gone(False)
+    assert not are_gone(False, True)
+
+
+def faults(forwarder: Forwarder) -> dict[Fault, str]:
+    return {fault: reason for fault, reason in forwarder.faults().items() if reason}
+
+
+@pytest.mark.parametrize("broken", ["kernel", "nft"])
+async def test_a_refused_first_load_is_a_fault_until_a_load_succeeds(
+    rig, rules_hold, nursery, autojump_clock, broken
+):
+    rig.kernel.broken = broken == "kernel"
+    rig.nft.refuse = lambda _: broken == "nft"
+    await nursery.start(rig.forwarder.run)
+    rig.forwarder.set_tables(tables())
+    await trio.sleep(2)
+    assert faults(rig.forwarder) == {}
+    await trio.sleep(2 * LAST_RETRY)
+    assert list(faults(rig.forwarder)) == [Fault.RULES_REFUSED]
+    assert "it is broken" in faults(rig.forwarder)[Fault.RULES_REFUSED]
+    rig.kernel.broken, rig.nft.refuse = False, lambda _: False
+    await rig.forwarder.wait_applied()
+    assert faults(rig.forwarder) == {}
+
+
+async def test_rules_that_are_accepted_but_never_held_are_a_fault_without_any_announcement(
+    rig, rules_hold, nursery, autojump_clock
+):
+    rules_hold.is_on = False
+    await nursery.start(rig.forwarder.run)
+    rig.forwarder.set_tables(tables())
+    await trio.sleep(4 * VERIFY_AFTER)
+    loads = len(rig.nft.scripts)
+    for _ in range(12):
+        assert "swarmlet is missing" in faults(rig.forwarder)[Fault.REPAIR_FAILS]
+        await trio.sleep(FULL_RESYNC_INTERVAL / 4)
+    assert len(rig.nft.scripts) == loads + 3  # a repair that cannot work is not hurried
+    rules_hold.is_on = True
+    await trio.sleep(FULL_RESYNC_INTERVAL)
+    assert faults(rig.forwarder) == {}
+
+
+async def test_a_difference_is_a_fault_only_while_it_keeps_returning(host, autojump_clock):
+    async def disturb() -> list[Fault]:
+        host.kernel.set_sysctl("net/ipv4/conf/swl0/send_redirects", "1")
+        await trio.sleep(30)
+        return list(faults(host.forwarder))
+
+    assert [await disturb() for _ in range(5)] == [[], [], [], *[[Fault.REPAIR_FAILS]] * 2]
+    await trio.sleep(60)
+    assert faults(host.forwarder) == {}
+
+
+async def test_repairs_of_unrelated_differences_are_no_fault(host, autojump_clock):
+    host.kernel.bridges = frozenset({host.bridge})
+    for number in range(10):
+        host.ports(f"veth{number}")
+        await host.repairs()
+        host.kernel.links = replace(host.kernel.links, hairpin=frozenset())
+        assert await host.repairs() == 1
+        assert faults(host.forwarder) == {}
+
+
+async def test_a_record_that_stays_left_out_is_a_fault(rig, rules_hold, nursery, autojump_clock):
+    await nursery.start(rig.forwarder.run)
+    twin = replace(network(1), id="net2", name="twin")
+    rig.forwarder.set_tables(replace(tables(), networks={"net1": network(1), "net2": twin}))
+    await trio.sleep(2 * FULL_RESYNC_INTERVAL)
+    assert "twin: overlaps" in faults(rig.forwarder)[Fault.NETWORK_INCOMPLETE]
+    rig.forwarder.set_tables(tables())
+    await rig.forwarder.wait_applied()
+    assert faults(rig.forwarder) == {}
+
+
 OWNER = PortOwner("10.1.0.8", "02:42:0a:01:00:08")
 BRIDGE = bridge_name("net1")
 
@@ -502,7 +603,7 @@ def set_ports(kernel: FakeKernel, **ports: BridgePort) -> None:
 
 
 async def test_a_bridge_port_is_restricted_as_soon_as_its_container_is_known(
-    host, rig, autojump_clock
+    host, rig, rules_hold, autojump_clock
 ):
     set_ports(rig.kernel, veth1=BridgePort(BRIDGE, 7, 1), veth2=BridgePort(BRIDGE, 8, 2))
     scripts = len(rig.nft.scripts)
@@ -517,7 +618,8 @@ async def test_a_bridge_port_is_restricted_as_soon_as_its_container_is_known(
     }
     await host.repairs()
     assert rig.kernel.pinned == [OWNER]
-    host.forwarder._on_foreign_change(KernelChange.RULES)  # another program deleted the rules
+    rules_hold.is_on = False  # another program deleted the rules
+    host.forwarder._on_foreign_change(KernelChange.RULES)
     await trio.sleep(2)
     assert rig.kernel.pinned == [OWNER, OWNER]
 

@@ -20,6 +20,14 @@ def test_log_event_without_a_meaning_is_reported_with_the_file_to_edit(monkeypat
         list(log_events.page())
 
 
+def test_a_new_warning_must_say_which_problem_lists_it(monkeypatch, tmp_path):
+    (tmp_path / "kettle.py").write_text('log.warning("kettle-dry"); log.info("water-boiled")')
+    monkeypatch.setattr(log_events, "PACKAGE", tmp_path)
+    monkeypatch.setattr(log_events, "MEANINGS", dict.fromkeys(("kettle-dry", "water-boiled"), ""))
+    with pytest.raises(Undescribed, match=r"add kettle-dry to scripts/\S+/log_problems\.py"):
+        list(log_events.page())
+
+
 def test_help_text_stays_text_in_a_table():
     row = [prose("Like --host: a|b, <id> or\n``*``.")]
     assert table(["meaning"], [row]).splitlines()[-1] == r"| Like `--host`: a\|b, \<id> or `*`. |"

@@ -17,8 +17,10 @@ from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
+from swarmlet.state.lookup import node_name
 
 log = structlog.get_logger()
 
@@ -45,6 +47,7 @@ class _Recipient:
         #: Since when the node has lacked a certificate, and why its last delivery failed.
         self.behind_since = trio.current_time()
         self.error = ""
+        self.deliveries = Setbacks()
 
 
 class CertificateCourier:
@@ -81,6 +84,13 @@ class CertificateCourier:
     def errors(self) -> dict[str, str]:
         """Why the last delivery failed, by the ID of the node."""
         return {node_id: r.error for node_id, r in self._recipients.items() if r.error}
+
+    def lasting_error(self) -> str:
+        """The first node to which deliveries keep failing, with the reason; or ""."""
+        for node_id, recipient in self._recipients.items():
+            if reason := recipient.deliveries.lasting:
+                return f"{node_name(self._rows.view, node_id)}: {reason}"
+        return ""
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -131,8 +141,10 @@ class CertificateCourier:
                             "certificates-not-delivered", node=node_id, reason=error.message
                         )
                     recipient.error, seconds = error.message, float(backoff.delay())
+                    recipient.deliveries.failed(error.message)
                 else:
                     recipient.error = ""
+                    recipient.deliveries.succeeded()
                     seconds = REPEAT_AFTER if recipient.confirmed else math.inf
                     backoff.reset()
                 self.on_progress()

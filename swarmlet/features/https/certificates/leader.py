@@ -12,6 +12,7 @@ from swarmlet.features.https.certificates.orderer import CertificateOrderer
 from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.features.https.certificates.signer import CertificateSigner
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import ChangeSet, StoreView
@@ -61,6 +62,9 @@ class CertificateLeader(LeaderTask):
             for part in (self._signer, self._orderer, self.courier):
                 part.changed.set()
                 nursery.start_soon(part.run)
+
+    def faults(self) -> Faults:
+        return {Fault.ROUTE_CERTIFICATES: self.courier.lasting_error()}
 
     def metrics(self) -> Iterator[MetricSample]:
         """The expiry, the state and the failures of each name with a route."""

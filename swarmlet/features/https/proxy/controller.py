@@ -40,6 +40,7 @@ from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.plan.topology import Topology
 from swarmlet.rpc.core.messages import RequestReport
 from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
@@ -120,6 +121,7 @@ class ProxyController:
         self._next_load = self._next_check = -math.inf
         self._is_retired = False
         self._restarts = self._reloads = 0
+        self._deaths = Setbacks()
 
     def mark_changed(self) -> None:
         self._version += 1
@@ -174,7 +176,7 @@ class ProxyController:
         tasks = (task for targets in self._targets.values() for task in targets.tasks)
         return ProxyStatus(
             version=running.version if running else "",
-            problem=self._problem,
+            problem=self._problem or self._deaths.lasting,
             routes=tuple(route.name for route in layout.routes),
             refused_certificates=self._certificates.refused,
             closed_ports={t.task_id: tuple(ports[t.address]) for t in tasks if t.address in ports},
@@ -216,6 +218,7 @@ class ProxyController:
             log.warning("proxy-ended", pid=running.pid)
             self.haproxy.running = self.loaded = None
             self._restarts += 1
+            self._deaths.failed("its HAProxy keeps dying; journalctl -u swarmletd there says why")
             self._next_load = min(self._next_load, trio.current_time() + FIRST_PAUSE)
             self._changed.set()
 
@@ -330,6 +333,7 @@ class ProxyController:
             self.requests.set_serving(is_serving=await self.haproxy.find() is not None)
             return self._next_load
         self._backoff.reset()
+        self._deaths.succeeded()
         return trio.current_time()
 
     def _is_current(self) -> bool:

@@ -18,6 +18,7 @@ import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 from swarmlet.agent.networks import controller
+from swarmlet.agent.networks import diagnostics as networks_diagnostics
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
 from swarmlet.engine.client import Engine
@@ -35,6 +36,7 @@ from swarmlet.model.forwarding import (
     TaskRecord,
 )
 from swarmlet.model.https.routes import RouteRecord
+from swarmlet.model.node_faults import Fault
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import DnsConfig
 from swarmlet.net.kernel.conntrack import ConnectionCounts
@@ -88,6 +90,9 @@ class FakeForwarder:
         self.drift: list[str] = []
         #: Further differences, each of which only one comparison finds.
         self.transient_drift: list[str] = []
+
+    def faults(self) -> dict:
+        return {}
 
     async def desired_plan(self) -> ForwardingPlan:
         return build_plan(self.tables, HostNetworkFacts())
@@ -732,6 +737,31 @@ async def test_a_network_check_ignores_transient_differences(fake, directory, au
         node.forwarder.drift = ["route gone"]
         node.forwarder.transient_drift = ["port of one", "port of another"]
         assert (await node.networking.check()).differences == ("route gone",)
+
+
+async def test_a_dns_server_is_a_fault_only_if_it_is_not_back_in_a_moment(
+    fake, directory, monkeypatch
+):
+    monkeypatch.setattr(networks_diagnostics, "CHECK_INTERVAL", 0)
+    async with a_node(fake, directory) as node:
+        node.resolver.problem = mock.AsyncMock(side_effect=["it does not run", ""])
+        assert not any((await node.networking.faults()).values())
+        monkeypatch.setattr(networks_diagnostics, "BACK_WITHIN", 0.01)
+        node.resolver.problem = mock.AsyncMock(return_value="it does not run")
+        node.forwarder.engine_rules_gone = True
+        faults = await node.networking.faults()
+        assert faults[Fault.DNS_SERVER] == "it does not run"
+        assert "firewall rules" in faults[Fault.ENGINE_RULES_GONE]
+
+
+async def test_a_task_that_waits_for_refused_rules_is_told_their_error(
+    fake, directory, monkeypatch
+):
+    monkeypatch.setattr("swarmlet.agent.networks.controller.READY_WITHIN", 0.01)
+    async with a_node(fake, directory) as node:
+        node.forwarder.stuck, node.forwarder.failure = True, "nft: syntax error"
+        with pytest.raises(EngineUnavailable, match="not ready: nft: syntax error"):
+            await node.networking.wait_ready()
 
 
 async def test_a_network_check_reports_failures_of_forwarder_and_resolver(fake, directory):

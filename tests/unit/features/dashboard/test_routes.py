@@ -16,7 +16,14 @@ from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.control.health import evaluate_health
 from swarmlet.features.dashboard import feature as board
 from swarmlet.features.problems.node import ProblemFinder
-from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, ResourceUsage, UsageSample
+from swarmlet.model.dashboard import (
+    ALL_PROBLEMS,
+    Board,
+    BoardEvent,
+    BoardRows,
+    ResourceUsage,
+    UsageSample,
+)
 from swarmlet.model.objects import NodeState, Service, Task, TaskState, TaskStatus
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import (
@@ -34,6 +41,7 @@ from swarmlet.model.specs import (
     TaskSpec,
 )
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import (
     ChangeNodes,
     ChangeTasks,
@@ -366,16 +374,23 @@ def test_the_row_of_a_sidecar_names_its_main_service(backend):
     assert [api_board.service_row(row, health).main for row in (web, pool)] == ["", "web"]
 
 
-@pytest.mark.parametrize(("version", "count"), [(1, 1), (2, 2)])
+@pytest.mark.parametrize(
+    ("query", "count"),
+    [("problems=1", 1), ("problems=2", 2), ("problems=2&format=x", 2), (ALL_PROBLEMS, 3)],
+)
 async def test_an_older_dashboard_gets_no_problem_kind_that_it_cannot_decode(
-    backend, api, version, count
+    backend, api, query, count
 ):
-    kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED)
+    kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED, ProblemKind.NETWORK_BROKEN)
     found = tuple(ClusterProblem.of(kind, "a", "") for kind in kinds)
     backend.parts[ProblemFinder] = mock.Mock(ProblemFinder, find=mock.AsyncMock(return_value=found))
     async with connected(api.http) as client:
-        target = f"/swarmlet/board?problems={version}&eager=1"
+        target = f"/swarmlet/board?{query}&eager=1"
         head = h11.Request(method="GET", target=target, headers=[("Host", "x")])
         await client.send(head, h11.EndOfMessage())
         await client.event()
         assert (await Dashboard(client).line()).problems.found == found[:count]
+
+
+def test_the_dashboard_asks_for_the_problems_of_the_newest_format():
+    assert ALL_PROBLEMS.endswith(f"&format={formats.NEWEST}")

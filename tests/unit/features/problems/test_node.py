@@ -7,7 +7,9 @@ from swarmlet.engine.core.convert import parse_container
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.problems import survey
 from swarmlet.features.problems.node import ProblemFinder
+from swarmlet.model.node_faults import Fault
 from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 
@@ -22,7 +24,18 @@ def finder_of(path, options, now, lost=()):
     agent.forwarder.policy_problem = "tc is missing"
     agent.usage_collector.memory_kills = {"t": 0}
     agent.usage_collector.running.return_value = [(mock.Mock(task_id="t"), container)]
-    return ProblemFinder(feature_context(nodes=mock.Mock(), agent=agent, now=now, parts=[images]))
+    agent.networking.faults = mock.AsyncMock(return_value={Fault.DNS_SERVER: ""})
+    images.faults.return_value = {}
+    context = feature_context(
+        nodes=mock.Mock(),
+        agent=agent,
+        now=now,
+        parts=[images],
+        directory=path.parent,
+        audit_log=mock.Mock(failure="", directory="/audit"),
+        manager=lambda: None,
+    )
+    return ProblemFinder(context)
 
 
 @pytest.mark.parametrize(
@@ -60,11 +73,57 @@ async def test_a_node_reports_the_blobs_that_its_store_has_lost(tmp_path):
     assert (await finder._findings(None, "m1")).lost_blobs == {"sha256:1"}
 
 
-@pytest.mark.parametrize(("level", "count"), [(formats.V0_3, 1), (formats.V0_4, 2)])
+async def reasons(finder):
+    return {fault.name: fault.reason for fault in (await finder._findings(None, "m1")).faults}
+
+
+async def test_a_node_reports_the_faults_of_all_its_parts(tmp_path):
+    finder = finder_of(tmp_path / "log", {}, lambda: 1)
+    assert await reasons(finder) == {}
+    manager = mock.Mock()
+    manager.split_detector.describe.return_value = "two"
+    context = finder._context = finder._context._replace(
+        manager=lambda: manager, core_faults=lambda: {Fault.CERTIFICATE: "refused"}
+    )
+    context.agent.networking.faults.return_value = {Fault.DNS_SERVER: "dead"}
+    context.parts[0].faults.return_value = {Fault.IMAGE_STORE: "no port"}
+    context.audit_log.failure = "Input/output error"
+    assert await reasons(finder) == {
+        "dns-server": "dead",
+        "certificate": "refused",
+        "audit-log": "/audit: Input/output error",
+        "split-cluster": "two",
+        "image-store": "no port",
+    }
+
+
+async def test_a_state_file_that_cannot_be_written_is_a_fault_until_it_is_written(tmp_path):
+    finder, path = finder_of(tmp_path / "own" / "log", {}, lambda: 1), tmp_path / "own" / "tasks"
+    for blocked in (path, tmp_path / "foreign"):
+        blocked.mkdir(parents=True)
+        with pytest.raises(IsADirectoryError):
+            durable.replace_file(blocked, b"")
+    assert await reasons(finder) == {"state-files": f"{path} cannot be written: Is a directory"}
+    path.rmdir()
+    durable.replace_file(path, b"")
+    assert await reasons(finder) == {}
+
+
+async def test_a_failed_write_that_is_not_retried_does_not_stay_a_fault(tmp_path, monkeypatch):
+    with pytest.raises(FileNotFoundError):
+        durable.replace_file(tmp_path / "gone" / "file", b"")
+    monkeypatch.setattr(durable, "FAILURE_COUNTS_FOR", -1)
+    assert await reasons(finder_of(tmp_path / "log", {}, lambda: 1)) == {}
+
+
+@pytest.mark.parametrize(
+    ("level", "count"), [(formats.V0_3, 1), (formats.V0_4, 2), (formats.V0_5, 4)]
+)
 async def test_an_older_manager_gets_no_problem_kind_that_it_cannot_decode(
     monkeypatch, level, count
 ):
     kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED)
+    kinds += (ProblemKind.NETWORK_BROKEN, ProblemKind.DAEMON_FAULT)
     found = [ClusterProblem.of(kind, "a", "") for kind in kinds]
     monkeypatch.setattr(survey.NodeSurvey, "problems", mock.AsyncMock(return_value=found))
     manager = mock.Mock()

@@ -14,6 +14,7 @@ from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.survey import DISK_SPACE, SURVEY_EVERY, NodeSurvey
 from swarmlet.model.https.requests import RequestCounts, RouteLoad, RouteLoads
 from swarmlet.model.listeners import Listener
+from swarmlet.model.node_faults import Fault, present_faults
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem
 from swarmlet.model.problems import DiskSpace, NodeFindings
 from swarmlet.model.specs import PortConfig
@@ -102,6 +103,23 @@ async def test_a_finding_stays_listed_while_its_node_does_not_answer(autojump_cl
     )
     kinds = [[problem.kind for problem in await problems()] for _ in answers]
     assert kinds == [[kind], [kind], []]
+
+
+async def test_each_fault_of_a_node_is_a_problem_until_the_node_no_longer_names_it(autojump_clock):
+    world = World()
+    world.nodes(a_node("a"))
+    answers = [
+        NodeFindings(faults=present_faults({Fault.DNS_SERVER: "dead", Fault.AUDIT_LOG: "full"})),
+        Unavailable("no"),
+        NodeFindings(faults=present_faults({Fault.DNS_SERVER: "", Fault.AUDIT_LOG: "full"})),
+        NodeFindings(),
+    ]
+    problems = surveyor(
+        world, mock.AsyncMock(return_value=disks(50)), findings=mock.Mock(side_effect=answers)
+    )
+    both = ["daemon-fault/a/audit-log", "network-broken/a/dns-server"]
+    listed = [sorted(problem.id for problem in await problems()) for _ in answers]
+    assert listed == [both, both, both[:1], []]
 
 
 async def test_a_daemon_that_could_not_start_again_is_advised_to_upgrade_instead_of_restart(

@@ -10,6 +10,7 @@ import trio
 from swarmlet.errors import DiskFailed, Unavailable
 from swarmlet.features.https.proxy import controller, haproxy
 from swarmlet.model.forwarding import Reachability
+from swarmlet.runtime import setbacks
 
 from tests.small_disk import FAULTS, small_disk
 from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
@@ -179,6 +180,18 @@ async def test_proxy_that_dies_or_hangs_is_replaced(rig, monkeypatch, number):
     await eventually(lambda: pid(rig) not in (None, before))
     await rig.settle()
     assert await rig.served_by("shop.test") == "web.1"
+
+
+async def test_proxy_that_keeps_dying_is_reported_although_it_runs_again(rig, monkeypatch):
+    monkeypatch.setattr(setbacks, "LASTS_AFTER", 600.0)  # how long it stays reported
+    await rig.add_service("web", rig.route("shop.test"))
+    for _ in range(setbacks.RETURNS):
+        await rig.settle()
+        assert rig.controller.status().problem == ""
+        before = pid(rig)
+        os.kill(before, signal.SIGKILL)
+        await eventually(lambda before=before: pid(rig) not in (None, before))
+    assert "keeps dying" in rig.controller.status().problem
 
 
 async def test_https_is_restored_from_saved_certificates_after_a_power_cut(rig):
