@@ -119,6 +119,8 @@ class Forwarder:
         #: The bridges and ports at the last comparison.
         self._bridges: frozenset[str] = frozenset()
         self._ports: frozenset[str] = frozenset()
+        #: The bridges that were deleted under their containers. No repair brings those back.
+        self._lost_bridges: frozenset[str] = frozenset()
         #: Whether the kernel is known to match ``_plan``.
         self._in_sync = False
         #: Whether the kernel accepts log rules; None until probed.
@@ -133,7 +135,7 @@ class Forwarder:
         self._engine_rules = EngineRules(directory)
         self._repairs = Repairs()
         self._refused = Setbacks()
-        self._skipped = Setbacks()
+        self._omissions = Setbacks()
         self.seal_problem = ""
         #: The refusals that network policies counted before the tables were last replaced.
         self._refusals: network_policies.RefusalTotals = Counter()
@@ -178,7 +180,7 @@ class Forwarder:
         return {
             Fault.RULES_REFUSED: self._refused.lasting,
             Fault.REPAIR_FAILS: self._repairs.lasting,
-            Fault.NETWORK_INCOMPLETE: self._skipped.lasting,
+            Fault.NETWORK_INCOMPLETE: self._omissions.lasting,
         }
 
     def set_tables(self, tables: ForwardingTables) -> None:
@@ -558,6 +560,7 @@ class Forwarder:
         desired = await self._compute(build_plan, tables, self._facts, old)
         observed = await self._kernel.read_state(tables, desired.links.sysctls)
         self._engine_rules.observe(are_present=observed.facts.accept_chain == ENGINE_CHAIN)
+        self._note_lost_bridges(desired, observed.bridges)
         self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
         self._indexes = observed.indexes
@@ -576,6 +579,21 @@ class Forwarder:
             commands = [] if listings == await self._compute(_expected_rules, new) else None
         await self._apply(new, facts, changes, commands, full_reload=full_reload)
         self._bridges, self._ports = observed.bridges, frozenset(observed.facts.ports)
+
+    def _note_lost_bridges(self, plan: ForwardingPlan, present: frozenset[str]) -> None:
+        used = {port.bridge for port in self._facts.ports.values()}
+        planned = {bridge.name for bridge in plan.bridges.values()}
+        self._lost_bridges = ((self._lost_bridges | used) & planned) - present
+
+    def _note_omissions(self, plan: ForwardingPlan) -> None:
+        lost = (
+            f"bridge {name} was deleted under its containers, so restart the engine"
+            for name in sorted(self._lost_bridges)
+        )
+        if omissions := [*lost, *plan.problems]:
+            self._omissions.failed("; ".join(omissions[:MAX_NAMED]))
+        else:
+            self._omissions.succeeded()
 
     async def _apply(
         self,
@@ -605,10 +623,7 @@ class Forwarder:
         self.seal_problem = await network_policies.seal(self._commands, sealed, new)
         self._plan, self._plan_facts, self._in_sync = new, facts, True
         self.logger.log_skipped(new.problems)
-        if new.problems:
-            self._skipped.failed("; ".join(new.problems[:MAX_NAMED]))
-        else:
-            self._skipped.succeeded()
+        self._note_omissions(new)
 
     async def _replace_rules(self, new: ForwardingPlan) -> None:
         totals = self._refusals

@@ -161,8 +161,11 @@ def _cause(reason: SlotProblem | None, task: Task | None) -> str:
         return reason.message if reason else "its tasks are being replaced"
     if task.missing_members:
         return f"its sidecar {task.missing_members[0].name} does not run"
-    state = "without a process" if task.status.halted else task.status.state.api_name
-    return f"a task is still {state}"
+    return f"a task is still {_state_in_words(task)}"
+
+
+def _state_in_words(task: Task) -> str:
+    return "without a process" if task.status.halted else task.status.state.api_name
 
 
 def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Instant) -> bool:
@@ -259,7 +262,7 @@ def _with_absent_nodes(
 
 def _with_network_faults(task: Task, problem: ClusterProblem) -> ClusterProblem:
     """Add the faults of a task's node for which it may wait. Only the listed ones stay."""
-    if not TaskState.ASSIGNED <= task.status.state <= TaskState.PREPARING:
+    if task.is_up or not task.is_placed:
         return problem
     causes = (fault_id(ProblemKind.NETWORK_BROKEN, task.node_id, fault) for fault in DELAY_TASKS)
     return replace(problem, caused_by=(*problem.caused_by, *causes))
@@ -394,7 +397,7 @@ def _hanging_task(
             node = view.node(task.node_id)
             if node is None or node.id in view.down_nodes() or not _hangs(view, service, task, now):
                 continue
-            reason = f"it is still {task.status.state.api_name} on {node.display_name}"
+            reason = f"it is still {_state_in_words(task)} on {node.display_name}"
             if task.status.reason:
                 reason += f": {task.status.reason}"
             elif task.status.state is TaskState.PREPARING:
@@ -413,11 +416,11 @@ def _hangs(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
     if not task.is_active:
         # That timeout includes the time to drain its connections, and its grace period.
         return now - task.updated_at >= SLOW_START + progress_timeout(task.spec)
-    if state is TaskState.RUNNING or state == task.desired:  # it is ready, and awaits its turn
+    if task.is_up or state is task.desired is TaskState.READY:  # the latter awaits its turn
         return False
     if task.status.err:
         return now - task.created_at >= BROKEN_AFTER
-    if state <= TaskState.PREPARING:
+    if state <= TaskState.PREPARING or task.status.halted:
         return now - task.updated_at >= SLOW_START
     # A long start period of its health check, or the long grace of its predecessor, is no hang.
     deadline = updater.progress_deadline(service, task)

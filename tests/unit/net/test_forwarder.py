@@ -583,6 +583,21 @@ async def test_repairs_of_unrelated_differences_are_no_fault(host, autojump_cloc
         assert faults(host.forwarder) == {}
 
 
+@pytest.mark.parametrize("ports", [(), ("veth1",)])
+async def test_a_deleted_bridge_is_a_fault_if_it_had_containers(host, autojump_clock, ports):
+    host.kernel.bridges = frozenset({host.bridge})
+    host.ports(*ports)
+    await host.repairs()
+    host.kernel.bridges = frozenset()
+    host.ports()
+    await host.repairs()
+    await trio.sleep(2 * FULL_RESYNC_INTERVAL)
+    assert (Fault.NETWORK_INCOMPLETE in faults(host.forwarder)) == bool(ports)
+    host.kernel.bridges = frozenset({host.bridge})
+    await host.repairs()
+    assert faults(host.forwarder) == {}
+
+
 async def test_a_record_that_stays_left_out_is_a_fault(rig, rules_hold, nursery, autojump_clock):
     await nursery.start(rig.forwarder.run)
     twin = replace(network(1), id="net2", name="twin")

@@ -56,6 +56,15 @@ def test_a_task_that_waits_for_refused_rules_follows_from_that_fault(world):
     assert (outage.reason, outage.caused_by) == ("the network is not ready", (own.id,))
 
 
+def test_a_task_that_does_not_come_back_after_a_boot_follows_from_refused_rules(world):
+    world.service(a_service(replicas=1, placement=ON_A))
+    world.run()
+    world.report(world.running()[0].id, TaskState.RUNNING, halted=True)
+    world.pass_time(60)
+    fault = fault_of(world, "a", Fault.RULES_REFUSED)
+    assert problems(world, fault)[0].caused_by == (fault.id,)
+
+
 def test_service_why_names_the_broken_nodes_that_its_tasks_or_its_clients_use(world):
     world.networks(a_network("ingress"))
     ports = (PortConfig(target_port=80, published_port=8000),)
