@@ -323,6 +323,9 @@ class Kernel:
     async def problem(self) -> str:
         return ""
 
+    async def problems(self) -> tuple:
+        return ()
+
     def bridge(self, network) -> SimpleNamespace:
         return SimpleNamespace(name=f"sl-{network.id[:12]}", mtu=1450)
 

@@ -109,8 +109,12 @@ async def test_joining_restarted_and_failing_nodes_get_the_certificates(rig, aut
     await rig.route("b.test", "other")
     await eventually(lambda: rig.proxies["w1"].certificates.pems.keys() == {HOST, "b.test"})
     assert rig.leader.courier.errors() == {"w2": "the disk is full"}
+    await trio.sleep(60)
+    [reason] = rig.leader.faults().values()
+    assert reason.endswith("w2: the disk is full")
     rig.proxies["w2"].error = ""
     await eventually(lambda: rig.is_delivered("b.test") and not rig.leader.courier.errors())
+    assert not any(rig.leader.faults().values())
 
 
 async def test_only_new_certificates_are_sent_to_nodes_even_after_a_leader_change(
