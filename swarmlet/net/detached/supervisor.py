@@ -1,7 +1,8 @@
 """Starts, configures, replaces and stops a helper process: the DNS resolver or the IPv6 relay.
 
 The process has its own session, so it outlives the daemon. The next daemon finds it by its pid
-file, and keeps it unless the version differs. It stays in the daemon's cgroup.
+file, and keeps it unless the version differs. It stays in the daemon's cgroup, and shares its
+protection from busy tasks.
 """
 
 # Log events begin with the name of the process.

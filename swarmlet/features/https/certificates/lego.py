@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from swarmlet.control.https.certificate_orders import AcmeProblem
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed
 from swarmlet.model.https.acme_settings import INSTALL_LEGO, LEGO_RESOLVERS, LEGO_SKIP_CHECK
+from swarmlet.runtime import protection
 from swarmlet.security import ca
 from swarmlet.security.https.host_certificates import acme_request
 
@@ -100,7 +101,12 @@ def _arguments(
 
 async def _run(folder: Path, environ: Mapping[str, str], *command: str) -> str:
     process = await trio.run_process(
-        command, cwd=folder, env=environ, capture_stdout=True, stderr=subprocess.STDOUT, check=False
+        protection.unprotected(*command),
+        cwd=folder,
+        env=environ,
+        capture_stdout=True,
+        stderr=subprocess.STDOUT,
+        check=False,
     )
     return process.stdout.decode(errors="replace")
 

@@ -3,6 +3,7 @@
 import math
 import os
 import shutil
+import signal
 import stat
 import time
 from array import array
@@ -16,7 +17,7 @@ import trio
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.quantities import format_bytes
-from swarmlet.runtime import packages
+from swarmlet.runtime import packages, protection
 
 #: A file that changed within this many nanoseconds may change again with the same ctime.
 SETTLE_TIME: Final = 1_100_000_000
@@ -203,7 +204,7 @@ async def run(
         options |= {"stderr": errors} if cleans_up else {"capture_stderr": True}
         async with _in_background(watchdog.run):
             process = await trio.run_process(
-                argv,
+                protection.unprotected(*argv),
                 capture_stdout="stdout" not in options,
                 check=False,
                 task_status=watchdog,
@@ -216,6 +217,8 @@ async def run(
         end = f"ended with status {process.returncode}"
         if watchdog.has_killed:
             end = f"made no progress for {silence:g} s"
+        elif process.returncode == -signal.SIGKILL:
+            end = "was killed, probably because the machine ran out of memory"
         raise ProgramFailed(f"{argv[0]} {end}{detail and ': '}{detail}", process.returncode)
     return process.stdout
 

@@ -612,3 +612,12 @@ async def test_a_former_leader_does_not_wait_for_the_cleanup_of_its_own_request(
     cleanup.cancel()
     await trio.testing.wait_all_tasks_blocked()
     assert cleanup.cancelled_caught
+
+
+async def test_a_program_that_works_on_volumes_is_the_first_choice_of_the_oom_killer():
+    assert await files.run("cat", "/proc/self/oom_score_adj") == b"1000\n"
+
+
+async def test_the_error_of_a_killed_program_names_the_lack_of_memory():
+    with pytest.raises(FailedPrecondition, match=r"sh was killed, probably .* out of memory"):
+        await files.run("sh", "-c", "kill -KILL $$")

@@ -1,0 +1,62 @@
+"""Decides which processes share the protection that swarmletd's unit has against busy tasks.
+
+A child inherits the daemon's score for the OOM killer, and the reserves of its cgroup. That is
+right for the proxy, the DNS server and the like, and wrong for programs that work in bulk.
+Each step is left out where the machine does not permit it, as in a container.
+"""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from swarmlet.runtime import systemd
+
+PROC: Final = Path("/proc")
+CGROUPS: Final = Path("/sys/fs/cgroup")
+
+_UNIT: Final = f"system.slice/{systemd.FILE.name}"
+
+#: A cgroup beside those of the tasks, so that its programs together count as one more task.
+_BULK_WORK: Final = "system.slice/swarmlet-bulk-work"
+
+#: The program does these steps itself, or it could start children before they are done.
+_GO_FIRST: Final = "echo 1000 >/proc/self/oom_score_adj"
+_LEAVE_CGROUP: Final = "/bin/mkdir -p {0}; echo $$ >{0}/cgroup.procs"
+
+
+def unprotected(*command: str | Path) -> list[str | Path]:
+    """The command that runs a program as the OOM killer's first choice, outside the reserves.
+
+    The program keeps the process id of the child. If it is missing, the status is 127.
+    """
+    steps = [_GO_FIRST]
+    # Any other cgroup is the choice of whoever started the daemon, and must hold its children too.
+    if _own_cgroups() == [f"0::/{_UNIT}"]:
+        steps.append(_LEAVE_CGROUP.format(CGROUPS / _BULK_WORK))
+    script = f'{{ {"; ".join(steps)}; }} 2>/dev/null; exec "$@"'
+    return ["/bin/sh", "-c", script, "sh", *command]
+
+
+def protect_survivors() -> None:
+    """Give the daemon's score to the processes that a daemon without protection left running."""
+    if not any(line.endswith(f":/{_UNIT}") for line in _own_cgroups()):
+        return  # they belong to the machine's daemon, and this is another one
+    # With cgroup v1, systemd has a hierarchy of its own.
+    for hierarchy in (CGROUPS, CGROUPS / "systemd"):
+        with suppress(OSError):
+            for pid in (hierarchy / _UNIT / "cgroup.procs").read_text().split():
+                _share_score(PROC / pid / "oom_score_adj")
+
+
+def _share_score(score: Path) -> None:
+    with suppress(OSError):  # the process has ended
+        if int(score.read_text()) == 0:  # any other score was chosen, as that of a leftover rsync
+            score.write_text((PROC / "self/oom_score_adj").read_text())
+
+
+def _own_cgroups() -> list[str]:
+    """A line for each hierarchy; with cgroup v2 alone there is one."""
+    try:
+        return (PROC / "self/cgroup").read_text().splitlines()
+    except OSError:
+        return []

@@ -1,0 +1,83 @@
+"""Which processes are protected from busy tasks. Folders stand in for cgroups."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+from swarmlet.runtime import protection
+
+IN_THE_UNIT = "0::/system.slice/swarmletd.service\n"
+IN_THE_UNIT_WITH_CGROUP_V1 = "2:cpu:/\n1:name=systemd:/system.slice/swarmletd.service\n"
+IN_A_PLAYGROUND = "0::/swarmlet-playground/lab/m1\n"
+BULK_WORK = "cgroup/system.slice/swarmlet-bulk-work"
+
+
+def write(path: Path, text: str) -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def run(*command: str) -> subprocess.CompletedProcess[str]:
+    argv = protection.unprotected(*command)
+    return subprocess.run(argv, capture_output=True, text=True, check=False)
+
+
+@pytest.fixture
+def root(tmp_path, monkeypatch):
+    monkeypatch.setattr(protection, "PROC", tmp_path / "proc")
+    monkeypatch.setattr(protection, "CGROUPS", tmp_path / "cgroup")
+    write(tmp_path / "proc/self/oom_score_adj", "-900\n")
+    return tmp_path
+
+
+def test_the_children_of_an_unprotected_program_are_killed_first_too():
+    assert run("sh", "-c", "cat /proc/self/oom_score_adj & wait").stdout == "1000\n"
+
+
+def test_an_unprotected_program_gets_its_arguments_unchanged():
+    words = ["two words", "$HOME", "'\"", "*", "", "-x"]
+    assert run("printf", r"%s\n", *words).stdout.splitlines() == words
+
+
+def test_an_unprotected_program_leaves_the_cgroup_of_the_unit(root):
+    write(root / "proc/self/cgroup", IN_THE_UNIT)
+    with subprocess.Popen(protection.unprotected("true")) as process:
+        pass
+    assert (root / BULK_WORK / "cgroup.procs").read_text() == f"{process.pid}\n"
+
+
+@pytest.mark.parametrize("cgroups", [IN_A_PLAYGROUND, IN_THE_UNIT_WITH_CGROUP_V1])
+def test_an_unprotected_program_stays_in_any_other_cgroup(root, cgroups):
+    write(root / "proc/self/cgroup", cgroups)
+    assert run("true").returncode == 0
+    assert not (root / BULK_WORK).exists()
+
+
+def test_a_program_that_may_not_leave_its_cgroup_runs_without_a_complaint(root):
+    write(root / "proc/self/cgroup", IN_THE_UNIT)
+    write(root / "cgroup", "a file, in which no folder can be made")
+    done = run("sh", "-c", "echo own error >&2; exit 3")
+    assert (done.returncode, done.stderr) == (3, "own error\n")
+
+
+@pytest.mark.parametrize(
+    ("cgroups", "hierarchy"),
+    [(IN_THE_UNIT, "cgroup"), (IN_THE_UNIT_WITH_CGROUP_V1, "cgroup/systemd")],
+)
+def test_a_process_that_survived_the_upgrade_is_protected_like_the_daemon(root, cgroups, hierarchy):
+    write(root / "proc/self/cgroup", cgroups)
+    members = root / hierarchy / "system.slice/swarmletd.service/cgroup.procs"
+    write(members, "41\n42\n43\n")  # the first has ended
+    proxy = write(root / "proc/42/oom_score_adj", "0\n")
+    rsync = write(root / "proc/43/oom_score_adj", "1000\n")
+    protection.protect_survivors()
+    assert (proxy.read_text(), rsync.read_text()) == ("-900\n", "1000\n")
+
+
+def test_the_daemon_of_a_playground_leaves_the_processes_of_the_machines_daemon_alone(root):
+    write(root / "proc/self/cgroup", IN_A_PLAYGROUND)
+    write(root / "cgroup/system.slice/swarmletd.service/cgroup.procs", "42\n")
+    score = write(root / "proc/42/oom_score_adj", "0\n")
+    protection.protect_survivors()
+    assert score.read_text() == "0\n"
