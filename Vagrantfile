@@ -1,4 +1,4 @@
-# Five real machines: three managers, two workers, from a stock Debian box.
+# Five real machines: three managers, two workers, from Ubuntu's stock box for VirtualBox on x86-64.
 #   vagrant up && vagrant ssh m1 -c 'sudo swarmlet node ls'
 # scripts/install sets up each machine. m1 creates the cluster. The others ask m1 for a join token when
 # they start, and join. The token is not stored.
@@ -12,9 +12,13 @@ FIRST = "#{NETWORK}.11".freeze
 OUTSIDE = "docker -H unix:///run/swarmlet/swarmlet.sock info -f '{{.Swarm.LocalNodeState}}' | grep -qx inactive".freeze
 
 Vagrant.configure("2") do |config|
-  config.vm.box = "debian/bookworm64"
+  # Vagrant's public registry ends with 2026, so the box comes from Ubuntu's own server. 22.04 is the last
+  # release that has one. Ubuntu replaces the file with each update, so no checksum can be given here.
+  config.vm.box = "ubuntu-22.04-cloud-image"
+  config.vm.box_url =
+    "https://cloud-images.ubuntu.com/releases/22.04/release/ubuntu-22.04-server-cloudimg-amd64-vagrant.box"
   config.vm.synced_folder ".", "/vagrant", disabled: true
-  # The stock box has no guest additions: files are copied.
+  # The files are copied, since each machine makes its own .venv among them.
   config.vm.synced_folder ".", "/opt/swarmlet", type: "rsync", rsync__exclude: [".venv/", ".vagrant/"]
 
   config.vm.provider "virtualbox" do |machine|
