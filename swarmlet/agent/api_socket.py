@@ -42,7 +42,7 @@ async def remount_sockets(
             if source != socket:
                 with suppress(PreparationFailed):  # then the remount fails, and is logged
                     await viewers.open(source.name, container["Names"][0].lstrip("/"))
-            await _renew_in(engine, container["Id"], source, destinations)
+            await _renew_in(engine, container["Id"], source, destinations, viewers)
     viewers.remove_unserved()
 
 
@@ -54,7 +54,9 @@ async def _containers(engine: Engine, retry: Backoff) -> list[dict[str, Any]]:
             await retry.wait()
 
 
-async def _renew_in(engine: Engine, container: str, socket: Path, targets: list[str]) -> None:
+async def _renew_in(
+    engine: Engine, container: str, socket: Path, targets: list[str], viewers: ViewerSockets
+) -> None:
     try:
         pid = (await engine.inspect(container))["State"]["Pid"]
     except SwarmletError as exc:
@@ -65,5 +67,6 @@ async def _renew_in(engine: Engine, container: str, socket: Path, targets: list[
         if done.returncode == 0:
             return
         error = done.stderr.decode(errors="replace").strip()
+        viewers.not_remounted[pid] = f"container {container[:12]}: {error}"
     log.warning("api-socket-not-remounted", container=container, error=error,
                 advice="restart the container: Docker's API does not answer in it")  # fmt: skip

@@ -32,6 +32,16 @@ class ViewerSockets:
         self._scopes: dict[str, trio.CancelScope] = {}
         self._lock = trio.Lock()
         self._start: Callable[[Path, str], Awaitable[trio.CancelScope]] | None = None
+        #: Why containers did not get an API socket back, by the ID of their main process.
+        self.not_remounted: dict[int, str] = {}
+
+    @property
+    def remount_problem(self) -> str:
+        """Why containers that still run have no working socket, or ""."""
+        for pid in list(self.not_remounted):
+            if not Path(f"/proc/{pid}").exists():
+                del self.not_remounted[pid]
+        return "; ".join(self.not_remounted.values())
 
     def serve_with(self, server: ViewerSocketServer, nursery: trio.Nursery) -> None:
         """Set the server of all sockets, and the nursery that runs it."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from swarmlet.control.traffic import TrafficTable
+from swarmlet.model.node_faults import Faults
 from swarmlet.obs.metrics import MetricSample
 from swarmlet.runtime.clock import SteadyClock
 from swarmlet.state.store import ChangeSet, StoreView
@@ -42,6 +43,10 @@ class LeaderTask:
 
     async def run(self) -> None:
         """Work until cancelled. An exception ends the daemon."""
+
+    def faults(self) -> Faults:
+        """What is broken in this work now, for the list of problems."""
+        return {}
 
     def metrics(self) -> Iterable[MetricSample | None]:
         """Metrics that only the leader reports. Yielding None lets other tasks run."""

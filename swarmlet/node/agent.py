@@ -116,6 +116,7 @@ class Agent:
         )
         self.forwarder = forwarder = Forwarder(state.forwarding)
         self._traffic = TrafficMonitor(forwarder, self.session)
+        self.traffic_faults = self._traffic.faults
         forwarder.on_applied = self._traffic.set_plan
         self.networking = NetworkManager(
             engine,

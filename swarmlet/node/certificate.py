@@ -38,6 +38,7 @@ from swarmlet.runtime import durable
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Instant, Rng, WallClock, format_time
 from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.security import ca, ca_rotation, dates
 from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles
@@ -137,7 +138,16 @@ class CertificateRenewer:
         self._signs_for_itself = False
         #: Since when clocks show a time before the cluster's creation, by trio's clock.
         self._before_cluster_since: float | None = None
-        self._warned: set[str] = set()
+        #: The reasons that were logged since the last renewal, by event.
+        self._warned: dict[str, str] = {}
+        self._requests = Setbacks()
+
+    @property
+    def problem(self) -> str:
+        """Why a certificate that is due is not renewed, or ""."""
+        if not (self.is_outdated() or self.own_dates().is_due(self._now())):
+            return ""  # for example after a wrong clock was corrected
+        return self._requests.lasting or "; ".join(self._warned.values())
 
     async def run(self) -> None:
         await renew_when_due(lambda: self.identity.cert, self._renew_due, now=self._now)
@@ -298,7 +308,7 @@ class CertificateRenewer:
     def _warn_once(self, event: str, reason: str, advice: str) -> None:
         if event not in self._warned:  # it may last for days
             log.warning(event, reason=reason, advice=advice)
-            self._warned.add(event)
+            self._warned[event] = reason
 
     async def _request_with_retry(self, request: RenewRequest) -> RenewResponse:
         """Request a certificate until one is issued. Raises NodeRemoved on a cloned node."""
@@ -310,12 +320,14 @@ class CertificateRenewer:
                 self.awaits_leader = isinstance(exc, CallRefused) and exc.leader is not None
                 if isinstance(exc, CallRefused) and exc.remote_code == IdentityInUse.code:
                     raise NodeRemoved(f"{exc.message}; {exc.advice}") from exc
+                self._requests.failed(exc.message)
                 if exc.message != last_error:  # it may last for days
                     log.warning("certificate-not-renewed", reason=exc.message, advice=exc.advice)
                     last_error = exc.message
                 await trio.sleep(RETRY)
             else:
                 self.awaits_leader = False
+                self._requests.succeeded()
                 return answer
 
     async def _request_certificate(self, request: RenewRequest) -> RenewResponse:

@@ -69,6 +69,11 @@ class DaemonPortKeeper:
             self._settings = settings
             self._changed.set()
 
+    @property
+    def problem(self) -> str:
+        """Why ports that should be open are not, or ""."""
+        return "; ".join(f"{name}: {error}" for name, error in self._errors.items())
+
     def api_hosts(self) -> list[str]:
         """The names and addresses for the certificate of the API. Raises InvalidInput."""
         hosts = (

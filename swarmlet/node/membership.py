@@ -26,6 +26,7 @@ from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.daemon_ports.messages import DAEMON_PORTS
 from swarmlet.host.listener_survey import ListenerSurvey
 from swarmlet.model.logs.settings import read_log_settings
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.model.specs import Role
 from swarmlet.node import addresses, join
 from swarmlet.node.advertise import AddressAdvertiser
@@ -98,6 +99,7 @@ class Membership:
         self.nodes = transport.nodes
         self._engine = engine
         self._ports = ports
+        self._viewer_sockets = viewer_sockets
         self._update_self_route()
         self._renewer = CertificateRenewer(
             identity,
@@ -152,6 +154,7 @@ class Membership:
             rng=rng,
             parts=parts,
             acme_directory=config.default_acme_directory,
+            core_faults=self._faults,
         )
         parts += (build(self.features) for feature in FEATURES for build in feature.parts)
 
@@ -198,6 +201,15 @@ class Membership:
             nursery.start_soon(self._until_removed, self._renewer.run)
             nursery.start_soon(self.advertiser.run)
             task_status.started()
+
+    def _faults(self) -> Faults:
+        return {
+            **self.agent.traffic_faults(),
+            Fault.CERTIFICATE: self._renewer.problem,
+            Fault.DAEMON_PORT: self._ports.problem,
+            Fault.ADDRESS: self.advertiser.problem or self.role_manager.addresses.problem,
+            Fault.API_SOCKET: self._viewer_sockets.remount_problem,
+        }
 
     def describe_problem(self) -> str:
         if halted := self.role_manager.halted:

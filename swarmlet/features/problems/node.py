@@ -155,6 +155,8 @@ class ProblemFinder(NodePart):
             faults[Fault.AUDIT_LOG] = f"{context.audit_log.directory}: {reason}"
         if manager := context.manager():
             faults[Fault.SPLIT_CLUSTER] = manager.split_detector.describe()
+            for task in manager.leader.tasks if manager.leader else ():
+                faults.update(task.faults())
         for part in context.parts:
             faults.update(part.faults())
         return faults

@@ -27,6 +27,7 @@ from swarmlet.net.detached import files
 from swarmlet.net.detached.files import ProcessRecord
 from swarmlet.runtime import fallback
 from swarmlet.runtime.backoff import Backoff
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
 #: Timeout in seconds for a new process to listen. It takes half a second on an idle machine.
@@ -72,6 +73,7 @@ class ProcessSupervisor(abc.ABC):
         self._lifecycle_lock = trio.Lock()  # serialises starts and stops
         self._written = b""
         self._write_error = ""
+        self._deaths = Setbacks()
         if fallback.locate(table).exists():  # left by an earlier daemon
             self._requested.set()
 
@@ -130,7 +132,7 @@ class ProcessSupervisor(abc.ABC):
                 return f"the {self._name} does not run"
             if process.version != self._version:
                 return f"the running {self._name} has version {process.version}"
-            return await self._health_problem(process.pid)
+            return await self._health_problem(process.pid) or self._deaths.lasting
 
     async def _table_problem(self) -> str:
         """Why the process cannot read the latest table, or ""."""
@@ -175,12 +177,14 @@ class ProcessSupervisor(abc.ABC):
     async def _watch(self, process: "_Process") -> bool:
         """Wait until a process exits; return whether it ran for at least STABLE_UPTIME."""
         self._running.set()
+        self._deaths.succeeded()
         started_at = trio.current_time()
         log.info(f"{self._name}-runs", pid=process.pid)
         await process.wait_ended()
         self._running.clear()
         if self._requested.is_set():
             log.warning(f"{self._name}-ended", pid=process.pid)
+            self._deaths.failed(f"the {self._name} keeps dying; journalctl -u swarmletd says why")
         return trio.current_time() - started_at >= STABLE_UPTIME
 
     async def _start(self) -> bool:

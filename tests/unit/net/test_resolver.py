@@ -28,7 +28,7 @@ from swarmlet.net.dns import main as resolver
 from swarmlet.net.dns import supervisor as dns_supervisor
 from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable
 from swarmlet.net.dns.supervisor import ResolverSupervisor
-from swarmlet.runtime import fallback
+from swarmlet.runtime import fallback, setbacks
 
 from tests.small_disk import FAULTS, small_disk
 from tests.unit.net import dns_lab
@@ -298,6 +298,24 @@ async def test_killed_resolver_is_started_again(directory):
         os.kill(first.pid, signal.SIGKILL)
         await until_backends(2, port)
         assert (await running(supervisor, but=first.pid)).pid != first.pid
+
+
+async def test_resolver_that_keeps_dying_is_a_problem_although_it_answers_again(
+    directory, monkeypatch
+):
+    monkeypatch.setattr(setbacks, "LASTS_AFTER", 600.0)  # how long it stays a problem
+    monkeypatch.setattr(process_supervisor, "FIRST_PAUSE", 0.01)
+    port = dns_lab.free_port()
+    async with supervised(directory, port) as supervisor:
+        await publish(supervisor, 2)
+        process = await running(supervisor)
+        for _ in range(setbacks.RETURNS):
+            await supervisor._running.wait()
+            assert await supervisor.problem() == ""
+            os.kill(process.pid, signal.SIGKILL)
+            process = await running(supervisor, but=process.pid)
+        await until_backends(2, port)
+        assert "keeps dying" in await supervisor.problem()
 
 
 async def test_resolver_killed_while_no_daemon_ran_is_started_by_the_next(directory):

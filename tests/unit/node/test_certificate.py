@@ -329,6 +329,22 @@ def _renewing_worker(folder: Path) -> CertificateRenewer:
     return renewer
 
 
+async def test_a_renewal_that_keeps_failing_is_a_problem_until_it_succeeds(
+    tmp_path, autojump_clock
+):
+    renewer = _renewing_worker(tmp_path)
+    call = renewer._transport.call_any
+    sign, call.side_effect = call.side_effect, Unavailable("no manager signs")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(renewer.renew)
+        await trio.sleep(2)
+        assert renewer.problem == ""
+        await trio.sleep(20)
+        assert renewer.problem == "no manager signs"
+        call.side_effect = sign
+    assert renewer.problem == ""
+
+
 FULL = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
 

@@ -70,6 +70,16 @@ async def test_a_port_in_use_is_fatal_only_if_it_is_configured_locally(nursery):
             await start(nursery, api_addr=address)
 
 
+async def test_a_port_in_use_is_a_problem_until_it_is_free(nursery):
+    keeper = await start(nursery)
+    with socket.create_server(("127.0.0.1", 0)) as other:
+        labels = {API_ADDR.name: f"127.0.0.1:{other.getsockname()[1]}"}
+        await apply(keeper, labels)
+        assert "cannot listen on" in keeper.problem
+    await apply(keeper, labels)
+    assert keeper.problem == ""
+
+
 async def test_a_bad_name_for_the_certificate_keeps_the_api_closed(nursery):
     keeper = await start(nursery, api_names="not a name")
     state = (await apply(keeper, {API_ADDR.name: f"lo:{free_port()}"}))[API.name]

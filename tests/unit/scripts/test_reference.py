@@ -1,9 +1,12 @@
 """The generated reference in docs/reference is current."""
 
+import re
+
 import pytest
 from scripts import reference_pages
 from scripts.reference_pages import log_events
 from scripts.reference_pages.markdown import Undescribed, prose, table
+from swarmlet.model.node_faults import Fault
 
 
 def test_reference_is_current():
@@ -26,6 +29,12 @@ def test_a_new_warning_must_say_which_problem_lists_it(monkeypatch, tmp_path):
     monkeypatch.setattr(log_events, "MEANINGS", dict.fromkeys(("kettle-dry", "water-boiled"), ""))
     with pytest.raises(Undescribed, match=r"add kettle-dry to scripts/\S+/log_problems\.py"):
         list(log_events.page())
+
+
+def test_each_fault_that_the_reference_promises_is_reported_by_some_part():
+    paths = (path for path in log_events.PACKAGE.rglob("*.py") if path.name != "node_faults.py")
+    source = "".join(path.read_text() for path in paths)
+    assert [fault for fault in Fault if not re.search(rf"Fault\.{fault.name}\b", source)] == []
 
 
 def test_help_text_stays_text_in_a_table():

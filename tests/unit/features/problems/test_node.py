@@ -82,6 +82,7 @@ async def test_a_node_reports_the_faults_of_all_its_parts(tmp_path):
     assert await reasons(finder) == {}
     manager = mock.Mock()
     manager.split_detector.describe.return_value = "two"
+    manager.leader.tasks = [mock.Mock(faults=lambda: {Fault.IMAGE_COPIES: "no room"})]
     context = finder._context = finder._context._replace(
         manager=lambda: manager, core_faults=lambda: {Fault.CERTIFICATE: "refused"}
     )
@@ -93,6 +94,7 @@ async def test_a_node_reports_the_faults_of_all_its_parts(tmp_path):
         "certificate": "refused",
         "audit-log": "/audit: Input/output error",
         "split-cluster": "two",
+        "image-copies": "no room",
         "image-store": "no port",
     }
 
