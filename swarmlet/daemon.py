@@ -44,7 +44,7 @@ from swarmlet.model.https.acme_settings import LETS_ENCRYPT, parse_directory
 from swarmlet.model.objects import HostShutdown
 from swarmlet.node.node import LocalNode
 from swarmlet.obs import log as logs
-from swarmlet.runtime import clock, garbage, lazy
+from swarmlet.runtime import clock, garbage, lazy, protection
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.lazy import LazyModule, UpgradeGuard
 
@@ -81,7 +81,7 @@ STARTED_AFTER: Final = 60.0
 LONGEST_PAUSE: Final = 20.0
 
 #: The unit's TimeoutStartSec. It is extended by the delay before a start.
-START_TIMEOUT: Final = 60.0
+START_TIMEOUT: Final = 300.0
 
 
 def notify(message: str) -> None:
@@ -327,6 +327,7 @@ def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:
     log_settings(configured)
     sys.meta_path.insert(0, UpgradeGuard(Path(settings.state_dir, SOURCES)))
     garbage.configure()
+    protection.protect_survivors()
     # Only systemd sets this directory, and only systemd restarts the daemon.
     directory = os.environ.get("RUNTIME_DIRECTORY")
     starts = StartCounter(Path(directory)) if directory else None
