@@ -71,8 +71,8 @@ class NoPlaces:
         assert not task.attachments
         return []
 
-    def set_incomplete(self, task_ids: frozenset[str]) -> None:
-        self.incomplete = task_ids
+    def set_out_of_service(self, task_ids: frozenset[str]) -> None:
+        self.out_of_service = task_ids
 
     def set_halted(self, task_ids: frozenset[str]) -> None:
         self.halted = task_ids

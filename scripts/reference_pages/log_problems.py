@@ -139,6 +139,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "table-not-read": Unlisted.UNWATCHED,
     "task-ended-by-host": Unlisted.MENDED,
     "task-not-persisted": Fault.STATE_FILES,
+    "task-not-stopped": Unlisted.ONE_LOSS,
     "task-supervisor-failed": Kind.SERVICE_UNHEALTHY,
     "traffic-not-counted": Fault.TRAFFIC_COUNTS,
     "tunnel-broken": Fault.REPAIR_FAILS,

@@ -53,6 +53,7 @@ V0_3: Final = 7
 #: A client can have several certificates, and a deployer can be limited to deployments.
 V0_4: Final = 8
 #: The format of swarmlet 0.5. The status of a node says whether its host shuts down.
+#: Reported problems may have the kinds network-broken and daemon-fault.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5

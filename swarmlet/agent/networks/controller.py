@@ -177,7 +177,7 @@ class NetworkManager:
         self._rng = rng
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
-        self._incomplete: frozenset[str] = frozenset()
+        self._out_of_service: frozenset[str] = frozenset()
         self._silent: frozenset[int] = frozenset()
         #: Returns why the tunnel key cannot be rotated, or "".
         self.key_problem: Callable[[], str] = str
@@ -213,7 +213,7 @@ class NetworkManager:
 
     def _own_tables(self) -> ForwardingTables:
         tables = replace(self.tables, control_port=self._control_port, halted=self._halted)
-        records = filter(None, map(tables.tasks.get, self._incomplete))
+        records = filter(None, map(tables.tasks.get, self._out_of_service))
         if withdrawn := {task.id: replace(task, serving=False) for task in records if task.serving}:
             return replace(tables, tasks={**tables.tasks, **withdrawn})
         return tables
@@ -398,10 +398,10 @@ class NetworkManager:
             self._halted = task_ids
             self._forward()
 
-    def set_incomplete(self, task_ids: frozenset[str]) -> None:
-        """Set the main tasks that lack a sidecar. They keep their network, but get no clients."""
-        if task_ids != self._incomplete:
-            self._incomplete = task_ids
+    def set_out_of_service(self, task_ids: frozenset[str]) -> None:
+        """Set the local tasks that get no new clients, but keep their network."""
+        if task_ids != self._out_of_service:
+            self._out_of_service = task_ids
             self._forward()
 
     def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:

@@ -119,7 +119,7 @@ class TaskShutdown:
         took_clients = _takes_clients(handle)
         handle.observe(shutdown=ShutdownPhase.WITHDRAWN)
         handle.wake()
-        self._networks.set_incomplete(self._handles.out_of_service())
+        self._networks.set_out_of_service(self._handles.out_of_service())
         if not took_clients:
             return
         if handle.task.attachments:

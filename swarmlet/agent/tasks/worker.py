@@ -355,7 +355,7 @@ class Worker:
         self._handles.wake_group(handle)
         if handle.task.main_task:
             handle.has_served |= handle.observed.state(handle.task) is TaskState.RUNNING
-            self._networks.set_incomplete(self._handles.out_of_service())
+            self._networks.set_out_of_service(self._handles.out_of_service())
 
     def _on_halted(self, handle: TaskHandle) -> None:
         """Update forwarding when a task loses or regains its process, and report a loss."""
