@@ -120,6 +120,8 @@ class ServiceLoad(NamedTuple):
     #: The number of serving tasks, and the IDs of tasks that are above a target.
     serving: int | None = None
     busy: tuple[str, ...] = ()
+    #: Whether a task has stopped serving because its host shuts down.
+    is_interrupted: bool = False
     #: Replicas that keep failing until a user acts.
     failing: int = 0
     #: See :class:`ScalingStatus`; None if unchanged.
@@ -221,7 +223,7 @@ class ServiceScaler:
         self._failed_queries = self._failed_queries + 1 if query.error else 0
         own_work = (t for t in policy.targets if t.metric not in TRAFFIC_METRICS)
         is_at_work = any(_is_at_work(t, load.readings[t.metric]) for t in own_work)
-        if query.error or is_at_work or load.busy:
+        if query.error or is_at_work or load.busy or load.is_interrupted:
             self._busy_at = now
         figures = [_describe(target, load, replicas) for target in policy.targets]
         if not replicas:

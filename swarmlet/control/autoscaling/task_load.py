@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control import restart
+from swarmlet.control import lost_nodes, restart
 from swarmlet.model.autoscaling import ScalingPolicy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.runtime.clock import SECOND, Instant
@@ -52,6 +52,8 @@ class LoadCounter:
         #: Tasks that serve, and those of them that are above a target.
         self.serving = 0
         self.busy: list[str] = []
+        #: Whether a task has stopped serving because its host shuts down.
+        self.is_interrupted = False
         self._view = view
         self._service = service
         self._warmup = policy.warmup
@@ -64,6 +66,9 @@ class LoadCounter:
 
     def add(self, task: Task, figures: Mapping[str, float]) -> None:
         """Count a task, unless it has no process or its node is down."""
+        if lost_nodes.is_withdrawn(self._view, task):
+            # Its work goes on after the reboot or in its successor, so the service must not sleep.
+            self.is_interrupted = True
         if not task.serves or task.node_id in self._view.down_nodes():
             return
         self.serving += 1

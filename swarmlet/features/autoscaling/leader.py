@@ -197,6 +197,7 @@ class Autoscaler(LeaderTask):
                 math.inf,
                 serving=counter.serving,
                 busy=tuple(counter.busy),
+                is_interrupted=counter.is_interrupted,
                 failing=failing_slots(view, service),
             )
             is_metered = policy.needs_traffic and is_load_balanced(service.spec)

@@ -15,13 +15,14 @@ from swarmlet.control.autoscaling.edits import replaced_settings
 from swarmlet.control.autoscaling.task_load import LoadCounter, MetricReading
 from swarmlet.model import service_labels
 from swarmlet.model.autoscaling import ScalingTarget, scaling_policy
-from swarmlet.model.objects import NodeState, ScalingStatus, UpdateState, UpdateStatus
+from swarmlet.model.objects import HostShutdown, NodeState, ScalingStatus, UpdateState, UpdateStatus
 from swarmlet.model.specs import RestartPolicy
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.fakes.releasing import Releasing
 from tests.fakes.scaling import autoscaled, scale_labels
-from tests.fakes.world import START, World, a_node, a_service
+from tests.fakes.world import START, World, a_network, a_node, a_service
 
 
 @pytest.mark.parametrize(
@@ -304,3 +305,22 @@ def test_a_service_with_a_running_task_that_never_restarts_stays_awake(serving, 
     scaler, load = ServiceScaler(scaling_policy(service.spec)), ServiceLoad({}, idle=math.inf)
     commands = (scaler.decide(service, load._replace(serving=serving), n, 0) for n in range(20))
     assert min([1, *(command.replicas for command in commands if command)]) == replicas
+
+
+@pytest.mark.parametrize(("shutdown", "replicas"), [(None, 0), (HostShutdown.REBOOT, 1)])
+def test_a_worker_that_stops_for_its_host_does_not_count_as_idle(shutdown, replicas):
+    labels = scale_labels(min=0, max=1, cpu=1, idle="5s", interval="1s", warmup="0s")
+    world = World()
+    world.nodes(a_node("n1"))
+    world.networks(a_network())
+    world.service(a_service(replicas=1, labels=labels, networks=(a_network().id,)))
+    world.run()
+    [task] = world.running()
+    status = replace(world.store.node("n1").status, shutdown=shutdown)
+    world.ok(ChangeNodes(changes=(NodeChange(id="n1", status=status),)))
+    policy = scaling_policy(world.found().spec)
+    counter = LoadCounter(world.store, world.found(), policy, world.now)
+    counter.add(replace(task, status=replace(task.status, halted=True)), {})
+    load = ServiceLoad(counter.readings(), math.inf, is_interrupted=counter.is_interrupted)
+    scaler = ServiceScaler(policy)
+    assert min(scaler.recommend(1, load, now).replicas for now in range(10)) == replicas
