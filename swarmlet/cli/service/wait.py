@@ -46,6 +46,10 @@ UPDATE_DEADLINE: Final = 600.0
 CRASH_LOOP: Final = 3
 
 
+class StillStarting(DidNotConverge):
+    """The time of a wait ran out for a service that is only slow: none of its tasks has failed."""
+
+
 class PlainProgress:
     """Prints the progress to a pipe, one line for each change of state.
 
@@ -308,7 +312,10 @@ class _ConvergenceWatcher:
             elif now - self._started > timeout:
                 culprit = _culprit(statuses, self._problems)
                 self._culprit = culprit.name if culprit else ""
-                raise _timeout_error(statuses, culprit, timeout, self._problems.get(self._culprit))
+                error = _timeout_error(
+                    statuses, culprit, timeout, self._problems.get(self._culprit)
+                )
+                raise self._marked_if_slow(error, statuses)
             self.app.sleep(POLL)
 
     def _run_check(self, check: Callable[[], None], statuses: Sequence[ServiceProgress]) -> None:
@@ -326,12 +333,28 @@ class _ConvergenceWatcher:
         for status in statuses:
             if seconds := self._deadlines[status.name].exceeded:
                 self._culprit = status.name
-                raise DidNotConverge(
+                error = DidNotConverge(
                     f"{status.name} made no progress for {seconds:.0f} s: {status.summary}",
                     why=status.step or _reason(status, None),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
+                raise self._marked_if_slow(error, [status])
+
+    def _marked_if_slow(
+        self, error: DidNotConverge, statuses: Sequence[ServiceProgress]
+    ) -> DidNotConverge:
+        """The error as StillStarting, if one of the services needs nothing but more time.
+
+        One is enough, because the others may fail only for lack of it, as without their database.
+        """
+        if pending := [status for status in statuses if not status.converged]:
+            is_slow = any(not status.problems for status in pending)
+        else:  # a task that keeps crashing also runs for a moment
+            is_slow = not self._problems
+        if is_slow:
+            return StillStarting(error.message, why=error.why, advice=error.advice)
+        return error
 
     def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
         for status in statuses:

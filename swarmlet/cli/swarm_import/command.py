@@ -18,6 +18,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError, UsageError
 from swarmlet.cli.machines import ssh
 from swarmlet.cli.machines.machine import Machine, closing_all, connect_all
+from swarmlet.cli.service.wait import StillStarting
 from swarmlet.cli.swarm_import import ending, helpers
 from swarmlet.cli.swarm_import.core.facts import ImportChoices
 from swarmlet.cli.swarm_import.restart import resume_nodes
@@ -26,6 +27,10 @@ from swarmlet.cli.swarm_import.takeover import Takeover
 from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
+
+#: The least seconds for each wait on the way back from a failure. If a short ``--timeout`` broke it
+#: off, the services would run nowhere.
+_RESCUE_LIMIT: Final = 600.0
 
 _DOCKER_SOCKET: Final = "unix:///var/run/docker.sock"
 _NAME_A_MANAGER: Final = "name a manager of the Docker Swarm, such as root@manager"
@@ -124,7 +129,8 @@ def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
 
     HOST is a manager of the Swarm: a login as for setup, or an address as in DOCKER_HOST, which is
     the default. The command reports what would differ, and asks before it changes anything. If a
-    service does not start in the cluster, all go back. Run again, it goes on where it stopped.
+    service fails in the cluster, all go back; a slow one stays. Run again, it goes on where it
+    stopped.
     """
     if how["dry_run"] + how["undo"] + how["finish"] > 1 or how["old_data"] > how["undo"]:
         raise UsageError("give one of --dry-run, --undo and --finish; --old-data needs --undo")
@@ -181,8 +187,12 @@ def _or_back(sides: ImportSides, side: str, restore: Callable[[], None]) -> Gene
     """If the block fails, call ``restore`` to restart the stopped services on ``side``."""
     try:
         yield
+    except StillStarting:
+        raise  # going back would throw away a start that needs nothing but time
     except SwarmletError as error:
         sides.app.warn(f"the services go back to {side}: {error.message}")
+        if sides.limit is not None:
+            sides.limit = max(sides.limit, _RESCUE_LIMIT)
         try:
             sides.disconnect()  # a session may be in the middle of an answer
             restore()

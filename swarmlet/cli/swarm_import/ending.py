@@ -234,9 +234,10 @@ class WayBack:
     def _wait_until_running(self, awaited: list[SwarmService]) -> None:
         """Wait until the services' tasks stay running: a crashing task also runs for a moment."""
         app, since, names = self._app, dict[str, float](), ""
-        for tasks in poll(
-            app, lambda: self._sides.swarm.get("/tasks"), self._sides.limit + _STEADY
-        ):
+        limit = self._sides.limit
+        if limit is not None:
+            limit += _STEADY
+        for tasks in poll(app, lambda: self._sides.swarm.get("/tasks"), limit):
             now = app.monotonic()
             steady = Counter(
                 task.get("ServiceID")

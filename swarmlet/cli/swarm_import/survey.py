@@ -28,9 +28,6 @@ from swarmlet.client.api import Client, Json, RemoteError, encode_filters
 
 _RECORD: Final = "swarmlet-import."
 
-#: Seconds for tasks to stop, and to run in the Swarm again, if ``--timeout`` is empty.
-_LIMIT: Final = 600.0
-
 
 def _list(client: Client, kind: str) -> list[Json]:
     """The objects of a kind in the order of their names, without the temporary ones."""
@@ -156,7 +153,10 @@ class ImportSides:
 
     def __init__(self, app: App, swarm: Client, timeout: float | None, *, with_auth: bool) -> None:
         self.app, self.swarm, self._with_auth = app, swarm, with_auth
-        self.timeout, self.limit = timeout, timeout or _LIMIT
+        #: Seconds for tasks to run in the cluster; None for no limit.
+        self.timeout = timeout
+        #: Seconds for tasks to stop, and to run in the Swarm again; None for no limit.
+        self.limit = timeout or None
         self.store = RecordStore(app.client, swarm.get("/swarm")["ID"])
         self.old: Mapping[str, MachineSession] = {}
         self.new: Mapping[str, MachineSession] = {}

@@ -5,7 +5,8 @@ from collections.abc import Iterable, Iterator
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import CliError, DidNotConverge, InvalidSpec
-from swarmlet.cli.service.wait import print_results, wait_for_convergence
+from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.service.wait import StillStarting, print_results, wait_for_convergence
 from swarmlet.cli.swarm_import import images, services
 from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_all
 from swarmlet.cli.swarm_import.core.data import service_id_of
@@ -153,17 +154,27 @@ class Takeover:
                 self._release(service, idents[service.name], specs[service.name])
         # A service that did not run in the Swarm is not expected to run here.
         awaited = [idents[s.name] for s in waiting if s.places and not s.is_job]
-        app, timeout = self._app, self._sides.timeout
-        try:
-            print_results(app, wait_for_convergence(app, awaited, timeout=timeout, follow=""))
-        except DidNotConverge as error:
-            error.advice = "correct that, give a longer --timeout, or leave it out with --skip"
-            raise
+        print_results(self._app, self._wait(awaited))
         for service in waiting:
             if service.replicas and not service.places:
                 self._app.warn(f"service {service.name} had no running task, and was not checked")
         record.done |= names
         self._store.save()
+
+    def _wait(self, idents: list[str]) -> list[ServiceProgress]:
+        """Wait until services run. Raises StillStarting for a slow one, else DidNotConverge."""
+        timeout = self._sides.timeout
+        while True:
+            try:
+                return wait_for_convergence(self._app, idents, timeout=timeout, follow="")
+            except StillStarting as error:
+                if timeout is None:  # the user has asked for no limit
+                    continue
+                error.advice = "the services go on starting in the cluster; run the command again"
+                raise
+            except DidNotConverge as error:
+                error.advice = "correct that, give a longer --timeout, or leave it out with --skip"
+                raise
 
     def _first_spec(self, service: SwarmService, spec: Json, all_nodes: Iterable[str]) -> Json:
         """The spec to create a service with: its former ports, and only the nodes with its data."""
