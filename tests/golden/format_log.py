@@ -1,6 +1,6 @@
 """Records logs of the current format. Run ``python -m tests.golden.format_log`` at a release.
 
-It records random logs, and one of a cluster whose published services need many addresses.
+It records random logs, and stories with what random commands do not reach.
 """
 
 import gzip
@@ -12,28 +12,40 @@ import msgspec
 from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 from msgspec import inspect
-from swarmlet.model.objects import NodeState, Task
-from swarmlet.model.specs import PortConfig, UpdateConfig
+from msgspec.structs import replace
+from swarmlet.control.access import verdict
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Author, NodeState, Service, Task, TaskState
+from swarmlet.model.specs import PortConfig, Role, ServiceSpec, UpdateConfig
 from swarmlet.runtime.clock import Instant
-from swarmlet.state import fsm, snapshot
+from swarmlet.state import formats, fsm, snapshot
+from swarmlet.state.access import grants_of
 from swarmlet.state.commands import (
     FORMAT,
+    AnnotateTasks,
     AnyCommand,
     Batch,
+    ChangeTasks,
     DeleteService,
     Outcome,
+    PutNetwork,
     PutService,
+    TaskAnnotation,
+    TaskChange,
     decode,
     encode,
     encode_outcomes,
 )
 from swarmlet.state.store import Store
 
+from tests.fakes.deployers import current_node, shop_spec, two_stacks, volume
 from tests.fakes.world import World, a_network, a_node, a_service
 from tests.property.commands import commands, instants, resolved
 
 #: Log entries, each with the digest of the state after it.
 Log = list[tuple[bytes, bytes]]
+
+DEPLOYER, ADMIN = Author(client="ci"), Author(user="root")
 
 entries = st.tuples(instants, st.lists(commands, min_size=1, max_size=6).map(tuple))
 
@@ -70,9 +82,11 @@ class Recording(World):
         super().__init__()
         self.store = Store()
         self.log: Log = []
+        #: The format of the next entries.
+        self.level = FORMAT
 
     def do(self, *commands: AnyCommand) -> list[Outcome]:
-        data = encode(commands, self.now)
+        data = encode(commands, self.now, self.level)
         outcomes = fsm.apply(self.store, decode(data), self.store.index + 1)
         self.log.append((data, digest(self.store, outcomes)))
         return outcomes
@@ -102,6 +116,66 @@ def publishing() -> Log:
     world.pass_time(20)
     publish(200, 230)
     world.node_state("n1", NodeState.DOWN)
+    world.run()
+    return world.log
+
+
+def serving() -> Log:
+    """Tasks report their ports and their readiness, and a budget refuses one of two stops."""
+    world = Recording()
+    world.nodes(a_node("n0"), a_node("n1"))
+    world.service(a_service("web"))
+    world.run()
+    first, second, third = sorted(task.id for task in world.store.active_tasks("web"))
+    world.report(first, TaskState.RUNNING, listens=(80, 81))
+    world.report(second, TaskState.RUNNING, listens=(80,), unready="its check fails")
+    world.pass_time(20)
+    world.ok(AnnotateTasks(annotations=(TaskAnnotation(id=second, is_overridden=True),)))
+    world.report(second, TaskState.RUNNING, listens=(80,))
+    for task_id in (first, third):
+        stop = TaskChange(id=task_id, desired=TaskState.SHUTDOWN, leaves=(("web",), 2))
+        world.do(ChangeTasks(changes=(stop,)))
+    world.run()
+    world.update(a_service("web", image="app:2"))
+    world.finish("web")
+    world.do(DeleteService(id="web"))
+    world.run()
+    return world.log
+
+
+def deploying() -> Log:
+    """A deployer and an admin write services, before and after the format is raised."""
+    world = Recording()
+    store = world.store
+    guarded = {"swarmlet.http.hosts": "shop.test", "swarmlet.http.port": "80"}
+    guarded |= {"swarmlet.http.password": "secret:shop_key", "swarmlet.http.hsts": "true"}
+
+    def write(spec: ServiceSpec, *, by_deployer: bool) -> None:
+        old = store.service(spec.name)
+        command = PutService(
+            service=Service(id=spec.name, spec=spec), expect=old.version if old else 0
+        )
+        if by_deployer:
+            confined = Service(id=spec.name, spec=verdict.confine(store, spec))
+            version = grants_of(store, "shop").version
+            world.ok(replace(command, service=confined, author=DEPLOYER, grants_version=version))
+        else:
+            world.ok(replace(command, author=ADMIN))
+        world.run()
+
+    world.level = formats.V0_3
+    world.nodes(current_node("m1", Role.MANAGER), current_node("w1"))
+    world.ok(PutNetwork(network=a_network("ingress")), *two_stacks())
+    write(shop_spec(labels=guarded, container=volume("shop_data")), by_deployer=True)
+    write(shop_spec("shop_old"), by_deployer=True)
+    world.ok(DeleteService(id="shop_old", author=DEPLOYER))
+    world.level = FORMAT
+    world.ok()
+    write(shop_spec("shop_db", container=volume("shop_eu_{{.Task.Slot}}")), by_deployer=True)
+    write(shop_spec("shop_eu_db", labels={STACK_LABEL: "shop_eu"}), by_deployer=False)
+    on_managers = {"Placement": {"Constraints": ["node.role==manager"]}}
+    write(shop_spec(labels=guarded, template=on_managers), by_deployer=False)
+    world.ok(DeleteService(id="shop_db", author=DEPLOYER))
     world.run()
     return world.log
 
@@ -159,7 +233,8 @@ def forms() -> set[str]:
 
 if __name__ == "__main__":
     fields = {name: struct.__struct_fields__ for name, struct in replicated_structs().items()}
-    record = {"logs": [publishing(), *random_logs()], "fields": fields, "forms": sorted(forms())}
+    logs = [publishing(), serving(), deploying(), *random_logs()]
+    record = {"logs": logs, "fields": fields, "forms": sorted(forms())}
     path = Path(__file__).with_name(f"format-{FORMAT}.msgpack.gz")
     with path.open("xb") as file:  # the record of a released format never changes
         file.write(gzip.compress(msgspec.msgpack.encode(record), 9, mtime=0))

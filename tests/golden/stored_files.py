@@ -5,6 +5,7 @@ has both state directories, a volume's stamp, a backup, and what the release's A
 All keys in it were made for this record.
 """
 
+import base64
 import io
 import json
 import os
@@ -17,6 +18,7 @@ from pathlib import Path
 
 import trustme
 from swarmlet.agent.volumes import stamps
+from swarmlet.node.bootstrap import read_backup
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.runtime.clock import wall_clock
 
@@ -26,6 +28,8 @@ from tests.releases import RELEASES, unpacked, version_of
 
 PASSPHRASE = "correct horse"
 SECRET = "sesame"
+#: Nothing listens at this address of the playground's hosts, so orders and messages fail.
+NOWHERE = "https://127.0.0.1:9/"
 #: The lines that a removed task has printed.
 LINES = ("first line", "second line")
 
@@ -47,11 +51,15 @@ services:
     ports: ["8080:80"]
     secrets: [word]
     configs: [page]
+    labels: {swarmlet.ready.command: "true"}
     deploy:
       labels:
         swarmlet.http.hosts: shop.test
         swarmlet.http.port: "80"
         swarmlet.http.tls: internal
+        swarmlet.http.password: secret:staff
+        swarmlet.http.log: "true"
+        swarmlet.http.hsts: "true"
         version: "%d"
   helper:
     image: busybox:lab
@@ -76,14 +84,17 @@ def run_client(code: Path, cluster: Cluster, *words: str, stdin: str = "") -> st
     return subprocess.check_output(argv, env=environ, input=stdin, text=True, cwd=code.parent)
 
 
-def fill(cluster: Cluster, swarmlet, folder: Path) -> None:
-    def create(name: str, *words: str, command: tuple[str, ...] = FOREVER) -> None:
-        options = ("-d", "--no-resolve-image", "--name", name, *words)
-        swarmlet("service", "create", *options, IMAGE, *command)
+def create(swarmlet, name: str, *words: str, command: tuple[str, ...] = FOREVER) -> None:
+    options = ("-d", "--no-resolve-image", "--name", name, *words)
+    swarmlet("service", "create", *options, IMAGE, *command)
 
-    # Nothing listens at this address of the playground's hosts, so orders and messages fail.
-    nowhere = "https://127.0.0.1:9/"
-    swarmlet("update", "--down-after=120s", "--remote-access", f"--acme-directory={nowhere}")
+
+def fill_services(swarmlet, folder: Path) -> None:
+    swarmlet("update", "--down-after=120s", "--remote-access", f"--acme-directory={NOWHERE}")
+    dns = "RFC2136_NAMESERVER=127.0.0.1:9\n"
+    swarmlet("secret", "create", "dns", stdin=dns)
+    swarmlet("update", "--acme-dns=example.org=rfc2136:dns", "--http-proxy-protocol=192.0.2.0/24")
+    swarmlet("secret", "create", "staff", stdin="ann:a long password of hers\n")
     (folder / "word").write_text(SECRET)
     for version in (1, 2):
         (folder / "shop.yml").write_text(STACK % version)
@@ -93,34 +104,62 @@ def fill(cluster: Cluster, swarmlet, folder: Path) -> None:
     swarmlet("secret", "create", "site", stdin=pem.decode())
     for name, tls in (("own.test", "secret:site"), ("ordered.example.com", "auto")):
         route = (f"--http-hosts={name}", "--http-port=80", f"--http-tls={tls}")
-        create(name.partition(".")[0], "--replicas=0", *route)
-    create("tidy", "--mode=replicated-job", "--schedule=0 4 1 1 *", command=("true",))
+        create(swarmlet, name.partition(".")[0], "--replicas=0", *route)
+    create(swarmlet, "tidy", "--mode=replicated-job", "--schedule=0 4 1 1 *", command=("true",))
     swarmlet("job", "run", "tidy")
 
+
+def fill_logs(cluster: Cluster, swarmlet) -> None:
     on_worker = "--constraint=node.role==worker"
     printer = ("sh", "-c", f"printf '%s\\n' {' '.join(map(repr, LINES))}; exec sleep 1d")
-    create("talker", on_worker, "--stop-signal=KILL", command=printer)
+    create(swarmlet, "talker", on_worker, "--stop-signal=KILL", command=printer)
     eventually(lambda: LINES[-1] in swarmlet("service", "logs", "talker"), "the task prints")
     swarmlet("service", "rm", "talker")
     logs = cluster.playground.layout.host("w1").state_dir / "logs"
     eventually(lambda: any(logs.glob("*.log")), "its log is archived")
 
+    visit = ("curl", "-sk", "--noproxy", "*", "--resolve", "shop.test:443:127.0.0.1")
+
+    def is_request_logged() -> bool:
+        cluster.playground.run("w1", *visit, "https://shop.test/", check=False)
+        return " 401 " in swarmlet("route", "logs", "shop.test")
+
+    eventually(is_request_logged, "a request without a password is logged")
+
+
+def fill_volumes_and_images(cluster: Cluster, swarmlet, folder: Path) -> None:
     swarmlet("secret", "create", "backup", stdin="RESTIC_PASSWORD=one\n")
     cluster.engine("w1", "volume", "create", "data")
     backups = (f"--backup-to={folder / 'backups'}", "--backup-secret=backup")
-    create("db", "--mount=src=data,dst=/data", "--volume-copies=2", *backups)
+    create(swarmlet, "db", "--mount=src=data,dst=/data", "--volume-copies=2", *backups)
     cluster.wait_running("db", 1)
     swarmlet("volume", "backup", "data")
     eventually(lambda: "newest copy" in swarmlet("volume", "inspect", "data"), "it has a copy")
 
     (folder / "image.tar").write_bytes(oci_archive(*image_blobs(tar_of({"word": b"pushed"}))))
     swarmlet("image", "push", "--input=image.tar", "kept:1")
-    swarmlet("client", "create", "ci", "--role=deployer", "--stack=shop", "--credential")
+
+
+def fill_access_and_problems(cluster: Cluster, swarmlet) -> None:
+    rights = ("--role=deployer", "--stack=shop", "--deploy-only")
+    swarmlet("client", "create", "ci", *rights, "--credential")
+    swarmlet("client", "renew", "ci", "--credential")
     swarmlet("grant", "add", "shop", "--host=shop.test")
-    swarmlet("notify", "add", stdin=nowhere)
+    swarmlet("notify", "add", stdin=NOWHERE)
+    create(swarmlet, "homeless", "--constraint=node.labels.place==none")
+    members = ("--replicas=2", "--min-available=1", "--expose=80", "--stop-signal=KILL")
+    in_shop = "--label=com.docker.stack.namespace=shop"  # which has a deployer, so it is confined
+    create(swarmlet, "shop_member", in_shop, *members, command=("httpd", "-f", "-p", "80"))
+    cluster.wait_running("shop_member", 2)
+    eventually(partial(is_problem_reported, cluster), "a problem is stored", within=600)
     swarmlet("notify", "silence", "--for=720h")
     swarmlet("web")
     swarmlet("join-token", "worker")
+
+
+def is_problem_reported(cluster: Cluster) -> bool:
+    state = cluster.client("m1").get("/swarmlet/backup")["State"]
+    return bool(read_backup(base64.b64decode(state)).reported_problems)
 
 
 def back_up(cluster: Cluster, swarmlet, folder: Path) -> dict | None:
@@ -147,7 +186,10 @@ def record(folder: Path) -> bytes:
         cluster = Cluster(playground)
         swarmlet = partial(run_client, code, cluster)
         assert swarmlet("version").count(version_of(RELEASES[-1])) == 2, "client and daemon"
-        fill(cluster, swarmlet, folder)
+        fill_services(swarmlet, folder)
+        fill_logs(cluster, swarmlet)
+        fill_volumes_and_images(cluster, swarmlet, folder)
+        fill_access_and_problems(cluster, swarmlet)
         answers = eventually(partial(back_up, cluster, swarmlet, folder), "the state is steady")
         (folder / "answers.json").write_text(json.dumps(answers))
         volume = cluster.engine("w1", "volume", "inspect", "--format={{.Mountpoint}}", "data")

@@ -27,19 +27,21 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.features.https.proxy.certificate_file import CertificateFile
 from swarmlet.manager.replica import Replica
+from swarmlet.model.logs.lines import REQUESTS
 from swarmlet.node.bootstrap import read_backup
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs.audit_entry import AuditQuery
 from swarmlet.security import backups
-from swarmlet.state import snapshot
+from swarmlet.state import claims, snapshot
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import fake_engine
 from tests.golden.stored_files import LINES, PASSPHRASE, SECRET, record_of
 from tests.unit.api.http_client import ask
 
-VERSIONS = ("0.3.0",)
+VERSIONS = ("0.3.0", "0.4.0")
 
+since_0_4 = pytest.mark.parametrize("stored", VERSIONS[1:], indirect=True)
 each_host = pytest.mark.parametrize("host", ["m1", "w1"])
 
 
@@ -144,6 +146,31 @@ def test_the_logs_of_removed_tasks_keep_their_lines(stored):
         blocks = (log_files.read_block(path, block) for block in log_files.list_blocks(path))
         lines[record.origin.service_name] = [line.text for block in blocks for line in block]
     assert lines["talker"] == [f"{line}\n".encode() for line in LINES]
+
+
+@since_0_4
+def test_the_log_of_a_route_keeps_its_requests(stored):
+    [path] = [
+        path
+        for path in StateDir(stored / "w1").logs.glob(f"*{log_files.SUFFIX}")
+        if log_files.read_record(path).origin.service_name == f"shop_web{REQUESTS}"
+    ]
+    blocks = (log_files.read_block(path, block) for block in log_files.list_blocks(path))
+    assert any(b"GET shop.test/ 401" in line.text for block in blocks for line in block)
+
+
+@since_0_4
+def test_the_state_keeps_what_format_8_has_added(stored, state):
+    store = read_backup(state)
+    member = store.service_by_name("shop_member")
+    assert [ports for _, ports in store.listened.get(member.id)] == [(80,)]
+    assert member.id in store.confined
+    assert "shop" in store.claims.get(claims.STACKS)
+    [client] = store.cluster.api_clients
+    assert (client.deploy_only, len(client.earlier)) == (True, 1)
+    [route] = store.routes.of(store.service_by_name("shop_web").id)
+    assert route.options
+    assert any(row.problem.advice for row in store.reported_problems.values())
 
 
 def test_the_audit_log_keeps_every_entry(stored):
