@@ -175,20 +175,24 @@ def read_in_task(cluster: Cluster, host: str, service: str, path: str) -> str:
 
 @each_release
 def test_hosts_are_upgraded_in_any_order_and_downgraded_under_load(mixed):
-    """Upgrading the last manager raises the log format, if there is a newer one."""
-    cluster = mixed.cluster
+    """Upgrading the last manager raises the log format, if there is a newer one.
+
+    Only the last release is installed again, because each restart takes seconds. The test of
+    random faults goes back to all releases.
+    """
+    cluster, is_last = mixed.cluster, mixed.format == FORMATS[RELEASES[-1]]
     before = cluster.started("web")
     places = [f"{cluster.address(host)}:8080" for host in HOSTS]
     cluster.wait_serving("web", *HOSTS)
     writer = Writer(cluster, 1, replicas=2)
     with writer, Visitors([], *places) as visitors:
-        for host in ("w1", "m2"):
-            mixed.install(host, TODAY)
+        mixed.install("m2", TODAY)
         # Leaders of the release take one another's restart for a loss, and replace its tasks.
         cluster.swarmlet("m2", "node", "lead", "m2")
-        mixed.install("m1", TODAY)
-        for host in ("m1", "w1"):
-            mixed.install(host, mixed.released)
+        if is_last:
+            for code in (TODAY, mixed.released):
+                mixed.install("w1", code)
+                mixed.install("m1", code)
         assert __version__ not in mixed.swarmlet("m1", "version")  # neither client nor daemon
         assert "c0" in mixed.swarmlet("m2", "config", "ls")
         for host in ("m3", "m1"):
@@ -198,7 +202,8 @@ def test_hosts_are_upgraded_in_any_order_and_downgraded_under_load(mixed):
                 lambda: any(f"format={FORMAT}" in cluster.log(host) for host in cluster.managers),
                 "the managers write the new format",
             )
-        mixed.install("m2", TODAY)  # the leader restarts
+        if is_last:
+            mixed.install("m2", TODAY)  # the leader restarts
         acknowledged = writer.acknowledged
         eventually(lambda: writer.acknowledged > acknowledged, "the client still writes")
     assert visitors.failures == []
