@@ -167,7 +167,7 @@ def test_containers_run_with_input_output_and_exit_status(docker):
 
 
 def test_exec_with_a_terminal(docker):
-    docker("run", "-d", "--name", "box", "--network", "none", IMAGE, "sleep", "99")
+    docker("run", "-d", "--name", "box", "--network", "none", IMAGE, "sleep", "1d")
     assert docker("ps", "--format", "{{.Names}}") == "box"
     parent, child = pty.openpty()
     process = subprocess.Popen(

@@ -96,6 +96,16 @@ class Database:
         )
 
 
+def _example_in(folder):
+    """Copy the example, with its nightly backup half a day away: tests count the backups."""
+    text, nightly = EXAMPLE.read_text(), '"0 3 * * *"'
+    assert nightly in text
+    hour = (time.gmtime().tm_hour + 12) % 24
+    copy = folder / EXAMPLE.name
+    copy.write_text(text.replace(nightly, f'"0 {hour} * * *"'))
+    return copy
+
+
 def deploy(hosts, tmp_path, monkeypatch):
     """Deploy the example database on w1, with an empty table of times in microseconds."""
     postgres.write_root(root := tmp_path / "root.tar")
@@ -108,7 +118,9 @@ def deploy(hosts, tmp_path, monkeypatch):
         hosts.docker("m1", "secret", "create", name, "-", stdin="RESTIC_PASSWORD=open sesame\n")
     hosts.engine("w1", "volume", "create", "--label=com.docker.stack.namespace=app", "app_data")
     db = Database(hosts, tmp_path)
-    db.cli("stack", "deploy", "-d", "--resolve-image=never", "-c", str(EXAMPLE), "app")
+    db.cli(
+        "stack", "deploy", "-d", "--resolve-image=never", "-c", str(_example_in(tmp_path)), "app"
+    )
     db.wait_on("w1")
     now = "(extract(epoch from clock_timestamp()) * 1e6)::bigint"
     db.run("psql", "-c", f"create table t (id bigint primary key default {now})")

@@ -23,13 +23,13 @@ services:
     command: "true"
   web:
     <<: *app
-    command: sleep 999
+    command: sleep 1d
     user: "%(version)s"
     depends_on: {migrate: {condition: service_completed_successfully}}
     deploy: {update_config: {order: start-first, monitor: 1s}}
   worker:
     <<: *app
-    command: sleep 999
+    command: sleep 1d
     deploy: {update_config: {monitor: 1s}}
 configs:
   settings: {content: "of %(version)s"}

@@ -9,7 +9,7 @@ from swarmlet.playground import machine
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.playground.topology import ipv6_address
 
-from tests.e2e.cluster import eventually
+from tests.e2e.cluster import PATIENCE, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -54,9 +54,9 @@ def say(sock) -> str:
     return sock.recv(99).decode()
 
 
-def ask(address, kind=socket.SOCK_STREAM, source="") -> str:
+def ask(address, kind=socket.SOCK_STREAM, source="", patience=1) -> str:
     with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, kind) as sock:
-        sock.settimeout(1)
+        sock.settimeout(patience)
         sock.bind((source, 0))
         try:
             sock.connect((address, 8000))
@@ -98,11 +98,11 @@ def test_ipv6_clients_are_sticky_by_address_and_publish_limits_apply(cluster):
         bridge = cluster.playground.layout.bridge
         machine.run(["ip", "addr", "add", f"{client}/128", "dev", bridge, "nodad"])
 
-    def tasks():
-        return [ask(node, source=client).partition(" ")[0] for client in clients]
+    def tasks(patience=1):
+        return [ask(node, source=c, patience=patience).partition(" ")[0] for c in clients]
 
     eventually(lambda: len(names := set(tasks())) == 2 and all(names), "both tasks have clients")
-    assert tasks() == tasks()
+    assert tasks(PATIENCE) == tasks(PATIENCE)
 
     with socket.create_connection((node, 8000), 30, (clients[1], 0)) as unwanted:
         say(unwanted)

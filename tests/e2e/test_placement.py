@@ -67,7 +67,12 @@ def test_a_drain_and_an_update_wait_for_a_budget_until_it_is_overridden(cluster)
     cluster.create("db", "--replicas=2", "--label=swarmlet.min-available=2", "--update-monitor=1s")
     before = {task["ID"] for task in cluster.wait_running("db", 2)}
     assert cluster.swarmlet("m1", "service", "override", "db", check=False).returncode == 1
-    update = ("service", "update", "--force", "--timeout=2s", "db")
+    cluster.swarmlet("m1", "service", "update", "--detach", "--force", "db")
+    eventually(
+        lambda: "must serve" in cluster.client("m1").get("/services/db")["UpdateStatus"]["Message"],
+        "the update waits for the budget",
+    )
+    update = ("service", "update", "--label-add=a=b", "--timeout=1s", "db")
     assert "2 of 2 must serve" in cluster.swarmlet("m1", *update, check=False).stderr
     drain = cluster.swarmlet("m1", "node", "drain", "--wait", "--timeout=1s", "w1", check=False)
     assert "swarmlet service override db" in drain.stderr

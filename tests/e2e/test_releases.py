@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 from swarmlet.features.https.proxy.haproxy import find_haproxy
 
-from tests.e2e.cluster import eventually
+from tests.e2e.cluster import PATIENCE, eventually
 
 HOSTS = (1, 1)
 SERVER = ("sh", "-c", "mkdir /w; echo -n $VERSION >/w/index.html; exec httpd -f -h /w -p $PORT")
@@ -30,19 +30,24 @@ ANSWERS_WITH_STATUS = (
 def web(cluster):
     options = ("--init", "-p=8080:80", "-e=VERSION=1", "-e=PORT=80", "--restart-delay=0s")
     cluster.create("web", *options, "--update-monitor=1s", command=SERVER)
-    eventually(lambda: visit(cluster) == {"1": 20}, "the old version answers")
+    eventually(lambda: probe(cluster) == {"1": 20}, "the old version answers")
     return cluster
 
 
-def visit(cluster, times=10, hosts=("m1", "w1")):
+def visit(cluster, times=10, hosts=("m1", "w1"), patience=PATIENCE):
     answers = Counter()
     for host in hosts * times:
         try:
-            with urllib.request.urlopen(f"http://{cluster.address(host)}:8080", timeout=2) as page:
+            url = f"http://{cluster.address(host)}:8080"
+            with urllib.request.urlopen(url, timeout=patience) as page:
                 answers[page.read().decode()] += 1
         except OSError:
             answers["failed"] += 1
     return answers
+
+
+#: For the times when a connection may get no answer. A slow answer counts as failed, too.
+probe = partial(visit, patience=2)
 
 
 def release(cluster, steps, *words):
@@ -60,13 +65,13 @@ def test_a_canary_keeps_its_traffic_share_through_failures_until_it_is_promoted(
 
     web.playground.stop_daemon("m1", kill=True)
     web.engine(old["Host"], "kill", old["Id"])
-    assert visit(web, 20)["2"] < 25
+    assert probe(web, 20)["2"] < 25
     web.playground.start_daemon("m1")
     eventually(
-        lambda: all(visit(web, 20, (host,)).keys() == {"1", "2"} for host in web.hosts),
+        lambda: all(probe(web, 20, (host,)).keys() == {"1", "2"} for host in web.hosts),
         "the old version is back on each host",
     )
-    assert 35 < visit(web, 200)["2"] < 125  # 80, and over five standard deviations
+    assert 35 < probe(web, 200)["2"] < 125  # 80, and over five standard deviations
 
     web.docker("m1", "service", "update", "--label-add=swarmlet.update.promote=next", "web")
     web.wait_containers("web", 1)
@@ -76,12 +81,12 @@ def test_a_canary_keeps_its_traffic_share_through_failures_until_it_is_promoted(
 def test_a_version_that_refuses_connections_is_rolled_back_with_the_reason(web):
     with ThreadPoolExecutor() as pool:
         command = pool.submit(release, web, "20%:1h,100%", "--env-add=PORT=81", "--no-ready-listen")
-        eventually(lambda: visit(web, 3) and command.done(), "the command ends")
+        eventually(lambda: probe(web, 3) and command.done(), "the command ends")
     assert command.result().returncode == 9
     reason = "rolled back in step 1 of 1 (20%): the new version refused or reset"
     assert reason in command.result().stderr
     assert reason in web.docker("m1", "service", "inspect", "--pretty", "web").stdout
-    eventually(lambda: visit(web) == {"1": 20}, "only the old version answers")
+    eventually(lambda: probe(web) == {"1": 20}, "only the old version answers")
 
 
 def test_a_version_that_never_listens_gets_no_client_and_is_rolled_back(web):
@@ -101,7 +106,7 @@ def test_a_blue_green_rollback_returns_to_the_same_container(web):
     assert visit(web) == {"1": 20}
     assert web.swarmlet("m1", "service", "endpoints", "web").stdout.count("(canary)") == 1
     web.swarmlet("m1", "service", "promote", "--detach", "web")
-    eventually(lambda: visit(web) == {"2": 20}, "all connections are switched")
+    eventually(lambda: probe(web) == {"2": 20}, "all connections are switched")
     web.swarmlet("m1", "service", "scale", "web=1")  # it does not wait for the hour
     assert "gets 100% of new connections" in web.swarmlet("m1", "service", "why", "web").stdout
     web.swarmlet("m1", "service", "rollback", "web")
@@ -116,7 +121,7 @@ def test_a_canary_step_waits_until_a_client_has_connected_to_the_new_version(web
             lambda: "none has connected" in web.swarmlet("m1", "service", "why", "web").stdout,
             "the step says that it lacks evidence",
         )
-    eventually(lambda: visit(web) == {"2": 20}, "new connections let it pass")
+    eventually(lambda: probe(web) == {"2": 20}, "new connections let it pass")
 
 
 def statuses(clients, times=1):

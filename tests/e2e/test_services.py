@@ -385,7 +385,7 @@ def test_a_task_runs_only_when_it_is_healthy(cluster):
         "--health-cmd=test -e /tmp/good",
         "--health-interval=200ms",
         "--health-retries=3",
-        "--health-start-period=60s",
+        "--health-start-period=1h",
         "--restart-delay=0s",
     )
     [container] = cluster.wait_containers("web", 1)

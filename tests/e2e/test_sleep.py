@@ -15,6 +15,8 @@ HOSTS = (3, 0)
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "sleep.yml"
 SLEEPS = [f"--label=swarmlet.scale.{setting}" for setting in ("min=0", "idle=5s", "interval=1s")]
+#: After ``SLEEPS``, it keeps a service from falling asleep before a test has seen it run.
+AWAKE = "--label=swarmlet.scale.idle=1h"
 ASLEEP = [*SLEEPS, "--init", "--replicas=0", "--publish=7007:7"]
 
 
@@ -50,8 +52,11 @@ def test_dependent_services_sleep_and_wake_while_an_idle_connection_keeps_one_aw
     # Each check is a connection that stays open for a second, and the next follows a second later.
     checks = [f"--container-label=swarmlet.ready.{key}" for key in ("http=/", "interval=1s")]
     slow = ("nc", "-ll", "-p", "7", "-e", "sh", "-c", "sleep 1; echo HTTP/1.0 200; sleep 1")
-    cluster.create("checked", *SLEEPS, "--init", "--publish=7008:7", *checks, command=slow)
+    cluster.create("checked", *SLEEPS, AWAKE, "--init", "--publish=7008:7", *checks, command=slow)
     cluster.wait_running("checked", 1)
+    cluster.swarmlet(
+        "m1", "service", "update", "-d", "--label-add=swarmlet.scale.idle=5s", "checked"
+    )
     monkeypatch.setenv("IMAGE", IMAGE)
     monkeypatch.setenv("IDLE", "8s")
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(EXAMPLE), "demo")

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmlet.agent.networks.peer_health import probe_peers
 from swarmlet.model.forwarding import Attachment, PublishedPort
 
+from tests.netns.driven import PATIENCE
 from tests.netns.rig import Host, Lan, connect, eventually, exchange, lan_of, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -115,6 +116,7 @@ def all_passes(lan: Lan) -> bool:
 def passes(lan: Lan, container: str, address: str) -> bool:
     try:
         with connect(lan.containers[container].space, (address, 80), patience=1) as sock:
+            sock.settimeout(PATIENCE)  # the kernel connects at once, but the server is a thread
             return bool(exchange(sock))
     except OSError:
         return False

@@ -10,6 +10,7 @@ from swarmlet.model.forwarding import Attachment, PublishedPort
 from swarmlet.net.kernel.conntrack import conntrack_socket, request
 from swarmlet.net.plan.icmp import checksum
 
+from tests.netns.driven import PATIENCE
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, lan_of, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
@@ -50,6 +51,7 @@ def lan():
 def served(space: Namespace, address: str, port: int) -> bool:
     try:
         with connect(space, (address, port), patience=0.5) as sock:
+            sock.settimeout(PATIENCE)  # the kernel connects at once, but the server is a thread
             return bool(exchange(sock))
     except OSError:
         return False

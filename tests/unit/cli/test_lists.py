@@ -82,22 +82,25 @@ def test_service_ps_shows_history_states_and_errors(api, cli):
     web = swarm.service("web")
     api.on("GET /services/web", web)
     api.on("GET /services", [web])
+    hour = 3600  # an age in seconds would change while the test runs
     api.on(
         "GET /tasks",
         [
-            swarm.task(web, 1, "failed", err="exit 1: no such file", age=90, desired="shutdown"),
-            swarm.task(web, 1, age=3, number=1),
+            swarm.task(
+                web, 1, "failed", err="exit 1: no such file", age=30 * hour, desired="shutdown"
+            ),
+            swarm.task(web, 1, age=3 * hour, number=1),
         ],
     )
     assert cli("service", "ps", "web").out.splitlines() == [
         (
             "ID             NAME        IMAGE        NODE    DESIRED STATE   CURRENT STATE"
-            "               ERROR"
+            "         ERROR"
         ),
-        "tsk1-1-web00   web.1       nginx:1.29   wrk-1   Running         Running 3 seconds ago",
+        "tsk1-1-web00   web.1       nginx:1.29   wrk-1   Running         Running 3 hours ago",
         (
             "tsk0-1-web00    \\_ web.1   nginx:1.29   wrk-1   Shutdown        "
-            'Failed about a minute ago   "exit 1: no such file"'
+            'Failed 30 hours ago   "exit 1: no such file"'
         ),
     ]
     assert api.sent("GET /tasks")[0].filters == {"service": [web["ID"]]}

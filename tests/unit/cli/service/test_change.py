@@ -487,11 +487,11 @@ def test_why_tells_what_an_update_waits_for(api, cli):
 def test_task_why_prints_state_duration_and_error(api, cli):
     web = _created(api)
     api.on("GET /services", [web])
-    task = swarm.task(web, 1, "failed", err="exit 3")
+    task = swarm.task(web, 1, "failed", err="exit 3", age=3 * 3600)
     api.on(f"GET /tasks/{task['ID']}", task)
     output = cli("task", "why", task["ID"]).out
     assert "web.1" in output
-    assert "It has been failed for 3 seconds." in output
+    assert "It has been failed for 3 hours." in output
     assert "exit 3" in output
 
 

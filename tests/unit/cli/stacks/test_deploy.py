@@ -194,8 +194,13 @@ def test_job_reruns_at_each_deployment_unless_rerun_is_on_change(api, cli, tmp_p
     assert result.out == f"service shop_web  {effect}\n"
 
 
-def test_unchanged_deploy_still_checks_that_just_started_tasks_keep_running(api, cli, shop):
+def test_unchanged_deploy_still_checks_that_just_started_tasks_keep_running(
+    api, cli, shop, monkeypatch
+):
     """An interrupted deployment is often repeated at once."""
+    # The age of tasks is real time, and must not pass the monitor time while this test runs.
+    monkeypatch.setattr("swarmlet.cli.service.wait.MONITOR", 3600.0)
+    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 1000.0)
     _running(api, *_shop(), age=1)
     assert "keep running" in cli("stack", "deploy", "-c", shop, "shop").err
 
