@@ -12,6 +12,9 @@ pytestmark = database.MARKS
 #: Managers and workers of its playground.
 HOSTS = (1, 1)
 
+#: It leaves a background process, which prints long after Docker has closed a command's output.
+BEFORE_BACKUP = "(sleep 10; echo late; : >/tmp/late) & pg_dump -f $PGDATA/dump.sql"
+
 
 @pytest.fixture
 def db(hosts, tmp_path, monkeypatch):
@@ -36,9 +39,7 @@ def try_the_backup_beside_production(db):
     db.cli("volume", "rm", "--yes", "beside")
 
 
-def leave_a_background_process(db):
-    """It prints after the two seconds for which Docker keeps a command's output open."""
-    db.cli("volume", "backup", "app_data", "--command", "(sleep 3; echo late; : >/tmp/late) &")
+def wait_for_the_background_process(db):
     has_ended = ("m1", "exec", "app_db", "sh", "-c", "test -e /tmp/late")
     eventually(lambda: not db.cluster.swarmlet(*has_ended, check=False).returncode, "it goes on")
 
@@ -60,9 +61,9 @@ def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
 
     with db.writes():
         before = db.acknowledged()
-        db.cli("volume", "backup", "--command", "pg_dump -f $PGDATA/dump.sql", "app_data")
+        db.cli("volume", "backup", "--command", BEFORE_BACKUP, "app_data")
     try_the_backup_beside_production(db)
-    leave_a_background_process(db)
+    wait_for_the_background_process(db)
     db.run("psql", "-c", "drop table t")
     assert "set aside as volume app_data-aside-" in db.cli("volume", "restore", "-y", "app_data")
     db.wait_on("w1")

@@ -73,9 +73,10 @@ class VolumeBackups:
     async def _run_command(self, request: BackUpVolumes) -> None:
         if not (request.backup.command and request.container):
             return
+        # Docker closes even a detached command's output, 4 s after its end. A background process
+        # that printed to it would die of SIGPIPE.
+        argv = ("sh", "-c", f"exec >/dev/null 2>&1\n{request.backup.command}")
         async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
-            # Detached: an engine closes captured output, and so ends background processes.
-            argv = ("sh", "-c", request.backup.command)
             ident = await self._engine.execute(request.container, argv)
         status = await self._engine.wait_exit_code(ident, COMMAND_TIMEOUT)
         if status != 0:

@@ -434,6 +434,18 @@ async def test_no_backup_is_made_if_its_command_fails(node):
     assert not node.archive.exists()
 
 
+async def test_a_background_process_of_the_command_can_print_after_the_engine_has_left(node):
+    async def execute(_container, argv):
+        reading, writing = os.pipe()
+        os.close(reading)
+        with os.fdopen(writing, "wb") as closed:
+            await trio.run_process(argv, stdout=closed, stderr=closed, cwd=node.archive.parent)
+
+    node.engine.execute = execute
+    await node.back_up("c", command="(echo out && echo error >&2 && : >printed) & wait")
+    assert node.archive.with_name("printed").exists()
+
+
 async def test_no_backup_is_made_if_its_command_times_out(node):
     node.engine.exit_code = None
     with pytest.raises(FailedPrecondition, match="did not end within an hour"):
@@ -603,7 +615,7 @@ async def test_a_former_leader_does_not_wait_for_the_cleanup_of_its_own_request(
     async def slow_listing():
         leadership.cancel()
         with cleanup:
-            await trio.sleep(2)
+            await trio.sleep(60)
         return []
 
     engine.volumes = slow_listing
