@@ -41,7 +41,7 @@ AT_ONCE: Final = 32
 #: Above this many checks, the table omits those that passed.
 SHOWN: Final = 100
 
-_CHECK: Final = "/swarmlet/network/check"
+CHECK_PATH: Final = "/swarmlet/network/check"
 
 
 class ChecksFailed(CliError):
@@ -131,7 +131,7 @@ def check_network(app: App, node: str = "", *, fix: bool = False) -> Json:
     """Run the network checks on one node, by default the daemon's own; return its report."""
     client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
     query = {"node": node} if node else None
-    return client.post(_CHECK, query=query) if fix else client.get(_CHECK, query)
+    return client.post(CHECK_PATH, query=query) if fix else client.get(CHECK_PATH, query)
 
 
 def query_nodes(

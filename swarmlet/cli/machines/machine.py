@@ -256,6 +256,8 @@ def parse_nodes(documents: Json) -> list[ClusterNode]:
             is_leader=bool(manager.get("Leader")),
             is_reachable=not manager or manager.get("Reachability") == "reachable",
             reboot=PROGRESS.read(node["Spec"].get("Labels") or {}),
+            is_active=node["Spec"].get("Availability", "active") == "active",
+            is_behind_nat=bool((node.get("Connectivity") or {}).get("BehindNAT")),
         )
         for node in documents
         for manager in [node.get("ManagerStatus") or {}]

@@ -25,9 +25,11 @@ from swarmlet.cli.machines.machine import (
     parse_nodes,
     run_on_each,
 )
+from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.cli.node.change import edit_node, set_spec
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.client.api import Client, Json
+from swarmlet.client.dial import SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import WARNING
 from swarmlet.model import encryption
@@ -43,6 +45,10 @@ _TRANSIENT_CHECKS: Final = frozenset({"advertised", "daemon", "quorum", "swarm-m
 _INCOMPLETE: Final = "The work is not complete; the same command continues it."
 
 _MACHINES: Final = click.argument("destinations", metavar="MACHINE...", nargs=-1, required=True)
+
+_SKIP_TRAFFIC: Final = click.option(
+    "--skip-traffic-check", is_flag=True, help="Do not test published ports with a temporary task."
+)
 
 #: Sends a GET request to a manager of the cluster.
 ClusterReader = Callable[[str], Json]
@@ -76,6 +82,7 @@ ClusterReader = Callable[[str], Json]
     is_flag=True,
     help="Use the ports 2378 and 4790, so that a Docker Swarm on the machines keeps running.",
 )
+@_SKIP_TRAFFIC
 @_MACHINES
 @pass_app
 def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options: Json) -> None:
@@ -124,10 +131,13 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
         run.join(read, new_managers, addresses)
         run.verify(read)
         saved_context.save_and_use(app, name, machines)
+        # After the context is saved, so that the user can run network doctor if this fails.
+        run.check_traffic(read, machines, is_skipped=options["skip_traffic_check"])
         count, url = len(parse_nodes(read("/nodes"))), first.url
     with closing(Client(ssh.parse_destination(url))) as client:
         client.node_id()  # fail now if the saved context cannot reach a manager
     app.note(f"\nThe cluster has {count_of(count, 'node')}. Commands now use its context {name}.")
+    run.note_unchecked()
     step = "import ssh://USER@SWARM-MANAGER" if beside_swarm else "stack deploy -c FILE NAME"
     app.note(f"Next: swarmlet {step}")
 
@@ -138,10 +148,17 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
     "--replace", "replaced", type=NODE, help="Remove a lost node; take its role and labels."
 )
 @click.option("-f", "--force", is_flag=True, help="Also if the lost node has the only data.")
+@_SKIP_TRAFFIC
 @_MACHINES
 @pass_app
 def add(
-    app: App, destinations: Sequence[str], *, manager: bool, replaced: str | None, force: bool
+    app: App,
+    destinations: Sequence[str],
+    *,
+    manager: bool,
+    replaced: str | None,
+    force: bool,
+    skip_traffic_check: bool,
 ) -> None:
     """Install this version on machines over ssh, and join them to the cluster.
 
@@ -169,13 +186,42 @@ def add(
         run.verify(read)
         if context := current_context.selected_context(app):
             saved_context.remember(context, run.machines)
+        others = [] if skip_traffic_check else _log_in_to_manager(app, run.machines)
+        with closing_all(others):
+            run.check_traffic(read, [*others, *run.machines], is_skipped=skip_traffic_check)
         if old:
             run.outcome = _INCOMPLETE
             _take_place(app, run.machines[0], old, force=force)
     nodes = parse_nodes(read("/nodes"))
     app.note(f"\nWith {count_of(len(nodes), 'node')}, {plan.describe_quorum(nodes)}.")
+    run.note_unchecked()
     if sum(bool(node.manager_address) for node in nodes) < 3 <= len(nodes):
         app.note("With three managers, one may fail: swarmlet node promote NODE")
+
+
+def _log_in_to_manager(app: App, machines: Sequence[Machine]) -> list[Machine]:
+    """Return the machine of the manager that answers, as the other end for the check of traffic.
+
+    The list is empty if it is one of ``machines``, or if the context has no ssh login for it.
+    """
+    node_id = app.client.node_id()
+    if node_id in {machine.node.node_id for machine in machines}:
+        return []
+    context = current_context.selected_context(app)
+    url = context.machines.get(node_id) if context else None
+    address = ssh.parse_destination(url) if url else app.client.path
+    if not isinstance(address, SshAddress):
+        return []
+    manager = Machine(app, address)
+    try:
+        manager.connect()
+        manager.upload()
+    except CliError as error:
+        app.warn(error.message)
+    if manager.node.node_id == node_id:
+        return [manager]
+    manager.close()
+    return []
 
 
 def _take_place(app: App, machine: Machine, old: plan.ClusterNode, *, force: bool) -> None:
@@ -281,6 +327,7 @@ class Enrolment:
         self.new: list[Machine] = []
         self.ports = plan.ClusterPorts()
         self.outcome = "No machine was changed."
+        self._is_traffic_checked = False
 
     def _on_each(self, machines: Sequence[Machine], step: Callable[[Machine], object]) -> None:
         run_on_each(self.app, machines, step)
@@ -435,6 +482,23 @@ class Enrolment:
                 )
             self.app.sleep(1.0)
         self._print_warnings()
+
+    def check_traffic(
+        self, read: ClusterReader, machines: Sequence[Machine], *, is_skipped: bool
+    ) -> None:
+        """Raise ChecksFailed unless clients reach tasks on these machines, through each of them."""
+        if is_skipped:
+            return
+        self.outcome = (
+            "The machines are nodes. Repeat the command to check again; if a firewall drops this "
+            "traffic on purpose, add --skip-traffic-check."
+        )
+        nodes = parse_nodes(read("/nodes"))
+        self._is_traffic_checked = TrafficCheck(self.app, machines, nodes).run()
+
+    def note_unchecked(self) -> None:
+        if not self._is_traffic_checked:
+            self.app.note("It was not checked that clients reach published ports on all nodes.")
 
     def _print_warnings(self) -> None:
         warnings: dict[str, list[str]] = {}

@@ -46,6 +46,8 @@ class ClusterNode(NamedTuple):
     is_leader: bool = False
     is_reachable: bool = True
     reboot: Reboot | None = None
+    is_active: bool = True
+    is_behind_nat: bool = False
 
     @property
     def is_up(self) -> bool:

@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.cli.machines.remote import node, ports, versions
+from swarmlet.cli.machines.remote import node, ports, traffic, versions
 from swarmlet.cli.machines.ssh import MARK
 from swarmlet.errors import SwarmletError
 
@@ -23,6 +23,10 @@ _OPERATIONS: Final[Mapping[str, Callable[..., object]]] = {
     "probe": ports.probe,
     "stop_listening": ports.stop_listening,
     "connect": ports.connect,
+    "prepare_task": traffic.prepare_task,
+    "visit": traffic.visit,
+    "clean_up": traffic.clean_up,
+    "sync": os.sync,
     "prune": versions.prune,
 }
 
@@ -46,6 +50,8 @@ def main() -> None:
             except OSError as exc:
                 _reply(error=str(exc), advice="correct that, then repeat the command")
     finally:
+        with suppress(SwarmletError):
+            traffic.clean_up()
         if sys.argv[1] == "new":
             with suppress(OSError):
                 versions.discard_if_unused()
