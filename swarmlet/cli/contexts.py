@@ -163,6 +163,9 @@ class ContextStore:
             for file, data in {_FILE: encoded, **files}.items():
                 _write(staging / file, data)
             staging.rename(self._folder / name)
+            # The first context also brings the two folders above it.
+            for folder in (self._folder, *self._folder.parents[:2]):
+                durable.sync_directory(folder)
 
     def check_new_name(self, name: str) -> None:
         """Raise BadValue if a name is invalid or taken."""

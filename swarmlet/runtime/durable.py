@@ -7,7 +7,7 @@ may run before the write is done.
 import errno
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -157,3 +157,31 @@ def sync_directory(path: Path) -> None:
         os.fsync(fd)
     finally:
         os.close(fd)
+
+
+def replace_link(link: Path, target: Path) -> None:
+    """Create or replace a symbolic link atomically and durably. Raises OSError."""
+    temporary = link.with_name(f".{link.name}{TEMPORARY}")
+    temporary.unlink(missing_ok=True)
+    temporary.symlink_to(target)
+    temporary.replace(link)
+    sync_directory(link.parent)
+
+
+def sync_file_systems(folders: Iterable[Path]) -> None:
+    """Sync the file systems of these folders, for what other programs wrote. Raises OSError.
+
+    ``os.sync`` would also wait for the disks of volumes, and for a file server that is away.
+    """
+    import ctypes  # noqa: PLC0415 - every command imports this module
+
+    libc = ctypes.CDLL(None, use_errno=True)
+    devices = {folder.stat().st_dev: folder for folder in folders if folder.is_dir()}
+    for folder in devices.values():
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            if libc.syncfs(fd):
+                number = ctypes.get_errno()
+                raise OSError(number, os.strerror(number), str(folder))
+        finally:
+            os.close(fd)

@@ -21,7 +21,7 @@ from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit
-from swarmlet.runtime import systemd
+from swarmlet.runtime import durable, systemd
 
 #: The file name that swarmlet's own symlinks point to. Other links are never touched.
 _PROGRAM: Final = "swarmlet"
@@ -38,6 +38,9 @@ _LEFT_BY_SSH: Final = (
     "/var/log/swarmlet-reboot.log",
     "/run/swarmlet-reboot.lock",
 )
+
+#: Where packages, systemd and the daemon keep their files.
+_SYSTEM_FOLDERS: Final = ("/etc", "/usr", "/usr/local", "/var/lib")
 
 #: This directory exists only while systemd runs, so not while a disk image is prepared.
 _BOOTED: Final = Path("/run/systemd/system")
@@ -128,6 +131,15 @@ def systemctl(*words: str) -> None:
         raise CliError(f"systemctl {' '.join(words)} failed", why=done.stderr.strip())
 
 
+def sync_installation() -> None:
+    """Put this program, the system's packages and its units on disk. Raises OSError.
+
+    pip, systemctl and the scripts of packages leave that to the kernel, which takes half a minute.
+    """
+    program = (Path(sys.prefix), Path(__file__).parent)  # a checkout may be on another disk
+    durable.sync_file_systems([*program, *map(Path, _SYSTEM_FOLDERS)])
+
+
 def _node_id(paths: InstallPaths) -> str | None:
     """Ask the daemon for its node ID, which is "" outside a cluster; None if it does not answer."""
     try:
@@ -189,14 +201,16 @@ class Installer:
         running = self._runs()
         os.umask(0o022)  # everybody may read what is written here
         try:
+            sync_installation()  # or a power cut could leave the unit a program of empty files
             for link in links:
-                link.unlink(missing_ok=True)
-                link.symlink_to(self._program)
+                durable.replace_link(link, self._program)
             self._write_unit()
             self._write_help()
+            self._manage("enable", self._paths.unit.name)
+            sync_installation()
         except OSError as exc:
             raise CliError(
-                f"{exc.filename} cannot be written",
+                f"{exc.filename2 or exc.filename or self._paths.unit} cannot be written",
                 why=exc.strerror or str(exc),
                 advice="correct that, then repeat the command",
             ) from exc
@@ -251,7 +265,9 @@ class Installer:
         command = shlex.quote(str(self._program)).replace("%", "%%")
         text = (resources.files("swarmlet.cli") / self._paths.unit.name).read_text()
         text = text.replace("@ENGINE@", engine_unit(config, {}))
-        self._paths.unit.write_text(text.replace("@SWARMLET@", command))
+        # systemd takes an empty unit, as a power cut would leave it, for a masked one.
+        text = text.replace("@SWARMLET@", command)
+        durable.replace_file(self._paths.unit, text.encode(), mode=0o644)
         self._manage("daemon-reload")
         self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
 
@@ -269,7 +285,6 @@ class Installer:
 
     def _start(self, *, running: bool) -> None:
         name, note = self._paths.unit.name, self._app.note
-        self._manage("enable", name)
         if not _BOOTED.exists():
             note("swarmletd starts when this machine boots.")
             return

@@ -26,7 +26,6 @@ _OPERATIONS: Final[Mapping[str, Callable[..., object]]] = {
     "prepare_task": traffic.prepare_task,
     "visit": traffic.visit,
     "clean_up": traffic.clean_up,
-    "sync": os.sync,
     "prune": versions.prune,
 }
 

@@ -26,6 +26,7 @@ from swarmlet.cli.system.install import (
     Uninstaller,
     is_swarmlet_link,
     local_install_paths,
+    sync_installation,
     systemctl,
 )
 from swarmlet.client.api import Client, DaemonUnreachable, Json
@@ -34,7 +35,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 from swarmlet.node.state_dir import StateDir
-from swarmlet.runtime import systemd
+from swarmlet.runtime import durable, systemd
 
 #: Seconds for a new daemon to answer.
 _START_WITHIN: Final = 90.0
@@ -125,6 +126,7 @@ def install_packages(script: str, *, start_engine: bool) -> tuple[int, str]:
     if start_engine and not status:
         repair.detect_engine(DEFAULT_FILE)
         repair.FIXES["engine"]()
+    sync_installation()
     return status, output
 
 
@@ -171,12 +173,11 @@ def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True
         for link in LINKS:
             if link == LINKS[0] or is_swarmlet_link(link):
                 link.parent.mkdir(parents=True, exist_ok=True)
-                draft = link.with_name(f".swarmlet-{os.getpid()}")
-                draft.symlink_to(program)
-                draft.replace(link)
+                durable.replace_link(link, program)
         if restarts or daemon is None:
             process, file = daemon_process.start_detached(program, daemon)
             _wait_for_daemon(client, f"tail {file}", has_exited=lambda: process.poll() is not None)
+    sync_installation()  # an earlier version's install does not, and the daemon has made folders
     if unlock_key and client.get("/info")["Swarm"]["LocalNodeState"] == "locked":
         client.post("/swarm/unlock", {"UnlockKey": unlock_key})
 

@@ -1,6 +1,8 @@
 """``install``: what it creates, what it leaves alone, and that ``uninstall`` reverts it."""
 
+import errno
 import os
+import stat
 
 import pytest
 from swarmlet import config
@@ -13,6 +15,7 @@ from swarmlet.runtime import systemd
 def booted(tmp_path, monkeypatch):
     """Pretend that systemd runs, and put ``systemctl`` and ``bash`` on the PATH."""
     monkeypatch.setattr(install, "_BOOTED", tmp_path)
+    monkeypatch.setattr(install, "sync_installation", lambda: None)  # the real disks are busy
     for program in ("systemctl", "bash"):
         (tmp_path / program).touch(mode=0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{tmp_path / 'root'}")
@@ -44,6 +47,30 @@ def test_uninstall_takes_away_what_install_has_made(cli, machine):
     (places.state / "sources").touch()  # every daemon writes it
     assert cli("uninstall", "--yes").status == 0
     assert list(places.unit.parent.iterdir()) == []
+
+
+def test_the_program_is_on_disk_before_the_unit_and_all_else_before_the_start(
+    cli, machine, monkeypatch
+):
+    def sync():
+        machine.managed.append("sync all" if machine.places.unit.exists() else "sync program")
+
+    monkeypatch.setattr(install, "sync_installation", sync)
+    assert cli("install").status == 0
+    steps = [step.removesuffix(" swarmletd.service") for step in machine.managed]
+    assert steps == ["sync program", "daemon-reload", "enable", "sync all", "start"]
+    assert machine.places.unit.stat().st_mode & 0o777 == 0o644
+
+
+def test_a_unit_that_does_not_reach_the_disk_leaves_the_earlier_one(cli, machine, monkeypatch):
+    def fsync(fd):
+        if stat.S_ISREG(os.fstat(fd).st_mode):
+            raise OSError(errno.EIO, "Input/output error")
+
+    machine.places.unit.write_text("earlier")
+    monkeypatch.setattr(os, "fsync", fsync)
+    assert f"{machine.places.unit} cannot be written" in cli("install").err
+    assert machine.places.unit.read_text() == "earlier"
 
 
 def test_an_upgrade_restarts_no_daemon(cli, machine):
