@@ -4,6 +4,8 @@ Imports take most of a short command's time, and :func:`swarmlet.cli.main.run` c
 interrupt that comes after them.
 """
 
+from __future__ import annotations  # so that an old Python gets as far as its error message
+
 import gc
 import os
 import signal
@@ -19,6 +21,7 @@ GC_THRESHOLD = 300_000
 
 
 def main() -> None:
+    _refuse_unfit_computer()
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # nohup, or a shell's &
         _load_and_run()
         return
@@ -29,6 +32,21 @@ def main() -> None:
         sys.exit(INTERRUPTED)
     finally:
         signal.signal(signal.SIGINT, signal.SIG_IGN)  # it is done; the rest is the interpreter's
+
+
+def _refuse_unfit_computer() -> None:
+    """Exit with the way out where the imports would fail, which would look like a bug."""
+    if sys.platform == "win32":
+        sys.exit(
+            "error: swarmlet does not run on Windows itself; run wsl --install, and install "
+            "swarmlet inside WSL"
+        )
+    if sys.version_info < (3, 11):  # noqa: UP036 - a checkout can be run by any Python
+        version = ".".join(map(str, sys.version_info[:2]))
+        sys.exit(
+            f"error: swarmlet needs Python 3.11 or later, but this is {version}; install a later "
+            "Python, and install swarmlet with it"
+        )
 
 
 def _load_and_run() -> None:

@@ -110,6 +110,7 @@ class Machine:
         self.program("id", "#!/bin/sh\necho 0\n")
         self.program("true")
         self.program("sleep")
+        self.program("sync")
         self.program("systemctl", SYSTEMCTL.format(root=root))
         for name in ("invoke-rc.d", "deb-systemd-invoke"):
             self.program(name, f'#!/bin/sh\necho "$*" >>{root}/started\n')
@@ -145,9 +146,9 @@ class Machine:
         (self._bin / name).write_text(text)
         (self._bin / name).chmod(0o755)
 
-    def install(self, *options: str) -> subprocess.CompletedProcess[str]:
+    def install(self, *options: str, system: str = "linux-gnu") -> subprocess.CompletedProcess[str]:
         command = [self._bin / "bash", self.script, *options]
-        environment = {"PATH": str(self._bin)}
+        environment = {"PATH": str(self._bin), "OSTYPE": system}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
 
     def words(self, log: str) -> set[str]:
@@ -212,6 +213,53 @@ def test_a_python_without_pidfd_open_is_chosen_only_for_a_client_install(
     done = machine.install(*options)
     assert done.returncode == 0, done.stderr
     assert machine.environment == version
+
+
+@pytest.mark.parametrize(
+    ("system", "options", "way_out"),
+    [
+        ("msys", ["--no-engine"], "inside WSL"),
+        ("darwin24", [], "--no-engine"),
+        ("darwin24", ["--no-engine"], "this machine has Python 3.9.0\n  fix:  install Python 3.11"),
+    ],
+)
+def test_a_laptop_that_cannot_work_is_told_the_way_out(tmp_path, system, options, way_out):
+    machine = Machine(tmp_path, ROCKY_9)
+    (tmp_path / "bin/dnf").unlink()
+    done = machine.install(*options, system=system)
+    assert done.returncode == 1
+    assert way_out in done.stderr
+    assert not (tmp_path / "checkout/.venv").exists()
+
+
+def _record_pip(machine: Machine, root: Path, ending: str = "") -> None:
+    """Give the new environment a Python for x86_64, and a pip that writes its words to ``pip``."""
+    script = (
+        f'#!/bin/sh\ncase $0 in *pip) echo "$*" >>{root}/pip; {ending} ;; *) echo x86_64 ;; esac'
+    )
+    machine.program("true", script)
+
+
+@pytest.mark.parametrize(("system", "is_locked"), [("darwin24", False), ("linux-gnu", True)])
+def test_an_intel_mac_does_not_get_the_locked_libraries(tmp_path, system, is_locked):
+    machine = Machine(tmp_path, UBUNTU_24)
+    _record_pip(machine, tmp_path)
+    assert machine.install("--no-engine", system=system).returncode == 0
+    assert ("requirements.lock" in machine.words("pip")) == is_locked
+    assert ("--no-deps" in machine.words("pip")) == is_locked
+
+
+def test_python_packages_are_installed_anew_after_an_installation_was_cut_off(tmp_path):
+    machine = Machine(tmp_path, UBUNTU_24)
+    _record_pip(machine, tmp_path, "exit 1")
+    assert machine.install("--no-engine").returncode == 1
+    assert "--force-reinstall" not in machine.words("pip")
+    _record_pip(machine, tmp_path)
+    assert machine.install("--no-engine").returncode == 0
+    assert "--force-reinstall" in machine.words("pip")
+    (tmp_path / "pip").unlink()
+    assert machine.install("--no-engine").returncode == 0
+    assert machine.words("pip") == set()
 
 
 def test_a_venv_whose_python_was_replaced_is_recreated(tmp_path):
