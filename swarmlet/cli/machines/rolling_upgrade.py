@@ -24,6 +24,7 @@ from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run_on_each
 from swarmlet.cli.machines.ssh import LoginFailed, login_name, parse_destination
+from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.cli.system.backup import read_passphrase, save_backup
 from swarmlet.client.api import Json, quote_segment
@@ -106,11 +107,21 @@ def upgrade(
             app.warn(f"{_UNCHANGED} {CONTINUE}")
             raise
         RollingUpgrade(app, machines).run(pending)
+        if pending:
+            _warn_of_lost_traffic(app, list(machines.values()))
     others = f" Skipped: {', '.join(skip)}." if skip else ""
     is_changed = pending or was_repaired or any(m.was_repaired for m in machines.values())
     already = "" if is_changed else " Nothing was changed."
     verb = "runs" if len(wanted) == 1 else "run"
     app.note(f"{count_of(len(wanted), 'node')} {verb} swarmlet {__version__}.{others}{already}")
+
+
+def _warn_of_lost_traffic(app: App, machines: Sequence[Machine]) -> None:
+    """Check the traffic. A fault only warns: the upgrade is complete, and may not be its cause."""
+    try:
+        TrafficCheck(app, machines, parse_nodes(app.client.get("/nodes"))).run()
+    except SwarmletError as error:
+        app.warn("; ".join(filter(None, (error.message, error.why, error.advice))))
 
 
 def _repair_silent_nodes(
