@@ -155,6 +155,47 @@ def _replace_and_clean(laptop: Laptop) -> None:
     assert laptop.shell("c", traces) == ""
 
 
+#: Drops the marks that lead replies back to their client's node, as wrong keys of the map do.
+LOSE_REPLIES = """nft 'add table ip fault
+add chain ip fault marks { type filter hook prerouting priority mangle + 6; }
+add rule ip fault marks ct direction reply meta mark set 0'"""
+
+#: Drops forwarded packets on their way out, where doctor does not look for a firewall.
+DROP_FORWARDED = """nft 'add table ip fault
+add chain ip fault out { type filter hook postrouting priority 0; }
+add rule ip fault out oifname "sl-*" fib saddr type != local drop'"""
+
+TRACES_OF_CHECK = "docker ps -aq; docker images -q swarmlet-*; ip -o link | grep swarmlet-; :"
+
+
+def test_setup_and_node_add_succeed_only_if_clients_get_answers_across_nodes(make_laptop):
+    laptop = make_laptop(2)
+    assert "clients reached tasks on 1 node" in laptop.run("setup", "a")
+    laptop.run(*PATIENT)
+
+    laptop.shell("b", LOSE_REPLIES)
+    refusal = laptop.run("node", "add", "b", fails=True)
+    assert "get no answer through a to a task on b (timed out)\n" in refusal
+    assert laptop.on_all(TRACES_OF_CHECK) == ["", ""]
+    laptop.shell("b", "nft delete table ip fault")
+
+    # ^C, while the clients wait for answers that a firewall drops.
+    laptop.shell("a", DROP_FORWARDED)
+    with laptop.start("setup", "a", "b") as process:
+        eventually(lambda: "swarmlet-check" in laptop.shell("b", "ip link"), "a client", within=180)
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == 130
+    eventually(lambda: laptop.on_all(TRACES_OF_CHECK) == ["", ""], "all is removed", within=120)
+    refusal = laptop.run("setup", "a", "b", fails=True)
+    assert "through a to a task on a (timed out); through b to a task on a" in refusal
+    laptop.shell("a", "nft delete table ip fault")
+
+    assert "on 2 nodes through the ports of 2 nodes" in laptop.run("node", "add", "b")
+    assert laptop.on_all(TRACES_OF_CHECK) == ["", ""]
+    assert laptop.run("service", "ls", "-q") == ""
+    assert "No problems" in laptop.run("status")
+
+
 def _release_archive(folder: Path) -> bytes:
     """Pack 0.2.0 with the libraries of this environment."""
     archive = io.BytesIO()
@@ -213,6 +254,11 @@ def test_upgrade_from_0_2_stops_at_a_failure_and_loses_no_request(make_laptop, t
     assert visitors.failures == []
     assert laptop.on_all(listing) == containers
     assert "0.2.0" not in "".join(laptop.on_all(versions))
+    unit = "systemctl cat swarmletd; systemctl show -p NeedDaemonReload swarmletd"
+    template = (Path(bundle.__file__).parents[1] / "swarmletd.service").read_text()
+    for installed in laptop.on_all(unit):
+        assert template.partition("@SWARMLET@")[2] in installed
+        assert "NeedDaemonReload=no" in installed
     assert "Unreachable" not in laptop.run("node", "ls")
     passphrase = (tmp_path / "swarmlet/backup-passphrase").read_text().strip()
     backup = min((tmp_path / "swarmlet/backups").iterdir())

@@ -4,10 +4,12 @@ from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.cli.diagnostics import ChecksFailed
 from swarmlet.cli.machines.core.facts import NodeFacts
 from swarmlet.cli.machines.machine import Machine
 from swarmlet.cli.machines.setup import Enrolment
 from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.cli.machines.traffic import TrafficCheck
 
 from tests.fakes import swarm
 
@@ -117,6 +119,7 @@ def world(api, monkeypatch):
     monkeypatch.setattr(Machine, "install_packages", Mock(return_value=""))
     monkeypatch.setattr(Machine, "lacks_basics", False)
     monkeypatch.setattr(Enrolment, "_print_warnings", Mock())
+    monkeypatch.setattr(TrafficCheck, "run", Mock(return_value=True))
     return world
 
 
@@ -190,6 +193,17 @@ def test_a_former_node_can_be_added_again_only_to_its_own_cluster(cli, world, kn
     else:
         assert "was removed from this cluster" in result.err
         assert world.steps == ["wrk-1 /swarm/leave?force=1", "wrk-1 /swarm/join"]
+
+
+def test_a_lost_node_is_not_replaced_by_one_that_carries_no_traffic(cli, world):
+    world.kill("mgr-3")
+    TrafficCheck.run.side_effect = ChecksFailed("no answer")
+    refused = cli(*REPLACE)
+    assert (refused.status, "mgr-3" in world.nodes) == (1, True)
+    assert "--skip-traffic-check" in refused.err
+    skipped = cli(*REPLACE, "--skip-traffic-check")
+    assert (skipped.status, "mgr-3" in world.nodes) == (0, False)
+    assert "It was not checked that clients reach" in skipped.err
 
 
 TAKING_OUT = ["mgr-3 drain", "mgr-3 worker", "mgr-3 uninstall", "mgr-3 deleted"]
