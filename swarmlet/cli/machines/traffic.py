@@ -49,7 +49,8 @@ class TrafficCheck:
         self._machines = {machine.node.node_id: machine for machine in ordered}
         #: Why parts of the check could not be made.
         self._gaps: list[str] = []
-        self._has_failed_task = False
+        #: The host names of the nodes whose tasks did not start.
+        self._without_task: set[str] = set()
 
     def run(self) -> bool:
         """Return whether the whole check could be made. Raises ChecksFailed if packets are lost."""
@@ -66,9 +67,9 @@ class TrafficCheck:
             raise _explain(f"clients of a published port get no answer {routes}", problems)
         if lost := _lost_pings(problems):
             raise _explain("packets do not pass between all nodes", lost)
-        # Without a problem of the node, the cause may be our unusual task.
-        if self._has_failed_task and problems:
-            raise _explain("a task with a published port does not start", problems)
+        # Without a problem of its node, the cause may be our unusual task.
+        if causes := [problem for problem in problems if problem.where in self._without_task]:
+            raise _explain("a task with a published port does not start", causes)
         if results:
             entries = count_of(len({route.entry for route in results}), "node")
             targets = count_of(len({route.target for route in results}), "node")
@@ -131,8 +132,9 @@ class TrafficCheck:
 
     def _give_up(self, manager: Machine, node_id: str, reason: str) -> None:
         """Remove the service of a task that does not start, before it becomes a problem."""
-        self._has_failed_task = True
-        self._gaps.append(f"a test task did not start on {self._nodes[node_id].hostname}: {reason}")
+        hostname = self._nodes[node_id].hostname
+        self._without_task.add(hostname)
+        self._gaps.append(f"a test task did not start on {hostname}: {reason}")
         manager.call_api("DELETE", f"/services/{traffic.service_name(node_id)}")
 
     def _visit(self, ports: Mapping[str, int]) -> dict[Route, str]:

@@ -100,8 +100,9 @@ def _visit_from_outside(tasks: Sequence[tuple[int, str]], deadline: float) -> li
         _run(f"{on_host} ip link set {_LINK} up")
         _run(f"ip address add {_CLIENT_ADDRESS}/31 dev client")
         _run("ip link set client up")
-        with ThreadPoolExecutor(len(tasks)) as pool:
-            return list(pool.map(lambda task: _fetch_until(*task, deadline), tasks))
+        with ThreadPoolExecutor(len(tasks)) as pool:  # its threads inherit the namespace
+            answers = [pool.submit(_fetch_until, port, node, deadline) for port, node in tasks]
+            return [answer.result() for answer in answers]
     finally:
         _run("ip link delete client")
 
