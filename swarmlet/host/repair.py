@@ -13,7 +13,7 @@ from typing import Final
 from swarmlet.config import DEFAULT_FILE, load
 from swarmlet.engine.core import dialect
 from swarmlet.errors import SwarmletError
-from swarmlet.runtime import systemd
+from swarmlet.runtime import durable, systemd
 
 #: The high number makes it override other files.
 SYSCTL_FILE: Final = Path("/etc/sysctl.d/99-swarmlet.conf")
@@ -62,7 +62,10 @@ def detect_engine(config_file: Path) -> str:
         return ""
     previous = config_file.read_text() if config_file.exists() else ""
     config_file.parent.mkdir(parents=True, exist_ok=True)
-    config_file.write_text(f'engine_socket = "{dialect.PODMAN_SOCKET}"\n{previous}')
+    mode = config_file.stat().st_mode & 0o777 if config_file.exists() else 0o644
+    # Written in place, the user's settings would be lost in a power cut.
+    text = f'engine_socket = "{dialect.PODMAN_SOCKET}"\n{previous}'
+    durable.replace_file(config_file.resolve(), text.encode(), mode=mode)
     return dialect.PODMAN_SOCKET
 
 
