@@ -61,7 +61,7 @@ def _set_policies(lab: Lab, *, guarded: bool) -> None:
 
     def is_applied(host: str) -> bool:
         chains = lab.playground.run(host, "nft", "list", "chains", "ip").stdout
-        return chains.count("chain policy_to_node_") == len(_LABELS) * guarded
+        return chains.count("chain swl_policy_to_node_") == len(_LABELS) * guarded
 
     for host in (NEAR, FAR):
         until(partial(is_applied, host), f"{host} has the policies")

@@ -36,6 +36,7 @@ from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.relay import unlimited_ports
 from swarmlet.net.plan.ruleset import replace_script
+from swarmlet.net.plan.traffic import LOG_PROBE
 from swarmlet.net.relay.supervisor import has_clients_address
 from swarmlet.runtime import packages, systemd
 
@@ -43,11 +44,11 @@ from swarmlet.runtime import packages, systemd
 _PATH: Final = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
 
 #: Tries each kernel feature, and prints the name and error of each failure. Reads rules from stdin.
+#: Its argument is a script for nft that needs the kernel's log.
 _KERNEL_TEST: Final = r"""
 try() { name=$1; shift; said=$("$@" 2>&1) || printf '%s\037%s\036' "$name" "$said"; }
 ! command -v nft >/dev/null || try nft nft -f -
-! command -v nft >/dev/null ||
-  try log nft 'table t { chain c { limit rate 1/second log group 1; }; }'
+! command -v nft >/dev/null || printf %s "$1" | try log nft -f -
 try vxlan ip link add swl0 type vxlan id 1 dstport 4789
 try bridge ip link add sl-0 type bridge
 try wireguard ip link add swlw0 type wireguard
@@ -204,7 +205,7 @@ def _try_kernel() -> dict[str, str] | None:
     )
     try:
         process = subprocess.run(  # noqa: S603  # the script is a constant
-            ["unshare", "--net", "sh", "-c", _KERNEL_TEST],  # noqa: S607  # by PATH, as all programs
+            ["unshare", "--net", "sh", "-c", _KERNEL_TEST, "sh", LOG_PROBE],  # noqa: S607  # by PATH, as all programs
             input=rules,
             capture_output=True,
             check=False,

@@ -16,11 +16,11 @@ Commands = list[list[str]]
 
 #: The rules of a router at home: hosts connect out with its address, and nothing connects in.
 _MASQUERADE: Final = (
-    "add table inet home; "
-    "add chain inet home outgoing { type nat hook postrouting priority 100; }; "
-    "add rule inet home outgoing oifname eth0 masquerade; "
-    "add chain inet home incoming { type filter hook forward priority 0; }; "
-    "add rule inet home incoming iifname eth0 ct state != { established, related } drop"
+    "add table inet swl_home; "
+    "add chain inet swl_home swl_outgoing { type nat hook postrouting priority 100; }; "
+    "add rule inet swl_home swl_outgoing oifname eth0 masquerade; "
+    "add chain inet swl_home swl_incoming { type filter hook forward priority 0; }; "
+    "add rule inet swl_home swl_incoming iifname eth0 ct state != { established, related } drop"
 )
 
 
@@ -161,7 +161,7 @@ def partition_script(
                 rules.append(f"oifname {cables} {family} saddr {listed} drop")
     body = "\n".join(f"  {rule}" for rule in rules)
     table = f"table bridge {layout.filter_table}"
-    chain = f"chain forward {{\n  type filter hook forward priority -300;\n{body}\n }}"
+    chain = f"chain swl_partition {{\n  type filter hook forward priority -300;\n{body}\n }}"
     return f"{table} {{}}\ndelete {table}\n{table} {{\n {chain}\n}}\n"
 
 

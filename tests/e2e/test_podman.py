@@ -97,7 +97,7 @@ def test_host_ports_reach_podman_containers_in_an_overlay_network(web):
     assert fetch("m1", f"{web.address('w1')}:8091") == ""
     web.docker("w1", "rm", "-f", "plain")
     web.remove("edge")
-    rules = ("nft", "list", "chain", "ip", "swarmlet", "published")
+    rules = ("nft", "list", "chain", "ip", "swarmlet", "swl_published")
     eventually(lambda: "dnat" not in web.playground.run("w1", *rules).stdout, "the rules are gone")
 
 

@@ -30,6 +30,7 @@ from swarmlet.net.plan.netlink import (
     parse_attributes,
     parse_messages,
 )
+from swarmlet.net.plan.nft_messages import encode_name
 
 # --- flows --------------------------------------------------------------------------------------
 
@@ -120,7 +121,7 @@ async def set_members(commands: CommandRunner, name: str, addresses: Collection[
 
 
 def _members(name: str, addresses: Collection[str]) -> set[str]:
-    subject = encode_string(1, TABLE) + encode_string(2, name)
+    subject = encode_string(1, TABLE) + encode_name(2, name)
     with conntrack_socket() as sock:
         return {address for address in addresses if _is_in_set(sock, subject, address)}
 

@@ -21,6 +21,7 @@ from swarmlet.net.kernel.stale_flows import probe_clients
 from swarmlet.net.plan.constants import JUDGED, REFUSED, VNI
 from swarmlet.net.plan.network_policies.chains import COUNTER_PREFIX, counter_name
 from swarmlet.net.plan.network_policies.plan import owners
+from swarmlet.net.plan.nft_names import planned_name
 from swarmlet.net.plan.planner import ForwardingPlan
 from swarmlet.runtime.checkpoints import paced
 from swarmlet.runtime.pacing import compute
@@ -145,11 +146,11 @@ def _parse(listing: bytes, peers: dict[str, str]) -> RefusalTotals:
             continue
         match msgspec.json.decode(text):
             case {"rule": {"chain": chain, "expr": [*_, {"counter": {"packets": count}}]}}:
-                totals[chain, "", ""] += count
+                totals[planned_name(chain), "", ""] += count
             case {"set": {"name": name, "elem": elements}}:
                 for address, port, count in _samples(elements):
-                    totals[name, peers.get(address, address), port] += count
-                    totals[name, "", ""] -= count
+                    totals[planned_name(name), peers.get(address, address), port] += count
+                    totals[planned_name(name), "", ""] -= count
             case _:
                 pass
     return totals

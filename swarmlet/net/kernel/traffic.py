@@ -17,6 +17,7 @@ from swarmlet.net.plan.netlink import (
     parse_attributes,
     parse_messages,
 )
+from swarmlet.net.plan.nft_messages import encode_name
 from swarmlet.net.plan.traffic import PacketCounts
 
 # linux/netfilter/nf_tables.h: paths of nested attributes.
@@ -48,7 +49,7 @@ def _read_counters() -> dict[str, PacketCounts]:
 
 
 def _packets(sock: socket.socket, name: str) -> Iterator[tuple[str, int]]:
-    subject = encode_string(1, TABLE) + encode_string(2, name)
+    subject = encode_string(1, TABLE) + encode_name(2, name)
     for body in dump(sock, GET_ELEMENT, subject):
         for _, element in parse_attributes(_nested(body, _ELEMENTS)):
             packets = int.from_bytes(_nested(element, *_PACKETS), "big")

@@ -7,6 +7,7 @@ A packet is ours if it enters or leaves by our links, or if we redirected it. An
 network's subnet is not enough: a neighbour of the host may have it too.
 """
 
+import functools
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
@@ -32,6 +33,7 @@ from swarmlet.net.plan.constants import (
     REPLY,
     UDP_TARGETS,
     VNI,
+    vtep_mac,
 )
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts
 from swarmlet.net.plan.ruleset import NftChain
@@ -50,7 +52,7 @@ _ANY_BRIDGE: Final = f'"{BRIDGE_PREFIX}*"'
 
 #: A connection that came from another node has that node's number as its zone, in one direction.
 _REPLY_TO_PEER: Final = "ct original zone != 0 ct direction reply"
-_TO_ENTRY: Final = "ct reply zone 0 meta mark set ct original zone map @entries"
+_TO_ENTRY: Final = "ct reply zone 0 jump to_entry"
 _TO_ENCRYPTED: Final = f"meta mark set meta mark or {ENCRYPTED:#x}"
 _NO_ENTRY: Final = f"meta mark set meta mark and {0xFFFF_FFFF ^ (REPLY | ENTRY | ENCRYPTED):#x}"
 _NOT_PUBLISHED: Final = f"ct mark and {PUBLISHED:#x} == 0"
@@ -144,7 +146,6 @@ def ip_chains(
         "arriving": _ARRIVING,
         "published": _published(host.ports.values()),
         "tunnel": _tunnel(host.underlay),
-        FROM_PEER: _FROM_PEERS,
         FROM_TASK: _FROM_TASKS,
         "raw": _raw(data_port, encrypted=encrypted),
         "raw_out": _raw_out(data_port, encrypted=encrypted),
@@ -230,15 +231,24 @@ def _tunnel(underlay: str) -> NftChain:
 #: route_localnet opens the host's own 127.0.0.0/8 to these links.
 _NO_LOOPBACK: Final = "ip daddr 127.0.0.0/8 drop"
 
-_FROM_PEERS: Final = NftChain(
-    (
-        _NO_LOOPBACK,
-        # One client may reach a backend through two nodes from the same port. The zone keeps the
-        # two connections apart.
-        "ct original zone set ether saddr map @zones accept",
-        "drop",
-    )
-)
+
+@functools.lru_cache(maxsize=8)
+def peer_chains(peers: tuple[int, ...]) -> dict[str, NftChain]:
+    """The chains that note which of these nodes a connection came from, and mark its replies.
+
+    The node's number is the connection's zone. One client may reach a backend through two nodes
+    from the same port, and the zone keeps the two connections apart.
+    """
+    if not peers:  # nft refuses an empty map in a rule
+        return {FROM_PEER: NftChain(("drop",)), "to_entry": NftChain(())}
+    zones = ", ".join(f"{vtep_mac(number)} : {number}" for number in peers)
+    marks = ", ".join(f"{number} : {REPLY | number:#x}" for number in peers)
+    set_zone = f"ct original zone set ether saddr map {{ {zones} }}"
+    return {
+        FROM_PEER: NftChain((_NO_LOOPBACK, f"{set_zone} accept", "drop")),
+        "to_entry": NftChain((f"meta mark set ct original zone map {{ {marks} }}",)),
+    }
+
 
 #: Drops packets of encrypted networks that arrive unencrypted.
 _FROM_PLAIN: Final = NftChain(

@@ -19,6 +19,7 @@ from swarmlet.net.plan.netlink import (
     pack_address,
     pack_mac,
 )
+from swarmlet.net.plan.nft_names import kernel_name
 from swarmlet.net.plan.ruleset import (
     AddRule,
     ChainCommand,
@@ -89,6 +90,11 @@ def encode_transaction(commands: Sequence[NftCommand]) -> bytes | None:
         return None
 
 
+def encode_name(kind: int, name: str) -> bytes:
+    """The attribute that names one of our chains or sets."""
+    return encode_string(kind, kernel_name(name))
+
+
 def is_long(commands: Sequence[NftCommand]) -> bool:
     """Whether encoding these commands may take too long for one step of the event loop."""
     return len(commands) + sum(map(_entries, commands)) > _MANY_ENTRIES
@@ -107,11 +113,11 @@ def _messages(commands: Iterable[NftCommand]) -> Iterator[bytes]:
         checkpoint()
         if isinstance(command, ChainCommand):
             kind, flags, name = _CHAIN_MESSAGES[command.verb]
-            yield _message(command.table, kind, flags, encode_string(name, command.chain))
+            yield _message(command.table, kind, flags, encode_name(name, command.chain))
         elif isinstance(command, AddRule):
             yield from _rule(command, number)
         elif isinstance(command, ElementCommand):
-            set_name = encode_string(2, command.name)
+            set_name = encode_name(2, command.name)
             yield from _element_messages(command.table, command.verb, set_name, _elements(command))
 
 
@@ -168,7 +174,7 @@ def _data(kind: int, value: bytes) -> bytes:
 
 @lru_cache(maxsize=4096)
 def _goto(chain: str) -> bytes:
-    verdict = encode_attribute(2, _GOTO + encode_string(2, chain), nested=True)
+    verdict = encode_attribute(2, _GOTO + encode_name(2, chain), nested=True)
     return encode_attribute(2, verdict, nested=True)
 
 
@@ -198,7 +204,7 @@ def _rule(command: AddRule, map_id: int) -> Iterator[bytes]:
         expressions = _match_protocol(rule) + _redirect(rule.backend, rule.port)
     listed = encode_attribute(4, expressions, nested=True)
     comment = encode_attribute(7, b"\0\15%b\0" % rule_digest(rule).encode())  # type 0, 13 bytes
-    chain = encode_string(2, command.chain)
+    chain = encode_name(2, command.chain)
     yield _message(table, _NEW_RULE, CREATE | _APPEND, chain, listed, comment)
 
 

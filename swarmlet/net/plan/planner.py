@@ -25,7 +25,7 @@ from swarmlet.net.plan.links import LinkState, Routes
 from swarmlet.net.plan.network_policies import plan as network_policy
 from swarmlet.net.plan.revisions import DictRevision, diff
 from swarmlet.net.plan.routing import plan_links
-from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftChain, NftSet, NftTable, NftType
+from swarmlet.net.plan.ruleset import BRIDGE_TABLE, IP_TABLE, NftChain, NftTable
 from swarmlet.net.plan.services import ServicePlans, plan_services
 from swarmlet.net.plan.topology import Bridge, Topology, bridge_of, cached_topology
 from swarmlet.runtime.checkpoints import paced
@@ -171,13 +171,13 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
         for n in sorted({network for addresses in local.values() for network in addresses})
     }
     encrypted = tunnels.plan_tunnel_links(topology, required=needs_tunnels)
-    old_marks = entry_marks(topology)
+    others = tuple(sorted(topology.peers.keys() - {topology.me}))
     return BasePlan(
         inputs=inputs,
         links=plan_links(topology, host, bridges.values(), encrypted),
         ip=replace(
             IP_TABLE,
-            sets=sets.ip_sets(topology, bridges.values(), local) | old_marks.sets,
+            sets=sets.ip_sets(topology, bridges.values(), local),
             chains=filtering.ip_chains(
                 topology.data_port,
                 control_port,
@@ -191,7 +191,8 @@ def _base_plan(inputs: BasePlanInputs) -> BasePlan:
                 encrypts_all=topology.encryption is Encryption.ON,
             )
             | filtering.nat_tunnel_chains(topology.data_port, tunnels.lanes_across_nat(topology))
-            | old_marks.chains,
+            | filtering.peer_chains(others)
+            | old_mark_chains(topology, others),
         ),
         bridge=replace(
             BRIDGE_TABLE,
@@ -262,24 +263,18 @@ def opens_udp_ports(old: ForwardingPlan, new: ForwardingPlan) -> bool:
 
 _ENTRY_SHIFT: Final = 16
 
-_MARK: Final = NftChain(
-    (
-        (
-            f'ct state new iifname {{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }} '
-            "ct mark set ct original zone map @old_entries"
-        ),
-    ),
-    "type filter hook prerouting priority mangle - 5",
-)
 
-
-def entry_marks(topology: Topology) -> NftTable:
-    """The nft map and chain for version 0.2's connection marks; empty once all are upgraded.
+def old_mark_chains(topology: Topology, others: Sequence[int]) -> dict[str, NftChain]:
+    """The chain that sets version 0.2's connection marks; none once all nodes are upgraded.
 
     A node that is still joining has no hostname, and has not reported its version yet.
     """
-    if all(peer.network_version or not peer.hostname for peer in topology.peers.values()):
-        return IP_TABLE
-    marks = {n: n << _ENTRY_SHIFT for n in topology.peers if n != topology.me}
-    entries = NftSet((NftType.ZONE,), marks, NftType.CONNECTION_MARK)
-    return replace(IP_TABLE, sets={"old_entries": entries}, chains={"old_entry": _MARK})
+    is_upgraded = all(p.network_version or not p.hostname for p in topology.peers.values())
+    if is_upgraded or not others:
+        return {}
+    marks = ", ".join(f"{number} : {number << _ENTRY_SHIFT:#x}" for number in others)
+    rule = (
+        f'ct state new iifname {{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }} '
+        f"ct mark set ct original zone map {{ {marks} }}"
+    )
+    return {"old_entry": NftChain((rule,), "type filter hook prerouting priority mangle - 5")}

@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.net.plan.constants import STICKY_SEED, TABLE
+from swarmlet.net.plan.nft_names import kernel_name, with_kernel_names
 from swarmlet.net.plan.revisions import diff
 from swarmlet.runtime.checkpoints import checkpoint, paced
 
@@ -22,7 +23,11 @@ from swarmlet.runtime.checkpoints import checkpoint, paced
 
 
 class NftType(enum.StrEnum):
-    """The type of a set's key or a map's value. The last four are expressions for ``typeof``."""
+    """The type of a set's key or a map's value.
+
+    Each has a name in nft, and so a fixed byte order. A map declared by ``typeof`` has none: nft
+    1.1.7 swaps the bytes of its keys. Such a map belongs into its rule, which gives it the types.
+    """
 
     ADDRESS = "ipv4_addr"
     INTERFACE = "ifname"
@@ -30,10 +35,6 @@ class NftType(enum.StrEnum):
     PROTOCOL = "inet_proto"
     PORT = "inet_service"
     VERDICT = "verdict"
-    SOURCE_MAC = "ether saddr"
-    ZONE = "ct original zone"
-    PACKET_MARK = "meta mark"
-    CONNECTION_MARK = "ct mark"
 
 
 class SetOption(enum.StrEnum):
@@ -57,23 +58,20 @@ class NftSet(msgspec.Struct, frozen=True):
     """A set, whose ``items`` have the value "", or a map. A key of several types is a tuple."""
 
     key_types: tuple[NftType, ...]
-    items: Mapping[Any, str | int | Goto]
+    items: Mapping[Any, str | Goto]
     value_type: NftType | None = None
     option: SetOption | None = None
 
     @property
     def declaration(self) -> str:
-        keyword = "type" if self.value_type in {None, NftType.VERDICT} else "typeof"
         types = _pair(key_text(self.key_types), self.value_type or "")
-        return f"{keyword} {types}" + (f"; {self.option}" if self.option else "")
+        return f"type {types}" + (f"; {self.option}" if self.option else "")
 
     def item_texts(self) -> dict[str, str]:
         key_format = key_text(
             tuple('"%s"' if t is NftType.INTERFACE else "%s" for t in self.key_types)
         )
-        is_mark = self.value_type in {NftType.PACKET_MARK, NftType.CONNECTION_MARK}
-        value_format = "%#x" if is_mark else "%s"
-        return {key_format % k: value_format % v for k, v in paced(self.items.items())}
+        return {key_format % key: str(value) for key, value in paced(self.items.items())}
 
     def element_texts(self) -> Iterable[str]:
         if self.key_types == (NftType.ADDRESS,) and not self.value_type:
@@ -84,6 +82,11 @@ class NftSet(msgspec.Struct, frozen=True):
 def key_text(key: object) -> str:
     """A set's key as ``nft -j list`` has it: its parts, joined by dots and without quotes."""
     return " . ".join(map(str, key)) if isinstance(key, tuple) else str(key)
+
+
+def _kernel_elements(nft_set: NftSet) -> str:
+    text = ", ".join(nft_set.element_texts())
+    return with_kernel_names(text) if nft_set.value_type else text
 
 
 def _pair(key: str, value: str) -> str:
@@ -194,7 +197,7 @@ class ChainCommand(msgspec.Struct, frozen=True):
     chain: str
 
     def __str__(self) -> str:
-        return f"{self.verb} chain {self.table.ref} {self.chain}"
+        return f"{self.verb} chain {self.table.ref} {kernel_name(self.chain)}"
 
 
 class AddRule(msgspec.Struct, frozen=True):
@@ -203,7 +206,7 @@ class AddRule(msgspec.Struct, frozen=True):
     rule: Rule
 
     def __str__(self) -> str:
-        return f"add rule {self.table.ref} {self.chain} {_commented(self.rule)}"
+        return f"add rule {self.table.ref} {kernel_name(self.chain)} {_commented(self.rule)}"
 
 
 class ElementCommand(msgspec.Struct, frozen=True):
@@ -215,8 +218,8 @@ class ElementCommand(msgspec.Struct, frozen=True):
     elements: NftSet
 
     def __str__(self) -> str:
-        elements = ", ".join(self.elements.element_texts())
-        return f"{self.verb} element {self.table.ref} {self.name} {{ {elements} }}"
+        elements = _kernel_elements(self.elements)
+        return f"{self.verb} element {self.table.ref} {kernel_name(self.name)} {{ {elements} }}"
 
 
 class SetCommand(msgspec.Struct, frozen=True):
@@ -228,7 +231,7 @@ class SetCommand(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         body = f" {{ {self.table.sets[self.name].declaration}; }}" if self.verb == "add" else ""
-        return f"{self.verb} set {self.table.ref} {self.name}{body}"
+        return f"{self.verb} set {self.table.ref} {kernel_name(self.name)}{body}"
 
 
 NftCommand = ChainCommand | AddRule | ElementCommand | SetCommand
@@ -242,7 +245,7 @@ def rule_digest(rule: Rule) -> str:
 def _commented(rule: Rule) -> str:
     checkpoint()
     text = str(rule)
-    return f'{text} comment "{rule_digest(text)}"'
+    return f'{with_kernel_names(text)} comment "{rule_digest(text)}"'
 
 
 def to_script(commands: Iterable[NftCommand]) -> str:
@@ -256,12 +259,12 @@ def replace_script(tables: Mapping[str, NftTable]) -> str:
         lines.append(f"table {table.ref} {{")
         for name, nft_set in table.sets.items():
             keyword = "map" if nft_set.value_type else "set"
-            items = ", ".join(nft_set.element_texts())
+            items = _kernel_elements(nft_set)
             elements = f"elements = {{ {items} }}; " if items else ""
-            lines.append(f"{keyword} {name} {{ {nft_set.declaration}; {elements}}}")
+            lines.append(f"{keyword} {kernel_name(name)} {{ {nft_set.declaration}; {elements}}}")
         for name, chain in table.chains.items():
             hook = [f"{chain.hook}; policy accept;"] if chain.hook else []
-            lines += [f"chain {name} {{", *hook, *map(_commented, chain.rules), "}"]
+            lines += [f"chain {kernel_name(name)} {{", *hook, *map(_commented, chain.rules), "}"]
         lines.append("}")
     return delete_script(tables.values()) + "\n".join(lines) + "\n"
 
@@ -347,7 +350,7 @@ def _element_changes(old: NftTable, new: NftTable) -> Iterator[ElementCommand]:
 
 
 class ObservedTable(msgspec.Struct, frozen=True):
-    """A table as listed by the kernel: set elements, rule digests by chain, and base chains."""
+    """A table with the kernel's names: set elements, rule digests by chain, and base chains."""
 
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, tuple[str, ...]] = {}
@@ -370,7 +373,7 @@ _LISTING: Final = msgspec.json.Decoder(dict[str, list[dict[str, _Listed]]])
 def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
     """Parse the output of ``nft -j list table``. The elements of dynamic sets are ignored."""
     dynamic = {SetOption.DYNAMIC, SetOption.SAMPLE, SetOption.CACHE}
-    dynamic_sets = {name for name, s in planned.sets.items() if s.option in dynamic}
+    dynamic_sets = {kernel_name(name) for name, s in planned.sets.items() if s.option in dynamic}
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, list[str]] = {}
     hooks: set[str] = set()
@@ -393,9 +396,12 @@ def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
 
 def expected_listing(table: NftTable) -> ObservedTable:
     return ObservedTable(
-        {name: _expected_items(nft_set) for name, nft_set in table.sets.items()},
-        {name: tuple(map(rule_digest, chain.rules)) for name, chain in paced(table.chains.items())},
-        frozenset(name for name, chain in table.chains.items() if chain.hook),
+        {kernel_name(name): _expected_items(nft_set) for name, nft_set in table.sets.items()},
+        {
+            kernel_name(name): tuple(map(rule_digest, chain.rules))
+            for name, chain in paced(table.chains.items())
+        },
+        frozenset(map(kernel_name, _hooks(table))),
     )
 
 
@@ -403,6 +409,8 @@ def _expected_items(nft_set: NftSet) -> dict[str, str]:
     items = {key_text(key): str(value) for key, value in paced(nft_set.items.items())}
     if nft_set.option is SetOption.INTERVAL:  # nft lists a subnet of one address as the address
         return {key.replace("/32", ""): value for key, value in items.items()}
+    if nft_set.value_type:
+        return {key: with_kernel_names(verdict) for key, verdict in paced(items.items())}
     return items
 
 

@@ -11,10 +11,8 @@ from swarmlet.net.plan.constants import (
     FLOW_TARGETS,
     LANE_DEVICES,
     REDIRECTED_PORTS,
-    REPLY,
     UDP_TARGETS,
     bridge_name,
-    vtep_mac,
 )
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.filtering import FROM_PEER, FROM_PLAIN, FROM_TASK, FROM_TUNNEL
@@ -83,15 +81,12 @@ def ip_sets(
 def _topology_sets(topology: Topology) -> dict[str, NftSet]:
     networks = topology.networks.values()
     subnets = [network.subnet for network in networks]
-    others = [n for n in topology.peers if n != topology.me]
     sets = {
         "overlay": _ranges(_ADDRESS, subnets),
         "pairs": _ranges(_ADDRESS_PAIR, ((s, s) for s in subnets)),
         "internal": _ranges(_ADDRESS, (n.subnet for n in networks if n.internal)),
         # A peer behind NAT shares its address with all machines behind that router.
         "peers": _set(_ADDRESS, (p.addr for p in topology.peers.values() if not p.behind_nat)),
-        "zones": NftSet((NftType.SOURCE_MAC,), {vtep_mac(n): n for n in others}, NftType.ZONE),
-        "entries": NftSet((NftType.ZONE,), {n: REPLY | n for n in others}, NftType.PACKET_MARK),
     }
     if topology.has_tunnels:
         sets["encrypted"] = _ranges(_ADDRESS, (n.subnet for n in networks if n.encrypted))

@@ -10,7 +10,15 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.net.plan.constants import CHECK, CHECK_PACKET, EMPTY, LOG_GROUP, TABLE
-from swarmlet.net.plan.ruleset import NftChain, NftSet, NftTable, NftType, SetOption
+from swarmlet.net.plan.ruleset import (
+    NftChain,
+    NftSet,
+    NftTable,
+    NftType,
+    SetOption,
+    delete_script,
+    replace_script,
+)
 
 
 class PacketCounts(NamedTuple):
@@ -38,10 +46,10 @@ class _LogRule(str):
 
 _LOG: Final = f"limit rate 2/second log group {LOG_GROUP} snaplen 20 queue-threshold 1"
 
+_PROBE_TABLE: Final = NftTable("ip", f"{TABLE}_probe", chains={"log": NftChain((_LOG,))})
+
 #: A script that changes nothing, and fails if the kernel lacks a module that ``_LOG`` needs.
-LOG_PROBE: Final = (
-    f"table ip {TABLE}_probe {{ chain probe {{ {_LOG}; }}; }}\ndelete table ip {TABLE}_probe\n"
-)
+LOG_PROBE: Final = replace_script({"ip": _PROBE_TABLE}) + delete_script([_PROBE_TABLE])
 
 _CHAINS: Final = {
     "meter_requests": NftChain(

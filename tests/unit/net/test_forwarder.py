@@ -189,7 +189,8 @@ async def test_the_first_plan_replaces_the_tables_and_later_plans_only_change_th
     await rig.forwarder.wait_applied()
     whole, change = rig.nft.scripts
     assert "delete table ip swarmlet" in whole
-    assert change.startswith("flush chain ip swarmlet v_s_net1\nadd rule ip swarmlet v_s_net1 dnat")
+    chain = "ip swarmlet swl_v_s_net1"
+    assert change.startswith(f"flush chain {chain}\nadd rule {chain} dnat")
     assert "10.1.0.9" in rig.kernel.links.routes
 
 
@@ -626,7 +627,7 @@ async def test_a_bridge_port_is_restricted_as_soon_as_its_container_is_known(
     await host.forwarder.set_port_owners([Sandbox(2, {BRIDGE: OWNER, "sl-net2": elsewhere})])
     await host.forwarder.wait_applied()
     (script,) = rig.nft.scripts[scripts:]
-    assert f'add element bridge swarmlet macs {{ "veth2" . {OWNER.mac} }}' in script
+    assert f'add element bridge swarmlet swl_macs {{ "veth2" . {OWNER.mac} }}' in script
     assert {name: port.owner for name, port in host.forwarder.ports.items()} == {
         "veth1": None,
         "veth2": OWNER,

@@ -67,7 +67,7 @@ def test_a_partition_drops_frames_in_both_directions_and_replaces_an_earlier_one
     tag = LAYOUT.tag
     assert f'iifname {{ "sl{tag}-m1", "sl{tag}-w1" }} oifname {{ "sl{tag}-m2" }} drop' in script
     assert f'iifname {{ "sl{tag}-m2" }} oifname {{ "sl{tag}-m1", "sl{tag}-w1" }} drop' in script
-    assert script.index("delete table") < script.index("chain forward")
+    assert script.index("delete table") < script.index("chain swl_partition")
 
 
 def test_a_command_can_enter_the_namespaces_of_a_running_process():

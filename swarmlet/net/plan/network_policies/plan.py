@@ -121,9 +121,9 @@ def _updated(
 
 def _elements(
     rules: PolicyChains, members: Mapping[str, PolicyMember], idents: Iterable[str]
-) -> defaultdict[str, dict[str, str | int | Goto]]:
+) -> defaultdict[str, dict[str, str | Goto]]:
     """The elements that these members have in each set."""
-    elements = defaultdict[str, dict[str, str | int | Goto]](dict)
+    elements = defaultdict[str, dict[str, str | Goto]](dict)
     for ident in filter(members.__contains__, idents):
         member = members[ident]
         if name := rules.named.get(member.name):

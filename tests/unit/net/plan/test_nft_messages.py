@@ -51,17 +51,17 @@ def test_an_interface_name_in_a_set_key_is_padded_to_16_bytes():
     assert len(batch) == 3 * HEADER.size + 3 * 4 + len(change.body) - 4
 
 
-MARKS = NftSet((NftType.ZONE,), {2: 0x20000}, NftType.PACKET_MARK)
+DROPS = NftSet((NftType.INTERFACE,), {"swl0": "drop"}, NftType.VERDICT)
 
 
 @pytest.mark.parametrize(
     "command",
     [
         AddRule(IP_TABLE, "forward", "ct state new drop"),
-        ElementCommand("add", IP_TABLE, "entries", MARKS),
-        ElementCommand("delete", IP_TABLE, "entries", MARKS),
+        ElementCommand("add", IP_TABLE, "doors", DROPS),
+        ElementCommand("delete", IP_TABLE, "doors", DROPS),
     ],
     ids=str,
 )
-def test_a_text_rule_or_a_map_of_marks_leaves_the_whole_transaction_to_libnftables(command):
+def test_a_text_rule_or_a_map_to_drop_leaves_the_whole_transaction_to_libnftables(command):
     assert encode_transaction([FLUSH, command]) is None

@@ -460,11 +460,11 @@ def test_a_task_that_starts_or_stops_serving_changes_only_its_services_chains(ta
         assert commands == []
         return
     service = tables.services[task.service_id]
-    chains = {f"v_{service.id}_{p.network_id}" for p in service.attachments}
+    chains = {f"swl_v_{service.id}_{p.network_id}" for p in service.attachments}
     for line in to_script(commands).splitlines():
         verb, what, _, _, name, *_ = line.split()
         assert (verb, what) in {("flush", "chain"), ("add", "rule")}
-        assert name in chains or name.startswith("p_")
+        assert name in chains or name.startswith("swl_p_")
 
 
 @given(clusters(), hosts(), clusters())

@@ -25,9 +25,6 @@ TABLE = NftTable(
             (NftType.ADDRESS,), {"10.1.0.0/16": "", "10.2.0.1/32": ""}, option=SetOption.INTERVAL
         ),
         "links": NftSet((NftType.INTERFACE,), {"swl0": ""}),
-        "entries": NftSet(
-            (NftType.SOURCE_MAC,), {"0a:58:64:40:00:02": 0x20000}, NftType.PACKET_MARK
-        ),
         "pub": NftSet(
             (NftType.PROTOCOL, NftType.PORT), {("tcp", 8080): Goto("p_tcp_8080")}, NftType.VERDICT
         ),
@@ -42,22 +39,21 @@ LISTING = {
         {"table": {"name": "swarmlet"}},
         {
             "set": {
-                "name": "overlay",
+                "name": "swl_overlay",
                 "elem": ["10.2.0.1", {"prefix": {"addr": "10.1.0.0", "len": 16}}],
             }
         },
-        {"set": {"name": "links", "elem": ["swl0"]}},
-        {"map": {"name": "entries", "elem": [["0a:58:64:40:00:02", 0x20000]]}},
+        {"set": {"name": "swl_links", "elem": ["swl0"]}},
         {
             "map": {
-                "name": "pub",
-                "elem": [[{"concat": ["tcp", 8080]}, {"goto": {"target": "p_tcp_8080"}}]],
+                "name": "swl_pub",
+                "elem": [[{"concat": ["tcp", 8080]}, {"goto": {"target": "swl_p_tcp_8080"}}]],
             }
         },
-        {"set": {"name": "datagrams", "elem": [{"elem": {"val": "10.1.0.9", "expires": 1}}]}},
-        {"chain": {"name": "forward", "hook": "forward", "policy": "accept"}},
-        {"chain": {"name": "p"}},
-        {"rule": {"chain": "forward", "comment": rule_digest("drop")}},
+        {"set": {"name": "swl_datagrams", "elem": [{"elem": {"val": "10.1.0.9", "expires": 1}}]}},
+        {"chain": {"name": "swl_forward", "hook": "forward", "policy": "accept"}},
+        {"chain": {"name": "swl_p"}},
+        {"rule": {"chain": "swl_forward", "comment": rule_digest("drop")}},
     ]
 }
 
@@ -87,12 +83,13 @@ def test_a_chain_is_added_before_and_deleted_after_the_elements_that_refer_to_it
         {"forward": TABLE.chains["forward"]},
     )
     assert to_script(diff_tables({"ip": TABLE}, {"ip": bare})) == (
-        "delete element ip swarmlet pub { tcp . 8080 : goto p_tcp_8080 }\n"
-        "flush chain ip swarmlet p\n"
-        "delete chain ip swarmlet p\n"
+        "delete element ip swarmlet swl_pub { tcp . 8080 : goto swl_p_tcp_8080 }\n"
+        "flush chain ip swarmlet swl_p\n"
+        "delete chain ip swarmlet swl_p\n"
     )
     assert to_script(diff_tables({"ip": bare}, {"ip": TABLE})) == (
-        "add chain ip swarmlet p\nadd element ip swarmlet pub { tcp . 8080 : goto p_tcp_8080 }\n"
+        "add chain ip swarmlet swl_p\n"
+        "add element ip swarmlet swl_pub { tcp . 8080 : goto swl_p_tcp_8080 }\n"
     )
     assert replace_script({"ip": TABLE}).startswith(
         "add table ip swarmlet\ndelete table ip swarmlet\n"

@@ -131,7 +131,7 @@ def test_a_changed_task_replans_only_its_own_shard(change):
     pairs = zip(old.parts.each["s0"].shards, new.parts.each["s0"].shards, strict=True)
     assert [number for number, (a, b) in enumerate(pairs) if a is not b] == [task.node]
     commands = diff_tables(old.rules, new.rules)
-    assert set(re.findall(r"flush chain ip swarmlet (\w+)", to_script(commands))) == {
+    assert set(re.findall(r"flush chain ip swarmlet swl_(\w+)", to_script(commands))) == {
         *("v_s0_net1", "v_s0_net1_s3"),
         *("p_tcp_8000", "p_tcp_8000_s3"),
     }
