@@ -1,17 +1,21 @@
 """Changes and lists nftables. Each call is one transaction.
 
 Typed commands are sent by netlink (:mod:`swarmlet.net.plan.nft_messages`). Text goes to
-libnftables, which is ten times faster than a process, or to ``nft`` if the library is missing.
+libnftables, which is ten times faster than a process, or to ``nft`` if the library is missing or
+could crash this process.
 """
 
 import contextlib
 import ctypes
 import functools
 import os
+import re
+import shutil
 import socket
 import weakref
 from collections.abc import Sequence
-from typing import Final
+from pathlib import Path
+from typing import Final, NamedTuple
 
 import trio
 
@@ -32,6 +36,18 @@ _MISSING: Final = b"No such file or directory"
 
 _SYNTAX_ERROR: Final = b"!"
 
+#: Before version 1.1.7, the library aborts the process if its socket's number is 1,024 or more.
+#: The margin is for the files that other threads open meanwhile.
+_MANY_FILES: Final = 512
+
+
+class _Library(NamedTuple):
+    """libnftables in this process, and the file from which it was loaded."""
+
+    functions: ctypes.CDLL
+    path: Path
+    file_id: int | None
+
 
 class Nft:
     """A client for nftables. Its methods raise ForwardingFailed, and then have changed nothing."""
@@ -39,9 +55,9 @@ class Nft:
     def __init__(self, runner: CommandRunner) -> None:
         self._runner = runner
         self._in_thread = functools.partial(trio.to_thread.run_sync, limiter=runner.limiter)
-        self._lib: ctypes.CDLL | None = None
+        self._library: _Library | None = None
         with contextlib.suppress(OSError):
-            self._lib = _library()
+            self._library = _load_library()
         # Both are opened by the worker thread, in its network namespace.
         self._context: ctypes.c_void_p | None = None
         self._socket: socket.socket | None = None
@@ -56,18 +72,13 @@ class Nft:
         )
 
     async def run(self, script: str) -> None:
-        if self._lib is None:
-            await self._runner.check_output("nft", "-f", "-", stdin=script)
-        else:
-            _checked(await self._in_thread(self._call_library, self._lib, script, 0))
+        output = await self._in_thread(self._call_library, script, 0)
+        _checked(output or await self._runner.run("nft", "-f", "-", stdin=script))
 
     async def list_json(self, subject: str) -> bytes | None:
         """List ``subject``, such as "table ip swarmlet", as JSON; None if it does not exist."""
-        if self._lib is None:
-            output = await self._runner.run("nft", "-j", "list", *subject.split())
-        else:
-            command = f"list {subject}"
-            output = await self._in_thread(self._call_library, self._lib, command, _OUTPUT_JSON)
+        output = await self._in_thread(self._call_library, f"list {subject}", _OUTPUT_JSON)
+        output = output or await self._runner.run("nft", "-j", "list", *subject.split())
         return None if output.status and _MISSING in output.stderr else _checked(output)
 
     def _send(self, batch: bytes) -> None:
@@ -84,7 +95,17 @@ class Nft:
         if errors:
             raise ForwardingFailed("nft", "; ".join(map(os.strerror, errors)))
 
-    def _call_library(self, lib: ctypes.CDLL, script: str, flags: int) -> CommandOutput:
+    def _could_crash(self, library: _Library) -> bool:
+        # After an upgrade of nftables, other programs write sets on which the old library crashes.
+        if _file_id(library.path) != library.file_id:
+            return True
+        return self._context is None and len(os.listdir("/proc/self/fd")) > _MANY_FILES  # noqa: PTH208
+
+    def _call_library(self, script: str, flags: int) -> CommandOutput | None:
+        """Run a script in this process; None if the program ``nft`` must run it."""
+        if self._library is None or (self._could_crash(self._library) and shutil.which("nft")):
+            return None
+        lib = self._library.functions
         self._runner.register_thread()
         if self._context is None:
             self._context = ctypes.c_void_p(lib.nft_ctx_new(0))
@@ -116,9 +137,18 @@ def _open_socket() -> socket.socket:
 
 
 @functools.cache
-def _library() -> ctypes.CDLL:
+def _load_library() -> _Library:
     lib = ctypes.CDLL(LIBRARY)
     lib.nft_ctx_new.restype = ctypes.c_void_p
     lib.nft_ctx_get_output_buffer.restype = ctypes.c_char_p
     lib.nft_ctx_get_error_buffer.restype = ctypes.c_char_p
-    return lib
+    mapped = re.search(rb"/\S*/libnftables\.so\S*", Path("/proc/self/maps").read_bytes())
+    path = Path(os.fsdecode(mapped[0]) if mapped else LIBRARY)
+    return _Library(lib, path, _file_id(path))
+
+
+def _file_id(path: Path) -> int | None:
+    """The number of a file, which changes when a package replaces it; None if there is none."""
+    with contextlib.suppress(OSError):
+        return path.stat().st_ino
+    return None

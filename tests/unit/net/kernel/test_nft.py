@@ -3,6 +3,7 @@
 import ctypes.util
 import errno
 import os
+import shutil
 import struct
 import subprocess
 import sys
@@ -109,3 +110,43 @@ def test_library_keeps_no_cache_of_the_tables():
         pytest.skip("needs libnftables and root")
     command = ["unshare", "--net", sys.executable, "-c", CACHE_SCRIPT]
     assert int(subprocess.run(command, capture_output=True, check=True).stdout) < 1 << 20
+
+
+#: Prints the programs that a client starts for a change and a listing, after ``{prepare}``.
+PROGRAMS_SCRIPT = """
+import os, pathlib, resource, shutil, sys, trio
+from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.nft import Nft
+async def main():
+    client = Nft(CommandRunner())
+    {prepare}
+    sys.addaudithook(lambda event, args: event == "subprocess.Popen" and print(args[0]))
+    await client.run("add table ip made")
+    assert b"made" in await client.list_json("ruleset")
+trio.run(main)
+"""
+
+MANY_FILES = (
+    "resource.setrlimit(resource.RLIMIT_NOFILE, (2000, 2000)); [os.dup(1) for _ in range(1100)]"
+)
+UPGRADE = (
+    "await client.list_json('ruleset'); "
+    "pathlib.Path(shutil.copy(sys.argv[1], sys.argv[1] + '.new')).replace(sys.argv[1])"
+)
+
+
+@pytest.mark.netns
+@pytest.mark.parametrize(
+    ("prepare", "programs"),
+    [("pass", []), (MANY_FILES, ["nft", "nft"]), (UPGRADE, ["nft", "nft"])],
+    ids=["as usual", "with many open files", "after an upgrade of nftables"],
+)
+def test_the_program_takes_the_place_of_a_library_that_could_crash(prepare, programs, tmp_path):
+    if not ctypes.util.find_library("nftables") or os.geteuid() != 0:
+        pytest.skip("needs libnftables and root")
+    library = shutil.copy(nft._load_library().path, tmp_path / nft.LIBRARY)
+    script = PROGRAMS_SCRIPT.format(prepare=prepare)
+    command = ["unshare", "--net", sys.executable, "-c", script, library]
+    environ = os.environ | {"LD_LIBRARY_PATH": str(tmp_path)}
+    output = subprocess.run(command, capture_output=True, check=True, env=environ, text=True)
+    assert output.stdout.split() == programs
