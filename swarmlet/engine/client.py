@@ -19,6 +19,7 @@ from swarmlet.engine.connection import FOREVER, unix_connector
 from swarmlet.engine.core.dialect import READ_TIMEOUT, EngineDialect, EngineRequest, Json
 from swarmlet.engine.core.lines import FRAME_HEADER
 from swarmlet.engine.core.networks import NETWORK_LABEL, network_body
+from swarmlet.engine.core.versions import NEWEST_API, ApiVersion
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.own_events import OwnEventFilter
@@ -105,9 +106,9 @@ class Engine:
         await self.http.versions(READ_TIMEOUT)
         return self.http.dialect
 
-    async def info(self) -> Json:
+    async def info(self, version: ApiVersion = NEWEST_API) -> Json:
         """Return the engine's response to ``GET /info``, in Docker's form."""
-        info = await self.http.call(EngineRequest("GET", "/info"))
+        info = await self.http.call(EngineRequest("GET", "/info", version=version))
         return self.http.dialect.normalize_info(info)
 
     async def incarnation(self) -> Incarnation:

@@ -30,6 +30,7 @@ from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.model.problems import DiskSpace
 from swarmlet.net.kernel import firewall
 from swarmlet.net.kernel.commands import CommandRunner
+from swarmlet.net.kernel.host import forwarding_files
 from swarmlet.net.kernel.iptables import operator_refuses
 from swarmlet.net.kernel.nft import LIBRARY, Nft
 from swarmlet.net.plan.facts import HostNetworkFacts
@@ -57,6 +58,9 @@ printf done
 
 #: Timeout in seconds for the engine's info, which takes two or three with thousands of containers.
 _ENGINE_TIMEOUT: Final = 15.0
+
+#: The API version from which an engine's info names its firewall backend.
+_NAMES_FIREWALL: Final = (1, 49)
 
 #: The test takes hundredths of a second, unless the kernel has to load modules.
 _KERNEL_TEST_TIMEOUT: Final = 20.0
@@ -121,7 +125,7 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
         )
     try:
         with trio.fail_after(_ENGINE_TIMEOUT):
-            info = await engine.info()
+            info = await engine.info(_NAMES_FIREWALL)
     except (EngineUnavailable, EngineError) as exc:
         return EngineFacts(error=exc.message, advice=exc.advice)
     except trio.TooSlowError:
@@ -175,6 +179,7 @@ def _add_other_facts(facts: HostFacts, control_port: int) -> HostFacts:
         limits_memory=limits_memory,
         control_port=PortFacts(number=control_port, taken_by=_owner("tcp", control_port)),
         ip_forward=_read("/proc/sys/net/ipv4/ip_forward").strip() != "0",
+        forwards_at_boot=bool(forwarding_files()),
         clock_synchronized=_clock_synchronized(),
         memory=total,
         memory_free=free,

@@ -83,6 +83,20 @@ UFW_PORTS = """*filter
 COMMIT
 """
 
+#: The way in which an engine with ``firewall-backend=nftables`` judges packets to its bridges.
+ENGINE_TABLE = """
+table ip docker-bridges {
+  chain to-red {
+    ct state established,related accept
+    iifname "sl-red" accept
+    ip daddr 10.10.9.11 tcp dport 81 accept
+    counter %s
+  }
+  map to-bridges { type ifname : verdict; elements = { "sl-red" : jump to-red }; }
+  chain filter-FORWARD { type filter hook forward priority filter; oifname vmap @to-bridges; }
+}
+"""
+
 
 @pytest.fixture
 def lan():
@@ -204,6 +218,26 @@ def test_forwarding_works_with_a_drop_policy_and_an_engine_without_iptables_rule
     assert all_passes(lan)
     host.order("clear")
     assert "mark" not in host.space.run("iptables", "-S", "FORWARD")
+
+
+def test_tasks_reach_the_outside_past_a_drop_policy_if_the_engine_has_its_rules_in_nftables(lan):
+    host = lan.hosts[1]
+    host.space.run("nft", "-f", "-", stdin=ENGINE_TABLE % "accept")
+    host.space.run("iptables-restore", "-n", stdin="*filter\n-F\n-X DOCKER-USER\nCOMMIT\n")
+    assert "-P FORWARD DROP" in host.space.run("iptables", "-S", "FORWARD")
+    lan.serve(lan.client, "outside", 80)
+    eventually(lambda: passes(lan, "web1", CLIENT))
+    assert all_passes(lan)
+    assert refused(host) == set()
+    host.space.run("nft", "delete table ip docker-bridges")
+    eventually(lambda: not passes(lan, "web1", CLIENT))
+
+
+def test_a_bridge_that_the_engines_table_closes_is_reported(lan):
+    host = lan.hosts[1]
+    host.space.run("nft", "-f", "-", stdin=ENGINE_TABLE % "drop")
+    assert not passes(lan, "web2", "10.10.9.11")
+    assert refused(host) == {("filter-FORWARD", "tasks")}
 
 
 def test_probes_blocked_by_the_nodes_own_firewall_give_no_result(lan):

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from swarmlet.engine.core.versions import OLDEST_API
 from swarmlet.errors import LET_THROUGH, UNLOCK
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
+from swarmlet.host.core.network_checks import REOPEN_NETWORKS
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.encryption import Encryption
@@ -30,6 +31,7 @@ from swarmlet.model.paths import (
 from swarmlet.model.publish_addresses import IPV6
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.tunnels import lane_ports
+from swarmlet.net.plan.constants import ENGINE_TABLE
 from swarmlet.runtime import packages, systemd
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.ipam import first_free_subnet, subnets_to_avoid
@@ -248,6 +250,12 @@ def _ip_forward(context: CheckContext) -> CheckOutcome:
     enabled = context.facts.ip_forward
     if enabled is None:
         return None
+    if "nftables" in context.facts.engine.firewall and not context.facts.forwards_at_boot:
+        detail = (
+            "no file sets net.ipv4.ip_forward to 1 at a boot: an engine with its firewall rules "
+            "in nftables does not start then"
+        )
+        return WARNING, detail, _FIX_COMMAND.format("ip-forward")
     if enabled and context.facts.blocks_transit:
         detail = (
             "net.ipv4.ip_forward is 1, for containers only; a router or a VPN hub needs that "
@@ -330,11 +338,7 @@ def _engine(context: CheckContext) -> CheckOutcome:
     if engine.api and _numbers(engine.api) < OLDEST_API:
         return PROBLEM, f"{summary}: too old", "install Docker Engine 20.10 or newer"
     if "nftables" in engine.firewall:
-        detail = (
-            f"{summary}, keeps its firewall rules in nftables: swarmlet cannot accept packets "
-            "that these rules refuse"
-        )
-        return WARNING, detail, "start dockerd with --firewall-backend=iptables"
+        summary += ", with its firewall rules in nftables"
     return OK, summary, ""
 
 
@@ -432,11 +436,11 @@ def _tasks_refused(facts: HostFacts) -> CheckOutcome:
     if not closed:
         return None
     chains = ", ".join(sorted(closed))
-    fix = (
-        f"sudo firewall-cmd --permanent {_TRUST_DEVICES} && sudo firewall-cmd --reload"
-        if "firewalld" in chains
-        else "accept packets that arrive on swl* and sl-* there"
-    )
+    fix = "accept packets that arrive on swl* and sl-* there"
+    if "firewalld" in chains:
+        fix = f"sudo firewall-cmd --permanent {_TRUST_DEVICES} && sudo firewall-cmd --reload"
+    elif ENGINE_TABLE in chains:
+        fix = REOPEN_NETWORKS
     return PROBLEM, f"packets or DNS queries of tasks are refused by {chains}", fix
 
 

@@ -133,6 +133,7 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     ``unit``: systemd has the unit swarmletd. ``packager`` is the system's package manager.
     ``past_firewall`` are services that are open to all IPv6 clients, though DOCKER-USER refuses
     some IPv4 packets. ``blocks_transit``: the node forwards only the packets of containers.
+    ``forwards_at_boot``: a file of settings switches ``ip_forward`` on.
     """
 
     hostname: str = ""
@@ -149,6 +150,7 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     suspects: tuple[str, ...] = ()
     past_firewall: tuple[str, ...] = ()
     ip_forward: bool | None = None
+    forwards_at_boot: bool = True
     blocks_transit: bool = False
     clock_synchronized: bool | None = None
     disks: tuple[DiskFacts, ...] = ()

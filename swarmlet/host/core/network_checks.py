@@ -3,8 +3,10 @@
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import LET_THROUGH
 from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, GIVE_PUBLIC, NEEDS_IPV4, is_public
+from swarmlet.net.plan.constants import ENGINE_TABLE
 
 Json = Any
 
@@ -26,6 +28,12 @@ DISK: Final = "disk"
 VXLAN: Final = "vxlan"
 ENCRYPTED: Final = "encrypted networks"
 TUNNEL: Final = "tunnel"
+
+#: No other table can accept what the engine's table refuses, and a network's options are fixed.
+REOPEN_NETWORKS: Final = (
+    "an engine before 28 made a network here: drain the node, run docker network prune --filter "
+    f"label={NETWORK_LABEL} on it, and activate it; or set firewall-backend to iptables"
+)
 
 _LOG: Final = "the log of swarmletd on {} says why (of a service: journalctl -u swarmletd)"
 _FIX: Final = "swarmlet network doctor --fix"
@@ -197,6 +205,8 @@ def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
         port_list = " and ".join(ports)
         description = packets = f"packets to {port_list} from other nodes"
         firewalld = " ".join(f"--add-port={port}" for port in ports)
+    if ENGINE_TABLE in chain:
+        return description, REOPEN_NETWORKS
     if "firewalld" in chain:
         return (
             description,

@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
@@ -124,6 +125,9 @@ _NO_VERDICT: Final = frozenset({"counter", "log", "limit", "mangle", "notrack", 
 
 _UFW: Final = "ufw-"
 
+#: In samples, it stands for each of our bridges.
+_ANY_BRIDGE: Final = f"{BRIDGE_PREFIX}any"
+
 #: Entries are decoded one by one: our own table may have megabytes.
 _LISTING: Final = msgspec.json.Decoder(dict[str, list[msgspec.Raw]])
 
@@ -192,18 +196,26 @@ def required_packets(
 #: A DNS query to a bridge's address, which our own rules have marked as accepted.
 _DNS_QUERY: Final[dict[str, str | int]] = {
     "ct mark": ACCEPTED,
-    "meta iifname": f"{BRIDGE_PREFIX}any",
+    "meta iifname": _ANY_BRIDGE,
     "meta l4proto": "udp",
     "udp dport": 53,
 }
 
 
+#: A connection to a port that is hardly ever published: tasks need all ports, and an engine accepts
+#: the published ones even in a network that it closes.
+_TO_TASK: Final[dict[str, str | int]] = _NEW_CONNECTION | {
+    "ct mark": ACCEPTED,
+    "meta l4proto": "tcp",
+    "tcp dport": 9,
+}
+
+
 def _task_packets(traffic: TrafficKind, device: str) -> Iterator[Packet]:
     """Sample packets in both directions between a bridge and a VXLAN device."""
-    bridge = f"{BRIDGE_PREFIX}any"
-    for inbound, outbound in ((device, bridge), (bridge, device)):
+    for inbound, outbound in ((device, _ANY_BRIDGE), (_ANY_BRIDGE, device)):
         interfaces: dict[str, str | int] = {"meta iifname": inbound, "meta oifname": outbound}
-        yield Packet(traffic, "forward", {**_NEW_CONNECTION, "ct mark": ACCEPTED, **interfaces})
+        yield Packet(traffic, "forward", _TO_TASK | interfaces)
 
 
 class FirewallRuleset:
@@ -212,6 +224,8 @@ class FirewallRuleset:
     def __init__(self, document: bytes) -> None:
         self._rules: dict[tuple[str, str, str], list[Sequence[Json]]] = {}
         self._bases: dict[tuple[str, str, str], tuple[str, str]] = {}
+        #: The verdicts of other programs' maps, by the name of a device.
+        self._device_maps: dict[tuple[str, str, str], list[tuple[str, Json]]] = {}
         for text in _LISTING.decode(document)["nftables"]:
             checkpoint()
             self._add(msgspec.json.decode(text))
@@ -224,7 +238,32 @@ class FirewallRuleset:
                 self._bases[key] = (chain["hook"], chain.get("policy", _ACCEPT))
         elif (rule := entry.get("rule")) and rule["table"] != TABLE:
             key = (rule["family"], rule["table"], rule["chain"])
-            self._rules.setdefault(key, []).append(rule["expr"])
+            self._rules.setdefault(key, []).extend(self._without_device_map(rule))
+        elif (found := entry.get("map")) and _is_device_map(found):
+            key = (found["family"], found["table"], f"@{found['name']}")
+            self._device_maps[key] = found.get("elem", [])
+
+    def _without_device_map(self, rule: Json) -> list[Sequence[Json]]:
+        """A rule's statements; for one that ends in a map of devices, one rule for each device."""
+        match rule["expr"]:
+            case [*before, {"vmap": {"key": field, "data": str(name)}}] if (
+                key := (rule["family"], rule["table"], name)
+            ) in self._device_maps:
+                return [
+                    [*before, {"match": {"op": "==", "left": field, "right": device}}, verdict]
+                    for device, verdict in self._device_maps[key]
+                ]
+            case statements:
+                return [statements]
+
+    def _on_each_bridge(self, samples: Collection[Packet]) -> Iterator[Packet]:
+        """The samples, also on those of our bridges that another program's map names."""
+        named = {device for verdicts in self._device_maps.values() for device, _ in verdicts}
+        bridges = {_ANY_BRIDGE, *(name for name in named if name.startswith(BRIDGE_PREFIX))}
+        for packet in samples:
+            places = [field for field, value in packet.fields.items() if value == _ANY_BRIDGE]
+            for bridge in bridges if places else (_ANY_BRIDGE,):
+                yield replace(packet, fields={**packet.fields, **dict.fromkeys(places, bridge)})
 
     def use_iptables(self, listing: str) -> None:
         """Judge the filter table of iptables by ``iptables -S``. Raises ValueError."""
@@ -237,7 +276,7 @@ class FirewallRuleset:
         """The base chains that certainly drop one of the sample packets."""
         blocked = {
             FirewallBlock(chain=_chain_name(family, table, name), traffic=packet.traffic)
-            for packet in samples
+            for packet in self._on_each_bridge(samples)
             for (family, table, name), policy in self._base_chains_for(packet)
             if self._verdicts((family, table, name), policy, packet) == {_DROP}
         }
@@ -311,6 +350,13 @@ class FirewallRuleset:
             elif kind not in _NO_VERDICT:
                 return None, set(_ANY)
         return matched, {_CONTINUE}
+
+
+def _is_device_map(found: Json) -> bool:
+    """Whether a listed map leads from plain names of devices to verdicts."""
+    if found["table"] == TABLE or (found.get("type"), found.get("map")) != ("ifname", "verdict"):
+        return False
+    return all(isinstance(device, str) for device, _ in found.get("elem", ()))
 
 
 def _chain_name(family: str, table: str, name: str) -> str:

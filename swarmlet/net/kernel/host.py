@@ -19,13 +19,19 @@ from msgspec.structs import replace
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.detached import files
-from swarmlet.net.kernel import iptables, rtnetlink
+from swarmlet.net.kernel import iptables, nft, rtnetlink
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.iptables import IptablesChains
 from swarmlet.net.kernel.monitor import InterfaceIndexes
 from swarmlet.net.kernel.rtnetlink import UNKNOWN_NAMESPACE
 from swarmlet.net.kernel.wireguard import WireGuard
-from swarmlet.net.plan.constants import BRIDGE_PREFIX, LANE_DEVICES, OUR_DEVICES, PROTOCOL
+from swarmlet.net.plan.constants import (
+    BRIDGE_PREFIX,
+    ENGINE_TABLE,
+    LANE_DEVICES,
+    OUR_DEVICES,
+    PROTOCOL,
+)
 from swarmlet.net.plan.facts import DEFAULT_MTU, BridgePort, HostNetworkFacts
 from swarmlet.net.plan.links import (
     Destination,
@@ -114,6 +120,7 @@ class Kernel:
         )
         fdb = await self._commands.check_output("bridge", "-j", "fdb", "show")
         chains = await iptables.read_chains(self._commands)
+        engine_table = await nft.has_table(self._commands, ENGINE_TABLE)
         is_long = len(output) > _LONG_OUTPUT
         try:
             documents = await compute(lambda: _documents(output + fdb), is_long=is_long)
@@ -128,7 +135,10 @@ class Kernel:
             return replace(
                 observed,
                 facts=replace(
-                    observed.facts, blocks_transit=blocks_transit, bridge_nf=self.bridge_nf()
+                    observed.facts,
+                    blocks_transit=blocks_transit,
+                    bridge_nf=self.bridge_nf(),
+                    engine_table=engine_table,
                 ),
                 links=replace(observed.links, tunnels=tunnels, sysctls=self.read_sysctls(sysctls)),
             )
@@ -512,8 +522,13 @@ def is_forwarding_ours_alone(*, switched_on: bool, root: Path = _ROOT) -> bool:
     """Whether only swarmlet enabled IP forwarding: by ``swarmlet doctor``, or ``switched_on``."""
     if not switched_on and not (root / "etc/sysctl.d" / _OWN_SYSCTL_FILE).exists():
         return False
+    return all(path.name == _OWN_SYSCTL_FILE for path in forwarding_files(root))
+
+
+def forwarding_files(root: Path = _ROOT) -> list[Path]:
+    """The files that switch IP forwarding on at each boot."""
     paths = (path for pattern in _SETTINGS_FILES for path in root.glob(pattern))
-    return not any(_switches_on(path) for path in paths if path.name != _OWN_SYSCTL_FILE)
+    return [path for path in paths if _switches_on(path)]
 
 
 def _switches_on(path: Path) -> bool:

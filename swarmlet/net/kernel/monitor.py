@@ -23,6 +23,7 @@ from swarmlet.net.kernel.rtnetlink import SO_RCVBUFFORCE
 from swarmlet.net.plan.constants import (
     BRIDGE_PREFIX,
     ENGINE_CHAIN,
+    ENGINE_TABLE,
     FIRST_RULE,
     FORWARD_CHAIN,
     INPUT_CHAIN,
@@ -84,6 +85,8 @@ _IPTABLES: Final = (
         for chain in (FORWARD_CHAIN, ENGINE_CHAIN, ISOLATION_CHAIN, INPUT_CHAIN, TAILSCALE_CHAIN)
     ),
     (encode_string(1, "raw"), BRIDGE_PREFIX.encode()),
+    # In place of iptables, an engine may have a table. This chain comes and goes with it.
+    (encode_string(1, ENGINE_TABLE), b"filter-FORWARD\0"),
 )
 
 

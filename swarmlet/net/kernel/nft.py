@@ -21,8 +21,9 @@ import trio
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.net.kernel.commands import CommandOutput, CommandRunner
+from swarmlet.net.kernel.conntrack import conntrack_socket, dump
 from swarmlet.net.kernel.rtnetlink import send_batch
-from swarmlet.net.plan.netlink import NETFILTER
+from swarmlet.net.plan.netlink import NETFILTER, encode_string
 from swarmlet.net.plan.nft_messages import encode_transaction, is_long
 from swarmlet.net.plan.ruleset import NftCommand, to_script
 from swarmlet.runtime.pacing import compute
@@ -31,6 +32,9 @@ LIBRARY: Final = "libnftables.so.1"
 
 #: nft_ctx_output_set_flags(3).
 _OUTPUT_JSON: Final = 1 << 4
+
+#: A request for tables (linux/netfilter/nf_tables.h). Each answer begins with a table's name.
+_GET_TABLE: Final = 10 << 8 | 1
 
 _MISSING: Final = b"No such file or directory"
 
@@ -124,6 +128,17 @@ class Nft:
         lib.nft_run_cmd_from_buffer(self._context, _SYNTAX_ERROR)
         lib.nft_ctx_get_error_buffer(self._context)
         return CommandOutput(status, output, errors)
+
+
+async def has_table(commands: CommandRunner, name: str) -> bool:
+    """Whether the family ``ip`` has this table; False if nftables cannot be read."""
+
+    def find() -> bool:
+        with contextlib.suppress(ForwardingFailed), conntrack_socket() as sock:
+            return any(t.startswith(encode_string(1, name)) for t in dump(sock, _GET_TABLE))
+        return False
+
+    return await trio.to_thread.run_sync(find, limiter=commands.limiter)
 
 
 def _checked(output: CommandOutput) -> bytes:

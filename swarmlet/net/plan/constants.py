@@ -78,6 +78,10 @@ ENCRYPTED: Final = 0x0000_1000
 FORWARD_CHAIN: Final = "FORWARD"
 ENGINE_CHAIN: Final = "DOCKER-USER"
 
+#: The table of the family ``ip`` that Docker Engine 29 has in place of its iptables chains, if it
+#: is started with ``firewall-backend=nftables``.
+ENGINE_TABLE: Final = "docker-bridges"
+
 #: The place of the rule for connections within the cluster, which the operator's rules do not see.
 BEFORE_ENGINE_CHAIN: Final = f"{FORWARD_CHAIN}, before {ENGINE_CHAIN}"
 

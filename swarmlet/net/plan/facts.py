@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.plan.constants import FIRST_RULE
+from swarmlet.net.plan.constants import ENGINE_CHAIN, FIRST_RULE
 
 #: The MTU to assume if the underlay device is unknown.
 DEFAULT_MTU: Final = 1500
@@ -61,7 +61,7 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     cannot encrypt, and ``no_tunnel`` is the reason. ``can_log``: the kernel accepts the rule that
     logs clients of sleeping services. ``first_rule`` is the priority of our first policy rule.
     ``blocks_transit``: only swarmlet needs IP forwarding, and no other firewall stops the host from
-    acting as a router.
+    acting as a router. ``engine_table``: the engine keeps its rules in a table of nftables.
     """
 
     has_address: bool = True
@@ -77,3 +77,9 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     can_log: bool = True
     first_rule: int = FIRST_RULE
     blocks_transit: bool = False
+    engine_table: bool = False
+
+    @property
+    def engine_has_rules(self) -> bool:
+        """Whether the Docker Engine's own firewall rules are there, in iptables or in nftables."""
+        return self.engine_table or self.accept_chain == ENGINE_CHAIN

@@ -159,7 +159,7 @@ def ip_chains(
         "forward": _forward(data_port, encrypted=encrypted),
         "of_node": _forward_of_node(encrypted=encrypted),
         "of_outside": _forward_of_outside(encrypted=encrypted),
-        "way_out": _WAY_OUT,
+        "way_out": _way_out(engine_table=host.engine_table),
         "transit": _transit(host.underlay) if host.blocks_transit else NftChain(()),
         "input": _INPUT,
         "input_new": _input_new(vtep, encrypted_vtep, control_port),
@@ -412,7 +412,14 @@ def _forward(data_port: int, *, encrypted: bool) -> NftChain:
     )
 
 
-_WAY_OUT: Final = NftChain((f"{_ISOLATED} reject with icmp admin-prohibited",))
+def _way_out(*, engine_table: bool) -> NftChain:
+    """The chain for tasks' new connections to the outside, or to the engine's other networks.
+
+    Their fate is left to the engine's rules. If these are not in iptables, nothing there would
+    accept the connections, and the policy of FORWARD may be DROP.
+    """
+    refusal = f"{_ISOLATED} reject with icmp admin-prohibited"
+    return NftChain((refusal, "goto let_external") if engine_table else (refusal,))
 
 
 def _forward_of_node(*, encrypted: bool) -> NftChain:

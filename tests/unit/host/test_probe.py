@@ -36,6 +36,17 @@ async def test_host_facts_are_gathered_from_this_machine_and_its_engine(tmp_path
     assert msgspec.convert(msgspec.to_builtins(facts), HostFacts) == facts
 
 
+async def test_the_engine_is_asked_in_a_version_that_names_its_firewall_backend(tmp_path):
+    def answer(document):
+        return lambda visit: visit.answer(200, msgspec.json.encode(document))
+
+    async with fake_engine(tmp_path / "engine.sock") as engine:
+        engine.scripts["/version"] = answer({"ApiVersion": "1.52", "MinAPIVersion": "1.44"})
+        engine.scripts["/v1.49/info"] = answer({"FirewallBackend": {"Driver": "nftables"}})
+        facts = await probe.gather_essential_facts(Engine(engine.path), tmp_path)
+    assert facts.engine.firewall == "nftables"
+
+
 @pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
 async def test_the_kernel_test_accepts_the_rules_of_a_node(tmp_path):
     client = Engine(tmp_path / "none.sock")

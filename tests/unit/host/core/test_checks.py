@@ -34,6 +34,8 @@ NOW = Instant(1_000 * DAY)
 GIB = 1024**3
 
 #: A healthy machine that is not a node yet.
+WITH_NFTABLES = EngineFacts(version="29", firewall="nftables")
+
 WELL = HostFacts(
     hostname="m1",
     kernel="6.1.0",
@@ -98,7 +100,6 @@ def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
         ("engine", PROBLEM, {"engine": EngineFacts(name="Podman", version="4.3.1", oldest="5.4")}),
         ("engine", PROBLEM, {"engine": EngineFacts(error="it is away", advice="start it")}),
         ("engine", PROBLEM, {"engine": EngineFacts(version="19.03", api="1.40")}),
-        ("engine", WARNING, {"engine": EngineFacts(version="29", firewall="nftables")}),
         ("swarm-mode", WARNING, {"engine": EngineFacts(version="28", swarm="active")}),
         ("swarm-mode", WARNING, {"engine": EngineFacts(version="28", swarm="locked")}),
         ("nft", PROBLEM, {"refused": {"nft": "syntax error"}}),
@@ -113,6 +114,7 @@ def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
         ("addresses", PROBLEM, {"taken_addresses": ("100.64.0.7",)}),
         ("addresses", WARNING, {"subnets": ("10.0.0.0/8",)}),
         ("ip-forward", WARNING, {"ip_forward": False}),
+        ("ip-forward", WARNING, {"engine": WITH_NFTABLES, "forwards_at_boot": False}),
         ("ip-forward", PROBLEM, {"ip_forward": False, "member": MANAGER}),
         ("clock", WARNING, {"clock_synchronized": False}),
         ("disk", PROBLEM, {"disks": (DiskFacts(path="/", free=1000),)}),
@@ -313,6 +315,14 @@ def test_ipv6_clients_that_bypass_docker_user_rules_cause_a_warning():
     assert (outcome.result, outcome.detail[-5:]) == (WARNING, "of db")
     assert "swarmlet.publish.allow" in outcome.fix
     assert "swarmlet.publish.ipv6=false" in outcome.fix
+
+
+def test_an_engine_with_rules_in_nftables_is_fine_unless_they_close_a_network():
+    facts = replace(WELL, engine=WITH_NFTABLES)
+    assert {results_of(facts)[name].result for name in ("engine", "ip-forward", "firewall")} == {OK}
+    chain = "nft table ip docker-bridges, chain filter-FORWARD"
+    closed = replace(facts, refusals=(FirewallBlock(chain=chain, traffic=TrafficKind.TASKS),))
+    assert "docker network prune" in results_of(closed)["firewall"].fix
 
 
 def test_the_ip_forward_check_mentions_that_only_containers_are_forwarded():
