@@ -44,14 +44,15 @@ class EngineHost:
         (self.directory / "pid").unlink(missing_ok=True)
         self.start()
 
-    def start(self) -> None:
+    def start(self, launcher: str = "", options: str = "") -> None:
+        """Start dockerd with further ``options``, through a ``launcher`` such as prlimit."""
         d = self.directory
         # A namespace inherits the machine's setting, and Docker's firewall depends on it.
         script = (
             "sysctl -qw net.ipv4.ip_forward=0; "
             f"ip link set lo up; mount --bind {d}/resolv.conf /etc/resolv.conf; "
-            f"exec dockerd --data-root {d}/data --exec-root {d}/exec -H unix://{self.socket} "
-            f"-p {d}/pid --label rack=r1"
+            f"exec {launcher} dockerd --data-root {d}/data --exec-root {d}/exec "
+            f"-H unix://{self.socket} -p {d}/pid --label rack=r1 {options}"
         )
         self.socket.unlink(missing_ok=True)
         # A containerd that nobody reaped looks alive to the next dockerd, which then waits for it.

@@ -91,6 +91,9 @@ class EngineDialect:
     #: Whether it schedules health checks itself. Otherwise it relies on systemd timers.
     times_checks: ClassVar[bool] = True
 
+    #: Whether it gives each container a high limit of open files, as far as it can grant one.
+    limits_open_files: ClassVar[bool] = False
+
     def supports_systemd(self, info: Json) -> bool:
         """Whether the engine can use systemd timers, judging by its ``GET /info``."""
         return False
@@ -142,6 +145,7 @@ class PodmanDialect(EngineDialect):
     lists_idle_addresses = False
     holds_containers = False
     times_checks = False
+    limits_open_files = True
     details_logs = False
     keeps_log_files = False
     stopped_states: ClassVar[tuple[str, ...]] = ("created", "exited")
