@@ -1,7 +1,13 @@
-"""Open connections across the upgrade from 0.2, which uses other connection mark bits."""
+"""Open connections across an upgrade, which renames all chains and sets in nftables.
 
+Releases up to 0.2 also use other bits of the connection mark.
+"""
+
+import re
 import socket
 import sys
+from functools import partial
+from pathlib import Path
 
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
@@ -19,14 +25,13 @@ HOSTS = ("m1", "w1")
 SERVER = ("sh", "-c", "echo page >/index.html; httpd -p 80 -h /; exec nc -ll -p 7 -e cat")
 
 
-def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_shared_playground, tmp_path):
-    released = unpacked(RELEASES[1], tmp_path)
+@pytest.mark.parametrize("commit", RELEASES, ids=lambda commit: commit[:7])
+def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_path, commit):
+    released = unpacked(commit, tmp_path)
     for host in HOSTS:
         (tmp_path / host).write_text(str(released))
     argv = ("sh", "-c", LAUNCH, str(tmp_path), sys.executable, "-m", "swarmlet", "daemon")
-    playground = make_shared_playground(
-        managers=1, workers=1, options=PlaygroundOptions(daemon=argv)
-    )
+    playground = make_playground(managers=1, workers=1, options=PlaygroundOptions(daemon=argv))
     cluster, connections = Cluster(playground), list[socket.socket]()
 
     def open_more_and_use_all() -> None:
@@ -36,9 +41,15 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_shared_playground
             connection.sendall(b"x")
             assert connection.recv(1) == b"x"
 
-    def has_new_rules(host: str) -> bool:
+    def has_rules_of(host: str, code: Path) -> bool:
+        """Whether all chains and sets have the names of that code, and none of the other is left."""
+        tables = playground.run(host, "nft", "list table ip swarmlet; list table bridge swarmlet")
+        names = re.findall(r"^\s*(?:chain|set|map) (\S+) {", tables.stdout, re.MULTILINE)
+        if code is not TODAY:
+            return {name.startswith("swl_") for name in names} == {False}
         rules = playground.run(host, "ip", "rule").stdout
-        return "6991:" in rules and "7001:" not in rules
+        has_new_routing = "6991:" in rules and "7001:" not in rules
+        return has_new_routing and {name.startswith("swl_") for name in names} == {True}
 
     with diagnosed(playground):
         cluster.swarmlet("m1", "update", "--suspect-after=30s", "--down-after=60s")
@@ -51,14 +62,14 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_shared_playground
             for host, code in (("w1", TODAY), ("w1", released), ("m1", TODAY), ("w1", TODAY)):
                 (tmp_path / host).write_text(str(code))
                 cluster.bounce_daemon(host)
-                eventually(lambda: has_new_rules(host) == (code is TODAY), "the rules changed")  # noqa: B023
+                eventually(partial(has_rules_of, host, code), "the rules changed")
                 cluster.wait_all_ready()
                 open_more_and_use_all()
         assert visitors.answered
         assert visitors.failures == []
         for host in HOSTS:
             eventually(
-                lambda: "old_entries" not in playground.run(host, "nft", "list", "ruleset").stdout,  # noqa: B023
+                lambda: "old_entry" not in playground.run(host, "nft", "list", "ruleset").stdout,  # noqa: B023
                 "the old marks are no longer set",
             )
             assert "connmark" not in playground.run(host, "iptables", "-S", "DOCKER-USER").stdout
