@@ -1,6 +1,7 @@
 """Follows the tutorial on hosts that boot the systems in folders, for scripts/empty-systems."""
 
 import itertools
+import json
 import os
 import re
 import subprocess
@@ -21,6 +22,8 @@ _SYSTEMS: Final = dict(zip("abc", itertools.cycle(sys.argv[1:]), strict=False))
 _PROGRAMS: Final = "python3 ip dockerd docker nft iptables conntrack wg rsync restic haproxy lego"
 _FIND: Final = f"command -v {_PROGRAMS} || true"
 
+_VERSIONS: Final = "nft -v; docker info --format '{{.ServerVersion}} {{.DriverStatus}}'"
+
 #: The hosts share this machine's processors, which must not make a node look lost.
 _TOLERATE_LOAD: Final = "swarmlet update --suspect-after 20s --down-after 60s"
 
@@ -29,6 +32,27 @@ _VISIT: Final = (
     'curl -q -fsS --noproxy "*" --cacert <(swarmlet certificate root) --resolve "$DOMAIN:443:{}" '
     '"https://$DOMAIN" | grep Hello'
 )
+
+#: Two tasks serve three nodes, so at least one node must pass all its clients on.
+_PUBLISH: Final = (
+    "unset SWARMLET_CREDENTIAL",
+    "swarmlet --quiet service update --publish-add 8080:8080 guestbook_web",
+)
+#: A node refuses clients until it has heard of the port. From then on, none may fail.
+_AWAIT_PORT: Final = 'curl -q -fs --noproxy "*" -m 5 --retry 5 --retry-connrefused {}:8080/health'
+_CONNECT: Final = (
+    'curl -q -fsS --noproxy "*" -m 5 --fail-early -H "Connection: close" "{}:8080/?[1-30]" '
+    "| grep -c Hello"
+)
+
+#: Whatever the unit of the system's containerd says, a task may open more than 1,024 files.
+_OPEN_FILES: Final = (
+    "swarmlet exec guestbook_db sh -c 'ulimit -n; [ $(ulimit -n) -gt 1024 ]' </dev/null"
+)
+
+#: scripts/empty-systems leaves this file in a system whose engine needs settings.
+_ENGINE_SETTINGS: Final = "etc/engine.json"
+
 _TASKS: Final = "swarmlet stack ps guestbook"
 
 
@@ -40,6 +64,14 @@ class _OtherSystem(Playground):
 
     def _load_busybox(self, names: Sequence[str]) -> None:
         pass
+
+
+def _configure_engine(playground: Playground, host: str, system: str) -> None:
+    """Add a system's own settings to those that the playground has for a host's future engine."""
+    if (own := Path(system, _ENGINE_SETTINGS)).exists():
+        settings = json.loads(playground.run(host, "cat", "/etc/docker/daemon.json").stdout)
+        text = json.dumps(settings | json.loads(own.read_text()))
+        playground.run(host, "sh", "-c", 'echo "$0" >/etc/docker/daemon.json', text)
 
 
 def _run(commands: Sequence[str], environ: Mapping[str, str], folder: str) -> None:
@@ -64,14 +96,19 @@ def main() -> None:
         for host, system in _SYSTEMS.items():
             if present := playground.run(host, "bash", "-c", _FIND).stdout:
                 sys.exit(f"error: {system} is not empty: {present}")
+            _configure_engine(playground, host, system)
         Path(home, "examples").symlink_to(_CHECKOUT / "examples")
         environ = {k: v for k, v in os.environ.items() if not k.startswith(("SWARMLET", "DOCKER"))}
         environ["PATH"] = f"{Path(sys.executable).parent}:{playground.ssh_path()}"
         own = {"XDG_CONFIG_HOME": home, "XDG_STATE_HOME": home}
         _run([setup, _TOLERATE_LOAD], environ | own, home)
         environ |= prepare(playground) | own
-        visits = [_VISIT.format(host.address) for host in playground.status()]
-        _run([*others, *visits, _TASKS], environ, home)
+        addresses = [host.address for host in playground.status()]
+        commands = [*others, *map(_VISIT.format, addresses), *_PUBLISH]
+        commands += [*map(_AWAIT_PORT.format, addresses), *map(_CONNECT.format, addresses)]
+        _run([*commands, _OPEN_FILES, "swarmlet network doctor", _TASKS], environ, home)
+        for host in _SYSTEMS:
+            print(f"{host}: {playground.run(host, 'sh', '-c', _VERSIONS).stdout}")
     print(f"The tutorial works on {_SYSTEMS}.")
 
 

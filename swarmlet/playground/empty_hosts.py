@@ -6,6 +6,7 @@ writes stays in the playground's folder.
 
 import json
 import os
+import re
 import shlex
 import shutil
 import socket
@@ -22,6 +23,9 @@ SYSTEMD: Final = "/lib/systemd/systemd"
 
 #: The programs that such hosts need, beside those of every playground.
 PROGRAMS: Final = ("sshd", "ssh", "ssh-keygen", "systemctl")
+
+#: From this version on, systemd does not start beside the hierarchies of cgroup v1.
+_ONLY_CGROUP_V2: Final = 258
 
 #: The folders that are empty on a new host.
 _EMPTY: Final = (
@@ -136,7 +140,9 @@ def boot(
     argv += ["unshare", "--uts", "--mount", "--ipc", "--cgroup", "--pid", "--fork", "--"]
     argv += ["sh", "-c", _BOOT, "sh", str(paths.data_dir), str(paths.run_dir), host.name, system]
     environ = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin"}
-    machine.launch([*argv, *_cgroup_mounts()], log=paths.engine_log, env=environ, cwd=Path("/"))
+    machine.launch(
+        [*argv, *_cgroup_mounts(system)], log=paths.engine_log, env=environ, cwd=Path("/")
+    )
 
     def is_up() -> bool:
         return (system != "/" or api_calls.ping(paths.engine_socket)) and _has_sshd(host.address)
@@ -157,14 +163,22 @@ def _has_sshd(address: str) -> bool:
     return False
 
 
-def _cgroup_mounts() -> list[str]:
+def _cgroup_mounts(system: str) -> list[str]:
     """Return the arguments of ``mount`` that give a host the hierarchies of this machine."""
+    if _systemd_version(system) >= _ONLY_CGROUP_V2:
+        return ["-t cgroup2 cgroup2 ./sys/fs/cgroup"]
     mounts: list[str] = []
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, folder, kind, options, *_ = line.split()
         if Path(folder).is_relative_to("/sys/fs/cgroup"):
             mounts.append(f"-t {kind} -o rw,{options.partition(',')[2]} {kind} .{folder}")
     return mounts
+
+
+def _systemd_version(system: str) -> int:
+    """The version of a system's systemd, from the name of its library; 0 if it is not found."""
+    libraries = Path(system).glob("usr/lib/*/systemd/libsystemd-shared-*")
+    return max((int(re.findall(r"\d+", path.name)[0]) for path in libraries), default=0)
 
 
 def _write_files(layout: PlaygroundLayout, record: PlaygroundRecord, paths: HostLayout) -> None:
