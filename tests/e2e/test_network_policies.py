@@ -281,7 +281,9 @@ def test_the_kernel_closes_the_metadata_address(lab):
     def rules(chain):
         return lab.run("m1", "nft", "list", "chain", "ip", "swarmlet", chain).splitlines()[2:-2]
 
-    listing = json.loads(lab.run("m1", "nft", "-j", "list", "map", "ip", "swarmlet", "swl_policy_to"))
+    listing = json.loads(
+        lab.run("m1", "nft", "-j", "list", "map", "ip", "swarmlet", "swl_policy_to")
+    )
     chains = {address: v["goto"]["target"] for address, v in listing["nftables"][1]["map"]["elem"]}
     (rule,) = rules(chains[lab.addresses["guest"]["safe"][0]])
     assert "ct original ip daddr { 100.100.100.200, 168.63.129.16, 169.254.0.0/16 } goto" in rule
@@ -357,7 +359,8 @@ def test_a_forbidden_client_is_refused_by_a_sleeping_service(lab):
     ways = [(vip["Addr"].partition("/")[0], 80), (lab.cluster.address("w1"), 8020)]
     for host in lab.cluster.hosts:
         eventually(
-            lambda h=host: "log" in lab.run(h, "nft", "list chain ip swarmlet swl_p_tcp_8020"), "held"
+            lambda h=host: "log" in lab.run(h, "nft", "list chain ip swarmlet swl_p_tcp_8020"),
+            "held",
         )
     assert {lab.spaces["free2"].attempt(*way) for way in ways} == {"refused"}
     assert lab.outside.attempt(*ways[1]) == "refused"

@@ -42,7 +42,7 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_p
             assert connection.recv(1) == b"x"
 
     def has_rules_of(host: str, code: Path) -> bool:
-        """Whether all chains and sets have the names of that code, and none of the other is left."""
+        """Whether all chains and sets have the names of that code, and no others are left."""
         tables = playground.run(host, "nft", "list table ip swarmlet; list table bridge swarmlet")
         names = re.findall(r"^\s*(?:chain|set|map) (\S+) {", tables.stdout, re.MULTILINE)
         if code is not TODAY:
