@@ -66,7 +66,10 @@ class DefaultOpenFiles:
 
     async def _find_limit(self, image: str) -> int:
         """The limit for this engine's containers; 0 to leave it to the engine."""
-        named = ((await self._engine.info()).get("Containerd") or {}).get("Address")
+        info = await self._engine.info()
+        if "ContainerdCommit" not in info:  # without containerd, its limit would say nothing
+            return 0
+        named = (info.get("Containerd") or {}).get("Address")
         sockets = [named] if named else [*_CONTAINERD_SOCKETS]
         # A containerd that the engine has started has the engine's limit.
         sockets.append(str(self._engine.socket_path))

@@ -253,6 +253,8 @@ class FakeEngine:
             return self._list(query)
         if path == "/containers/create":
             return self._create(query["name"], body)
+        if path == "/info":
+            return {}
         if path == "/images/create":
             return self._pull(query)
         if path.startswith("/networks"):
