@@ -43,8 +43,11 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_p
 
     def has_rules_of(host: str, code: Path) -> bool:
         """Whether all chains and sets have the names of that code, and no others are left."""
-        tables = playground.run(host, "nft", "list table ip swarmlet; list table bridge swarmlet")
-        names = re.findall(r"^\s*(?:chain|set|map) (\S+) {", tables.stdout, re.MULTILINE)
+        tables = "".join(
+            playground.run(host, "nft", "list", "table", family, "swarmlet").stdout
+            for family in ("ip", "bridge")
+        )
+        names = re.findall(r"^\s*(?:chain|set|map) (\S+) {", tables, re.MULTILINE)
         if code is not TODAY:
             return {name.startswith("swl_") for name in names} == {False}
         rules = playground.run(host, "ip", "rule").stdout
