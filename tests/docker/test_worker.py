@@ -105,6 +105,15 @@ async def output_of(rig: Rig, host: EngineHost, *args: str, **spec: Any) -> str:
     return output(host, assignment.name)
 
 
+async def test_a_task_without_ulimits_gets_a_limit_of_open_files(rig):
+    assignment = task()
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    (limit,) = (await rig.inspect(assignment))["HostConfig"]["Ulimits"]
+    assert limit["Name"] == "nofile"
+    assert limit["Soft"] == limit["Hard"] > 1024
+
+
 async def test_user_hostname_environment_and_ulimits_reach_the_process(rig, engine_host):
     text = await output_of(
         rig,

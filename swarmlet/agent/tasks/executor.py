@@ -25,6 +25,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core import volumes as core_volumes
 from swarmlet.engine.core.convert import Container
 from swarmlet.engine.core.versions import parse_version
+from swarmlet.engine.open_files import DefaultOpenFiles
 from swarmlet.errors import (
     EngineError,
     EngineUnavailable,
@@ -90,6 +91,7 @@ class TaskExecutor:
         self._protected_volumes = protected_volumes
         self._pauser = pauser
         self._logs = logs
+        self._open_files = DefaultOpenFiles(engine)
         # Fewer creates at once than starts, so that the first tasks start while others are created.
         self._creates = trio.CapacityLimiter(max(1, int(calls.total_tokens) // 3))
 
@@ -195,6 +197,7 @@ class TaskExecutor:
                 rotation, incarnation = self._logs.rotation, self._watcher.incarnation
                 if config := await rotation.log_config(task.spec, body["Image"], incarnation):
                     body["HostConfig"]["LogConfig"] = config
+            await self._open_files.add_to(body, self._watcher.incarnation)
             container_id = await self._engine.create(handle.task.name, body)
         task_id = handle.task.task_id
         volumes = frozenset(m.source for m in task.spec.container.mounts if m.type == "volume")
