@@ -46,7 +46,7 @@ from swarmlet.net.kernel.monitor import (
 )
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
-from swarmlet.net.plan.constants import ENGINE_CHAIN, bridge_name
+from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
 from swarmlet.net.plan.planner import MANY_TASKS, ForwardingPlan, build_plan, is_large
@@ -169,7 +169,7 @@ class Forwarder:
 
     @property
     def engine_has_rules(self) -> bool:
-        return self._facts.accept_chain == ENGINE_CHAIN
+        return self._facts.engine_has_rules
 
     @property
     def engine_rules_gone(self) -> bool:
@@ -559,7 +559,7 @@ class Forwarder:
         old = self._plan
         desired = await self._compute(build_plan, tables, self._facts, old)
         observed = await self._kernel.read_state(tables, desired.links.sysctls)
-        self._engine_rules.observe(are_present=observed.facts.accept_chain == ENGINE_CHAIN)
+        self._engine_rules.observe(are_present=observed.facts.engine_has_rules)
         self._note_lost_bridges(desired, observed.bridges)
         self._owners.retain(observed.facts.ports)
         self._set_facts(facts := self._merge_facts(observed.facts))
@@ -627,9 +627,11 @@ class Forwarder:
 
     async def _replace_rules(self, new: ForwardingPlan) -> None:
         totals = self._refusals
-        if self._plan.policies:
+        # After a start, the kernel has the counts of the previous daemon, as in an upgrade.
+        counting = self._plan if self._plan.rules else new
+        if counting.policies:
             with contextlib.suppress(ForwardingFailed):
-                totals = await network_policies.read_totals(self._nft, self._plan, totals)
+                totals = await network_policies.read_totals(self._nft, counting, totals)
         script = await self._compute(replace_script, new.rules)
         if not new.policies and (self._plan.policies or not self._plan.rules):
             await network_policies.unseal(self._commands, self.ports)

@@ -73,6 +73,20 @@ def test_a_reused_address_inherits_no_access_even_if_one_node_has_stale_records(
     assert not is_served(lan.containers["api2"].space, DB, 80)
 
 
+def test_refusals_stay_counted_when_a_new_daemon_replaces_the_rules(lan):
+    """As after an upgrade."""
+    host, tables = lan.hosts[1], with_policy(lan.tables, "api")
+    host.give(tables)
+    assert not is_served(lan.containers["bad2"].space, DB, 80)
+    assert host.order("refusals", "db") == 1
+    host.kill()
+    host.space.run("nft", "add chain ip swarmlet of_an_older_release")
+    host.start()
+    host.give(tables)
+    assert "older_release" not in host.space.run("nft", "list", "chains")
+    assert host.order("refusals", "db") == 1
+
+
 def test_policy_changes_cause_no_drift_and_removing_the_last_policy_removes_its_rules(lan):
     host = lan.hosts[1]
     for rules in ("api", "bad:80,far,outside", "none"):
