@@ -30,7 +30,7 @@ class EngineRules:
         if self.are_gone and not were_gone:
             log.error(
                 "engine-firewall-rules-missing",
-                consequence="the engine cannot create networks or publish ports",
+                consequence="the engine may fail to create networks and to publish ports",
                 advice=ENGINE_RULES_BACK,
             )
 

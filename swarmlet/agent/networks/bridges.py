@@ -22,8 +22,8 @@ log = structlog.get_logger(__name__)
 
 #: The message in ``network doctor`` and in the list of problems.
 RULES_GONE: Final = (
-    "the Docker Engine's firewall rules were removed: the engine cannot create networks or "
-    "publish ports"
+    "the Docker Engine's firewall rules were removed: ports that the engine publishes may not "
+    "answer, and it may fail to create networks"
 )
 
 

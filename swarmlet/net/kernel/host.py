@@ -378,6 +378,7 @@ def _facts(
         underlay=underlay["ifname"] if underlay and '"' not in underlay["ifname"] else "",
         underlay_mtu=min(underlay["mtu"], 9000) if underlay else DEFAULT_MTU,
         accept_chain=chains.accept_chain,
+        engine_chains=chains.calls_engine,
         guarded=chains.guarded,
         ports=_ports(devices),
         gateways=_gateways(devices),

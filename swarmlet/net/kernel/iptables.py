@@ -80,6 +80,8 @@ class IptablesChains(msgspec.Struct, frozen=True):
     accept_chain: str = ""
     guarded: frozenset[str] = frozenset()
     drops_forwarded: bool = False
+    #: Whether FORWARD leads to the engine's chains. ``iptables -F`` leaves those, but empty.
+    calls_engine: bool = False
 
 
 async def read_chains(commands: CommandRunner) -> IptablesChains:
@@ -147,6 +149,7 @@ def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
             if _refuses(chain, rules_by_chain)
         ),
         drops_forwarded=drops,
+        calls_engine=_ENGINE_JUMP in rules_by_chain.get(FORWARD_CHAIN, ()),
     )
 
 

@@ -5,7 +5,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.tunnels import TunnelKeys
-from swarmlet.net.plan.constants import ENGINE_CHAIN, FIRST_RULE
+from swarmlet.net.plan.constants import FIRST_RULE
 
 #: The MTU to assume if the underlay device is unknown.
 DEFAULT_MTU: Final = 1500
@@ -62,6 +62,7 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     logs clients of sleeping services. ``first_rule`` is the priority of our first policy rule.
     ``blocks_transit``: only swarmlet needs IP forwarding, and no other firewall stops the host from
     acting as a router. ``engine_table``: the engine keeps its rules in a table of nftables.
+    ``engine_chains``: it has them in iptables.
     """
 
     has_address: bool = True
@@ -78,8 +79,9 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     first_rule: int = FIRST_RULE
     blocks_transit: bool = False
     engine_table: bool = False
+    engine_chains: bool = False
 
     @property
     def engine_has_rules(self) -> bool:
         """Whether the Docker Engine's own firewall rules are there, in iptables or in nftables."""
-        return self.engine_table or self.accept_chain == ENGINE_CHAIN
+        return self.engine_table or self.engine_chains

@@ -505,7 +505,8 @@ async def test_missing_engine_firewall_rules_are_logged_once_per_disappearance(
         ("DOCKER-USER", False, 0),
         ("", True, 1),
     ):
-        host.kernel.facts = replace(host.kernel.facts, accept_chain=chain)
+        is_called = chain == "DOCKER-USER"
+        host.kernel.facts = replace(host.kernel.facts, accept_chain=chain, engine_chains=is_called)
         await host.repairs()
         assert host.forwarder.engine_rules_gone is gone
         assert capsys.readouterr().out.count("engine-firewall-rules-missing") == logged

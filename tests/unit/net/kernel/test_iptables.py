@@ -37,6 +37,13 @@ def test_our_rule_is_needed_where_packets_would_be_refused(listing, accept, acce
     assert (chains.accept, chains.accept_chain, chains.guarded) == (accept, accept_chain, guarded)
 
 
+def test_chains_of_the_engine_that_a_flush_has_emptied_do_not_count_as_its_rules():
+    flushed = {"FORWARD": ["-P FORWARD DROP"], "DOCKER-USER": ["-N DOCKER-USER"]}
+    whole = flushed | {"FORWARD": ["-P FORWARD DROP", "-A FORWARD -j DOCKER-USER"]}
+    assert evaluate_chains(whole).calls_engine
+    assert not evaluate_chains(flushed).calls_engine
+
+
 INNER = "-A FORWARD -m connmark --mark 0x10000000/0x31000000 -j ACCEPT"
 OUTER = f"-A FORWARD {OURS}"
 JUMP = "-A FORWARD -j DOCKER-USER"
