@@ -5,6 +5,7 @@ right for the proxy, the DNS server and the like, and wrong for programs that wo
 Each step is left out where the machine does not permit it, as in a container.
 """
 
+import re
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,9 @@ _BULK_WORK: Final = "system.slice/swarmlet-bulk-work"
 #: The program does these steps itself, or it could start children before they are done.
 _GO_FIRST: Final = "echo 1000 >/proc/self/oom_score_adj"
 _LEAVE_CGROUP: Final = "/bin/mkdir -p {0}; echo $$ >{0}/cgroup.procs"
+
+#: Memory is short if some process has waited for it during this share of the last ten seconds.
+_SHORT_FROM_PERCENT: Final = 10.0
 
 
 def unprotected(*command: str | Path) -> list[str | Path]:
@@ -52,6 +56,16 @@ def _share_score(score: Path) -> None:
     with suppress(OSError):  # the process has ended
         if int(score.read_text()) == 0:  # any other score was chosen, as that of a leftover rsync
             score.write_text((PROC / "self/oom_score_adj").read_text())
+
+
+def is_memory_short() -> bool:
+    """Whether processes have lately had to wait for memory; False if the kernel does not say."""
+    try:
+        report = (PROC / "pressure/memory").read_text()
+    except OSError:
+        return False
+    percent = re.match(r"some avg10=([\d.]+)", report)
+    return percent is not None and float(percent[1]) >= _SHORT_FROM_PERCENT
 
 
 def _own_cgroups() -> list[str]:

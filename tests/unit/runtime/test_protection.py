@@ -81,3 +81,15 @@ def test_the_daemon_of_a_playground_leaves_the_processes_of_the_machines_daemon_
     score = write(root / "proc/42/oom_score_adj", "0\n")
     protection.protect_survivors()
     assert score.read_text() == "0\n"
+
+
+@pytest.mark.parametrize(("percent", "is_short"), [("0.35", False), ("61.20", True)])
+def test_memory_is_short_while_processes_wait_for_it(root, percent, is_short):
+    report = f"some avg10={percent} avg60=30.00 avg300=0.00 total=1\nfull avg10=0.00\n"
+    write(root / "proc/pressure/memory", report)
+    assert protection.is_memory_short() is is_short
+
+
+@pytest.mark.usefixtures("root")
+def test_memory_is_not_called_short_on_a_kernel_without_pressure_figures():
+    assert not protection.is_memory_short()

@@ -28,11 +28,17 @@ from swarmlet.errors import DiskFailed, FailedPrecondition, Unavailable
 from swarmlet.features.https.proxy.core.config import CONFIG_FILE, JAIL, ProxyHost
 from swarmlet.model.https.routes import PROXY_PORTS
 from swarmlet.net.detached.files import short_socket_path
-from swarmlet.runtime import durable, fallback, packages
+from swarmlet.runtime import durable, fallback, packages, protection
 
 #: Timeouts in seconds for an answer to commands, and for loading a configuration.
 ANSWER_TIMEOUT: Final = 10.0
 LOAD_TIMEOUT: Final = 60.0
+
+#: The timeout for an answer while the machine is short of memory.
+LONGEST_WAIT: Final = 600.0
+
+#: The steps in which ANSWER_TIMEOUT is counted.
+_STEPS: Final = 10
 
 #: The most client connections. Each takes two file descriptors, and buffers while data moves.
 MAX_CONNECTIONS: Final = 30_000
@@ -217,10 +223,10 @@ class HaProxy:
 
     async def _exchange(self, control: str, line: str) -> str:
         try:
-            with trio.fail_after(ANSWER_TIMEOUT), self._control_path(control) as path:
+            with trio.fail_after(LONGEST_WAIT), self._control_path(control) as path:
                 async with await trio.open_unix_socket(path) as stream:
                     await stream.send_all(f"{line}\n".encode())
-                    return b"".join([data async for data in stream]).decode(errors="replace")
+                    return (await _read_answer(stream)).decode(errors="replace")
         except (OSError, trio.BrokenResourceError, trio.TooSlowError) as exc:
             raise ProxyFailed(f"HAProxy does not answer: {str(exc) or 'timeout'}") from exc
 
@@ -249,6 +255,24 @@ class HaProxy:
                 os.kill(pid, signal.SIGKILL)
             with trio.move_on_after(ANSWER_TIMEOUT):
                 await wait_ended(pid)
+
+
+async def _read_answer(stream: trio.SocketStream) -> bytes:
+    """Read to the end. Raises TooSlowError after a silence that only HAProxy can be blamed for.
+
+    A proxy that seems to hang is killed, with all its connections. So a stall of the daemon counts
+    as one step, and time in which the machine is short of memory does not count.
+    """
+    answer, silent_steps = bytearray(), 0
+    while silent_steps < _STEPS:
+        with trio.move_on_after(ANSWER_TIMEOUT / _STEPS) as step:
+            async for data in stream:
+                answer += data
+        if not step.cancelled_caught:
+            return bytes(answer)
+        if not protection.is_memory_short():
+            silent_steps += 1
+    raise trio.TooSlowError
 
 
 async def wait_ended(pid: int) -> None:

@@ -1,5 +1,6 @@
 """Changes of routes, tasks and processes under a real HAProxy lose no request."""
 
+import itertools
 import os
 import signal
 import socket
@@ -10,7 +11,7 @@ import trio
 from swarmlet.errors import DiskFailed, Unavailable
 from swarmlet.features.https.proxy import controller, haproxy
 from swarmlet.model.forwarding import Reachability
-from swarmlet.runtime import setbacks
+from swarmlet.runtime import protection, setbacks
 
 from tests.small_disk import FAULTS, small_disk
 from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
@@ -174,12 +175,30 @@ async def test_proxy_that_dies_or_hangs_is_replaced(rig, monkeypatch, number):
     await rig.add_service("web", rig.route("shop.test"))
     await rig.settle()
     monkeypatch.setattr(haproxy, "ANSWER_TIMEOUT", 1.0)
+    monkeypatch.setattr(protection, "is_memory_short", lambda: False)
     before = pid(rig)
     os.kill(before, number)
     rig.set_task("web.1", weight=2)
     await eventually(lambda: pid(rig) not in (None, before))
     await rig.settle()
     assert await rig.served_by("shop.test") == "web.1"
+
+
+async def test_proxy_that_is_silent_while_memory_is_short_is_not_replaced(rig, monkeypatch):
+    await rig.add_service("web", rig.route("shop.test"))
+    await rig.settle()
+    before, looks = pid(rig), itertools.count()
+
+    def is_memory_short() -> bool:
+        if next(looks) == 30:  # three times the timeout
+            os.kill(before, signal.SIGCONT)
+        return True
+
+    monkeypatch.setattr(haproxy, "ANSWER_TIMEOUT", 0.2)
+    monkeypatch.setattr(protection, "is_memory_short", is_memory_short)
+    os.kill(before, signal.SIGSTOP)
+    assert await rig.controller.haproxy.is_unchanged()
+    assert pid(rig) == before
 
 
 async def test_proxy_that_keeps_dying_is_reported_although_it_runs_again(rig, monkeypatch):
