@@ -68,6 +68,7 @@ MEANINGS: Final = {
     "containers-not-detached": "Plain containers could not be disconnected when this node left.",
     "decision-not-committed": "A decision of the leader could not be committed, and is made again.",
     "decision-refused": "A decision of the leader was out of date, and is made again.",
+    "default-limits-not-read": "A task got the engine's own limit of open files.",
     "deleted-logs-not-recorded": "The list of deleted logs could not be written to disk.",
     "demotion-reverted": "A demotion could not be completed, so the node stays a manager.",
     "disk-hangs": "A write of the Raft log does not finish; a leader hands over to another manager.",

@@ -65,6 +65,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "containers-left-behind": Unlisted.LEFT,
     "containers-not-detached": Unlisted.LEFT,
     "decision-not-committed": Unlisted.MENDED,
+    "default-limits-not-read": Unlisted.ONE_LOSS,
     "demotion-reverted": Unlisted.REFUSED,
     "disk-hangs": Kind.MANAGER_UNREACHABLE,
     "dns-query-failed": Unlisted.ANSWERED,
