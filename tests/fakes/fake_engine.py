@@ -238,7 +238,7 @@ class FakeEngine:
 
     # --- what an engine does --------------------------------------------------------------------
 
-    def _handle(  # noqa: C901, PLR0911 - a table of routes
+    def _handle(  # noqa: C901, PLR0911, PLR0912 - a table of routes
         self, method: str, path: str, query: Json, body: Json
     ) -> Any:
         if path == "/_ping":
