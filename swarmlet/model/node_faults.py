@@ -18,6 +18,7 @@ class Fault(enum.StrEnum):
     REPAIR_FAILS = "repair-fails"
     NETWORK_INCOMPLETE = "network-incomplete"
     ENGINE_RULES_GONE = "engine-rules-gone"
+    CLOSED_BY_ENGINE = "closed-by-engine"
     DNS_SERVER = "dns-server"
     IPV6_RELAY = "ipv6-relay"
     TUNNEL_KEY = "tunnel-key"
@@ -56,6 +57,7 @@ _OF_NETWORK: Final = {
         "the engine of node {} has lost its firewall rules",
         f"on {{}}: {ENGINE_RULES_BACK}",
     ),
+    Fault.CLOSED_BY_ENGINE: ("the engine of node {} has closed a network", _NETWORK_DOCTOR),
     Fault.DNS_SERVER: ("tasks on node {} cannot resolve names", f"{_NETWORK_DOCTOR} --fix"),
     Fault.IPV6_RELAY: ("node {} does not serve all IPv6 clients", f"{_NETWORK_DOCTOR} --fix"),
 }

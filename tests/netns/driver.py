@@ -91,6 +91,8 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
             return (await check_networking(forwarder, forwarder.plan.tables, resolver="")).problems
         case {"firewalls": _}:
             return await forwarder.firewall_blocks()
+        case {"closed": _}:
+            return await forwarder.closed_by_engine()
         case {"refusals": service_id}:
             return sum(refusal.count for refusal in await forwarder.refusals(service_id))
         case {"repair": _}:

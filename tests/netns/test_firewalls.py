@@ -229,6 +229,7 @@ def test_tasks_reach_the_outside_past_a_drop_policy_if_the_engine_has_its_rules_
     eventually(lambda: passes(lan, "web1", CLIENT))
     assert all_passes(lan)
     assert refused(host) == set()
+    assert not host.order("closed")
     host.space.run("nft", "delete table ip docker-bridges")
     eventually(lambda: not passes(lan, "web1", CLIENT))
 
@@ -238,6 +239,7 @@ def test_a_bridge_that_the_engines_table_closes_is_reported(lan):
     host.space.run("nft", "-f", "-", stdin=ENGINE_TABLE % "drop")
     assert not passes(lan, "web2", "10.10.9.11")
     assert refused(host) == {("filter-FORWARD", "tasks")}
+    eventually(lambda: "docker-bridges, chain filter-FORWARD" in host.order("closed"))
 
 
 def test_probes_blocked_by_the_nodes_own_firewall_give_no_result(lan):

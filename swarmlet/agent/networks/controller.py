@@ -299,6 +299,7 @@ class NetworkManager:
         faults = {
             **self._forwarder.faults(),
             Fault.ENGINE_RULES_GONE: self._bridges.firewall_problem(),
+            Fault.CLOSED_BY_ENGINE: await self._forwarder.closed_by_engine(),
             Fault.TUNNEL_KEY: self.key_problem(),
             Fault.OLD_NETWORKS: self._pruning.lasting,
         }

@@ -320,6 +320,9 @@ class Kernel:
     def faults(self) -> dict:
         return {}
 
+    async def closed_by_engine(self) -> str:
+        return ""
+
     async def problem(self) -> str:
         return ""
 
