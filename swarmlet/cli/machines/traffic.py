@@ -18,7 +18,7 @@ from swarmlet.cli.diagnostics import CHECK_PATH, ChecksFailed
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines.core import traffic
 from swarmlet.cli.machines.core.plan import ClusterNode
-from swarmlet.cli.machines.core.traffic import Route
+from swarmlet.cli.machines.core.traffic import ClientPath
 from swarmlet.cli.machines.machine import Machine, try_each
 from swarmlet.client.api import Json, encode_filters
 from swarmlet.display.cells import ENDED
@@ -56,23 +56,23 @@ class TrafficCheck:
         """Return whether the whole check could be made. Raises ChecksFailed if packets are lost."""
         with self._app.note_if_slow(" · connecting to published ports, as clients do …"):
             results = self._visit(self._start_tasks())
-            failures = {route: reason for route, reason in results.items() if reason}
+            failures = {path: reason for path, reason in results.items() if reason}
             # These pings also reach the nodes that this command has not logged in to.
             problems = self._find_problems(0.0 if failures else _ANSWER_WITHIN)
             self._clean_up()
         for gap in self._gaps:
             self._app.warn(f"the traffic was not checked in full: {gap}")
         if failures:
-            routes = traffic.describe_failures(failures)
-            raise _explain(f"clients of a published port get no answer {routes}", problems)
+            paths = traffic.describe_failures(failures)
+            raise _explain(f"clients of a published port get no answer {paths}", problems)
         if lost := _lost_pings(problems):
             raise _explain("packets do not pass between all nodes", lost)
         # Without a problem of its node, the cause may be our unusual task.
         if causes := [problem for problem in problems if problem.where in self._without_task]:
             raise _explain("a task with a published port does not start", causes)
         if results:
-            entries = count_of(len({route.entry for route in results}), "node")
-            targets = count_of(len({route.target for route in results}), "node")
+            entries = count_of(len({path.entry for path in results}), "node")
+            targets = count_of(len({path.target for path in results}), "node")
             self._app.note(f" ✓ clients reached tasks on {targets} through the ports of {entries}")
         return not self._gaps
 
@@ -112,8 +112,8 @@ class TrafficCheck:
         """Return the nodes whose tasks have started."""
         waiting = dict.fromkeys(node_ids, "")
         running: list[str] = []
-        path = f"/tasks?{urlencode(encode_filters(label=[traffic.LABEL]))}"
-        for answer in poll(self._app, partial(manager.call_api, "GET", path), _START_WITHIN):
+        url = f"/tasks?{urlencode(encode_filters(label=[traffic.LABEL]))}"
+        for answer in poll(self._app, partial(manager.call_api, "GET", url), _START_WITHIN):
             for task in decode(answer, list[ApiTask]):
                 # A task of an earlier run may still be stopping.
                 if task.node_id not in waiting or task.desired_state == "remove":
@@ -137,20 +137,20 @@ class TrafficCheck:
         self._gaps.append(f"a test task did not start on {hostname}: {reason}")
         manager.call_api("DELETE", f"/services/{traffic.service_name(node_id)}")
 
-    def _visit(self, ports: Mapping[str, int]) -> dict[Route, str]:
-        """Try the routes to the tasks that have these ports; returns why each failed, or ""."""
-        routes = traffic.choose_routes([self._nodes[ident] for ident in self._machines], ports)
-        results: dict[Route, str] = {}
+    def _visit(self, ports: Mapping[str, int]) -> dict[ClientPath, str]:
+        """Try the paths to the tasks that have these ports; returns why each failed, or ""."""
+        paths = traffic.choose_paths([self._nodes[ident] for ident in self._machines], ports)
+        results: dict[ClientPath, str] = {}
 
         def visit(machine: Machine) -> None:
-            own = [route for route in routes if route.entry.id == machine.node.node_id]
-            tasks = [(ports[route.target.id], route.target.id) for route in own]
+            own = [path for path in paths if path.entry.id == machine.node.node_id]
+            tasks = [(ports[path.target.id], path.target.id) for path in own]
             if tasks:
                 reasons = machine.request("visit", tasks=tasks, within=_ANSWER_WITHIN)
                 results.update(zip(own, reasons, strict=True))
 
         self._try_on(self._machines.values(), visit)
-        return {route: results[route] for route in routes if route in results}
+        return {path: results[path] for path in paths if path in results}
 
     def _find_problems(self, within: float) -> list[CheckResult]:
         """Run ``network doctor`` on the machines, again while pings are lost and time remains."""

@@ -21,21 +21,21 @@ _PORTS: Final = range(61_001, 65_536)
 _TASKS_FOR_EACH_ENTRY: Final = 8
 
 
-class Route(NamedTuple):
+class ClientPath(NamedTuple):
     """The way of a client: it connects to the node ``entry``, and the task runs on ``target``."""
 
     entry: ClusterNode
     target: ClusterNode
 
 
-def choose_routes(nodes: Sequence[ClusterNode], with_task: Collection[str]) -> list[Route]:
-    """Return the routes from each node to its own task, and to those of the nodes after it."""
-    routes: list[Route] = []
+def choose_paths(nodes: Sequence[ClusterNode], with_task: Collection[str]) -> list[ClientPath]:
+    """Return the paths from each node to its own task, and to those of the nodes after it."""
+    paths: list[ClientPath] = []
     for index, entry in enumerate(nodes):
         ring = [*nodes[index:], *nodes[:index]]
         targets = [node for node in ring if node.id in with_task and _has_path(entry, node)]
-        routes += [Route(entry, target) for target in targets[:_TASKS_FOR_EACH_ENTRY]]
-    return routes
+        paths += [ClientPath(entry, target) for target in targets[:_TASKS_FOR_EACH_ENTRY]]
+    return paths
 
 
 def _has_path(first: ClusterNode, second: ClusterNode) -> bool:
@@ -66,11 +66,11 @@ def service_spec(node_id: str, container: Mapping[str, Any], port: int) -> dict[
     }
 
 
-def describe_failures(failures: Mapping[Route, str]) -> str:
-    """Say which routes have failed, and how: ``through a to a task on b (timed out)``."""
+def describe_failures(failures: Mapping[ClientPath, str]) -> str:
+    """Say which paths have failed, and how: ``through a to a task on b (timed out)``."""
     targets: dict[tuple[str, str], list[str]] = {}
-    for route, reason in failures.items():
-        targets.setdefault((route.entry.hostname, reason), []).append(route.target.hostname)
+    for path, reason in failures.items():
+        targets.setdefault((path.entry.hostname, reason), []).append(path.target.hostname)
     return "; ".join(
         f"through {entry} to a task on {', '.join(names)} ({reason})"
         for (entry, reason), names in targets.items()

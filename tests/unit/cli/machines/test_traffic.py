@@ -19,7 +19,7 @@ from tests.unit.cli.test_diagnostics import peer, report
 
 
 def _routes(nodes, with_task):
-    return {route.entry.id + route.target.id for route in traffic.choose_routes(nodes, with_task)}
+    return {path.entry.id + path.target.id for path in traffic.choose_paths(nodes, with_task)}
 
 
 def test_two_workers_behind_nat_are_not_expected_to_reach_each_other():
@@ -29,10 +29,10 @@ def test_two_workers_behind_nat_are_not_expected_to_reach_each_other():
 
 def test_each_node_of_a_large_cluster_is_an_entry_and_a_target_of_a_few_others():
     nodes = [ClusterNode(str(number), "") for number in range(100)]
-    routes = traffic.choose_routes(nodes, {node.id for node in nodes})
-    across = [route for route in routes if route.entry != route.target]
-    assert {route.entry for route in across} == {route.target for route in across} == set(nodes)
-    assert len(routes) == 800
+    paths = traffic.choose_paths(nodes, {node.id for node in nodes})
+    across = [path for path in paths if path.entry != path.target]
+    assert {path.entry for path in across} == {path.target for path in across} == set(nodes)
+    assert len(paths) == 800
 
 
 @pytest.mark.parametrize(("answer", "failure"), [(b"b", ""), (b"c", "wrong answer")])
