@@ -43,13 +43,13 @@ def waits_for_reboot(view: StoreView, service: Service, task: Task) -> bool:
     """Whether a task's node reboots, and a successor elsewhere would find an empty volume.
 
     Bind mounts do not count, since they may be on storage that the nodes share. Managed volumes
-    have rules of their own.
+    have rules of their own, and so have jobs.
     """
     node = view.node(task.node_id)
     if node is None or node.status.shutdown is not HostShutdown.REBOOT:
         return False
     spec = group_spec(view, service)
-    if spec.is_global or is_managed(spec) or is_opted_out(spec.labels):
+    if spec.is_job or spec.is_global or is_managed(spec) or is_opted_out(spec.labels):
         return False
     mounts = spec.task_template.container.mounts
     return any(is_local_volume(mount) and not mount.read_only for mount in mounts)

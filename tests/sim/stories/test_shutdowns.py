@@ -139,6 +139,18 @@ async def test_a_task_with_a_volume_starts_elsewhere_if_its_node_does_not_boot(w
 
 
 @story(workers=1)
+async def test_a_job_with_a_volume_is_not_said_to_wait_for_the_reboot(world, n2):
+    on_worker = {"Placement": {"Constraints": ["node.role==worker"]}}
+    spec = service_spec("report", "serves:1", container=VOLUME, template=on_worker)
+    await world.request("POST", "/services/create", spec | {"Mode": {"ReplicatedJob": {}}})
+    await world.until(lambda: any(task.serves for task in world.view.tasks()))
+    await n2.shut_down()
+    assert "reboot" not in dict(service_notes(world.view, world.view.service_by_name("report")))
+    await world.request("DELETE", "/services/report")
+    n2.power_on()
+
+
+@story(workers=1)
 async def test_no_task_waits_for_a_node_that_is_switched_off(world, n1, n2):
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     await n2.shut_down(HostShutdown.POWER_OFF)
