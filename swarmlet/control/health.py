@@ -248,9 +248,7 @@ def _state(
 def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
     down, unreachable = view.down_nodes(), list[Task]()
     for batch in task_batches(view.tasks_of_service(service.id) if down else ()):
-        unreachable += [
-            t for t in batch if t.node_id in down and t.status.state is TaskState.RUNNING
-        ]
+        unreachable += [t for t in batch if t.node_id in down and lost_nodes.is_unheard(view, t)]
         yield None
     return unreachable
 

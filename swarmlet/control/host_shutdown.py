@@ -71,15 +71,22 @@ def is_any_manager_rebooting(view: StoreView) -> bool:
     )
 
 
+def waiting_reason(view: StoreView, service: Service, task: Task) -> str:
+    """Why a task gets no successor while its node reboots, with the way out; else empty."""
+    node = view.node(task.node_id)
+    has_successor = sum(other.is_active for other in view.tasks_in_slot(task.slot_key)) > 1
+    is_waiting = task.is_active and not has_successor and waits_for_reboot(view, service, task)
+    if node is None or not is_waiting:
+        return ""
+    return (
+        f"{slot_name(task)} has a volume on {node.display_name}, and waits up to "
+        f"{format_duration(REBOOT_WAIT)} for that node to reboot; to start it "
+        f"elsewhere now, without its data: swarmlet node drain {node.display_name}"
+    )
+
+
 def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about tasks that wait for their node to reboot."""
     for node in filter(lambda node: node.is_shutting_down, view.nodes()):
         tasks = (task for task in view.tasks_on_node(node.id) if task.service_id == service.id)
-        for task in tasks:
-            has_successor = sum(t.is_active for t in view.tasks_in_slot(task.slot_key)) > 1
-            if task.is_active and not has_successor and waits_for_reboot(view, service, task):
-                yield (
-                    f"{slot_name(task)} has a volume on {node.display_name}, and waits up to "
-                    f"{format_duration(REBOOT_WAIT)} for that node to reboot; to start it "
-                    f"elsewhere now, without its data: swarmlet node drain {node.display_name}"
-                )
+        yield from filter(None, (waiting_reason(view, service, task) for task in tasks))

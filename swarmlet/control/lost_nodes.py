@@ -34,8 +34,9 @@ SETTLED_AFTER: Final = Nanos(5 * 60 * SECOND)
 #: that runs twice (a migration, a payment run) does more harm than a late one.
 JOB_GRACE: Final = Nanos(15 * SECOND)
 
-#: The error that is shown for a task on a down node.
+#: The errors that are shown for a task on a down node, and for one that its node has stopped.
 MAY_RUN: Final = "its node is down; the task may still run there"
+STOPPED_WITH_HOST: Final = "it was stopped for its node's shutdown"
 
 
 def is_down(node: Node | None) -> bool:
@@ -57,6 +58,14 @@ def may_resume(node: Node | None, task: Task) -> bool:
         and task.desired is TaskState.RUNNING
         and task.status.state >= TaskState.STARTING
     )
+
+
+def is_unheard(view: StoreView, task: Task) -> bool:
+    """Whether a task ran when its node went down, and may still run there."""
+    node = view.node(task.node_id)
+    if node is None or is_stopped_with_host(node, task):
+        return False
+    return is_down(node) and task.status.state is TaskState.RUNNING
 
 
 def is_withdrawn(view: StoreView, task: Task) -> bool:
@@ -156,9 +165,11 @@ def displayed_task(view: StoreView, task: Task) -> Task:
     So clients send it no traffic, and count only its successor. The same holds for a task that
     takes no more clients because its host shuts down.
     """
+    node = view.node(task.node_id)
+    if node is not None and may_resume(node, task):
+        reason = STOPPED_WITH_HOST if is_stopped_with_host(node, task) else MAY_RUN
+        status = replace(task.status, err=task.status.err or reason)
+        return replace(task, desired=TaskState.SHUTDOWN, status=status)
     if is_withdrawn(view, task):
         return replace(task, desired=TaskState.SHUTDOWN)
-    if not may_resume(view.node(task.node_id), task):
-        return displayed_main(view, task) if task.group else task
-    status = replace(task.status, err=task.status.err or MAY_RUN)
-    return replace(task, desired=TaskState.SHUTDOWN, status=status)
+    return displayed_main(view, task) if task.group else task

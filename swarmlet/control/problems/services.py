@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import planned_work, updater
+from swarmlet.control import host_shutdown, planned_work, updater
 from swarmlet.control.budgets import BROKEN_AFTER, Gate, budget_of
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import (
@@ -130,7 +130,8 @@ def _missing_tasks(
     if task is None and not open_problem(view, kind.id_for(name)):
         return None
     reason = fault or health.main_reason
-    details = [_cause(reason, task)]
+    wait = host_shutdown.waiting_reason(view, service, task) if task else ""
+    details = [wait or _cause(reason, task)]
     if reason and reason.cause is SlotProblemCause.NO_PLACE:
         details += yield from unmet_requirements(view, reason.task)
     groups = volumes.groups_of(view, task) if task else ()

@@ -131,6 +131,20 @@ async def test_a_task_with_a_volume_waits_for_its_node_to_reboot(world, n2):
 
 
 @story(workers=1)
+async def test_a_task_that_waits_for_a_reboot_is_reported_as_stopped_and_with_its_cause(world, n2):
+    await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
+    await n2.shut_down()
+    await trio.sleep(60)
+    worst, *_ = await world.request("GET", "/swarmlet/problems")
+    assert "waits up to 10m for that node to reboot" in worst["Reason"]
+    (task,) = await world.request("GET", "/tasks")
+    assert task["Status"]["Err"] == "it was stopped for its node's shutdown"
+    service = await world.request("GET", "/services/store?health=why")
+    assert service["Health"]["UnheardNodes"] == {}
+    n2.power_on()
+
+
+@story(workers=1)
 async def test_a_task_with_a_volume_starts_elsewhere_if_its_node_does_not_boot(world, n1, n2):
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     await n2.shut_down()
