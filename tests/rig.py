@@ -74,6 +74,9 @@ class NoPlaces:
     def set_out_of_service(self, task_ids: frozenset[str]) -> None:
         self.out_of_service = task_ids
 
+    def keep_for_boot(self) -> None:
+        pass
+
     def set_halted(self, task_ids: frozenset[str]) -> None:
         self.halted = task_ids
         self.ever_halted |= task_ids

@@ -29,7 +29,13 @@ from swarmlet.errors import (
     SwarmletError,
 )
 from swarmlet.model.diagnostics import NodeCheck
-from swarmlet.model.forwarding import Attachment, ForwardingTables, NetworkRecord, RefusalCount
+from swarmlet.model.forwarding import (
+    Attachment,
+    ForwardingTables,
+    NetworkRecord,
+    RefusalCount,
+    TaskRecord,
+)
 from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.net.forwarder import Forwarder
@@ -178,6 +184,7 @@ class NetworkManager:
         self._records = ForwardingReceiver(self._file.load())
         self._halted: frozenset[str] = frozenset()
         self._out_of_service: frozenset[str] = frozenset()
+        self._before_shutdown: dict[str, TaskRecord] = {}
         self._silent: frozenset[int] = frozenset()
         #: Returns why the tunnel key cannot be rotated, or "".
         self.key_problem: Callable[[], str] = str
@@ -405,6 +412,14 @@ class NetworkManager:
             self._out_of_service = task_ids
             self._forward()
 
+    def keep_for_boot(self) -> None:
+        """From now on, save the local tasks' records as they are, because the host shuts down.
+
+        Saved as withdrawn, the tasks would get no clients after the boot until a leader answers.
+        """
+        tables = self.tables
+        self._before_shutdown = {t.id: t for t in tables.tasks.values() if t.node == tables.me}
+
     def set_nameservers(self, nameservers: Mapping[str, tuple[str, ...]]) -> None:
         """Set the upstream nameservers of tasks and containers, by ID. Ignores unknown IDs."""
         self._dns.set_nameservers(nameservers)
@@ -479,7 +494,7 @@ class NetworkManager:
         while True:
             version, before, tables = self._version, tables, self.tables
             try:
-                await self._file.save(tables)
+                await self._file.save(self._for_boot(tables))
                 self._save_error = ""
             except DiskFailed as exc:
                 if has_new_policy(before, tables):
@@ -493,6 +508,10 @@ class NetworkManager:
             with trio.move_on_after(TRY_AGAIN if self._save_error else math.inf):
                 while version == self._version:
                     await self._updated.wait()
+
+    def _for_boot(self, tables: ForwardingTables) -> ForwardingTables:
+        kept = {i: task for i, task in self._before_shutdown.items() if i in tables.tasks}
+        return replace(tables, tasks={**tables.tasks, **kept}) if kept else tables
 
     async def _keep_pruned(self) -> None:
         retry, seen_version, pending, last_error = Backoff(rng=self._rng), 0, False, ""

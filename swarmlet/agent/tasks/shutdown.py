@@ -75,6 +75,7 @@ class TaskShutdown:
 
     async def run(self) -> None:
         """Return when all tasks have ended, or have had all their time."""
+        self._networks.keep_for_boot()
         for handle in self._handles:
             handle.observe(shutdown=ShutdownPhase.QUEUED, interrupted=_is_underway(handle))
         # On disk before any signal: after the boot, an exit code cannot tell why a task ended.

@@ -188,6 +188,18 @@ async def test_a_database_stays_with_its_volume_if_the_manager_reboots_first(wor
     assert containers(n2) == before
 
 
+@story(workers=1, uses="automation")
+async def test_a_node_that_boots_before_the_manager_serves_with_its_own_tasks(world, n1, n2):
+    on_worker = {"Placement": {"Constraints": ["node.role==worker"]}}
+    await world.create(service_spec("web", "serves:1", template=on_worker, EndpointSpec=PUBLISHED))
+    n2.engine.shutdown_seconds = (3, 3)  # long enough to save the withdrawal
+    await n2.shut_down()
+    await n1.shut_down()
+    n2.power_on()
+    await world.until(lambda: traffic.connect(world, 8000), within=60)
+    n1.power_on()
+
+
 @story(managers=3, workers=1)
 async def test_all_that_ran_runs_again_after_all_machines_have_rebooted_together(world):
     for condition in ("any", "on-failure", "none"):
