@@ -85,8 +85,13 @@ def waiting_reason(view: StoreView, service: Service, task: Task) -> str:
     )
 
 
-def notes(view: StoreView, service: Service) -> Iterator[str]:
-    """The lines of ``service why`` about tasks that wait for their node to reboot."""
+def waiting_tasks(view: StoreView, service: Service) -> Iterator[Task]:
+    """A service's tasks that get no successor while their node reboots."""
     for node in filter(lambda node: node.is_shutting_down, view.nodes()):
         tasks = (task for task in view.tasks_on_node(node.id) if task.service_id == service.id)
-        yield from filter(None, (waiting_reason(view, service, task) for task in tasks))
+        yield from (task for task in tasks if waiting_reason(view, service, task))
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The lines of ``service why`` about tasks that wait for their node to reboot."""
+    return (waiting_reason(view, service, task) for task in waiting_tasks(view, service))

@@ -127,6 +127,7 @@ def _missing_tasks(
         return None
     fault = max(faults, key=lambda reason: reason.task.status.state.ended, default=None)
     task = fault.task if fault else _slow_task(view, service, now, is_down=is_down)
+    task = task or _task_awaiting_reboot(view, service, now)
     if task is None and not open_problem(view, kind.id_for(name)):
         return None
     reason = fault or health.main_reason
@@ -136,7 +137,7 @@ def _missing_tasks(
         details += yield from unmet_requirements(view, reason.task)
     groups = volumes.groups_of(view, task) if task else ()
     details += filter(None, (takeover_note(view, group) for group in groups))
-    since = task.ended_at or task.unready_since or task.created_at if task else Instant(0)
+    since = _missed_since(view, task) if task else Instant(0)
     since = _unserved_since(view, service, task.slot_key, since) if task and is_down else since
     problem = service_problem(kind, service, "; ".join(details), since)
     if is_short:
@@ -222,6 +223,21 @@ def _slow_task(view: StoreView, service: Service, now: Instant, *, is_down: bool
             if is_late and task.is_active and not task.serves and not _awaits_volume(view, task):
                 return task
     return None
+
+
+def _task_awaiting_reboot(view: StoreView, service: Service, now: Instant) -> Task | None:
+    """A task that waits for its node. If no leader saw it stop, its slot still looks steady."""
+    tasks = host_shutdown.waiting_tasks(view, service)
+    away = (task for task in tasks if task.node_id in view.down_nodes())
+    return next((t for t in away if abs(now - _missed_since(view, t)) >= BROKEN_AFTER), None)
+
+
+def _missed_since(view: StoreView, task: Task) -> Instant:
+    """Since when a task that does not serve is missed."""
+    node = view.node(task.node_id)
+    if node is not None and task.serves and task.node_id in view.down_nodes():
+        return node.status.since
+    return task.ended_at or task.unready_since or task.created_at
 
 
 def _unserved_since(view: StoreView, service: Service, key: SlotKey, latest: Instant) -> Instant:

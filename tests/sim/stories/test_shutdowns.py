@@ -182,6 +182,10 @@ async def test_a_database_stays_with_its_volume_if_the_manager_reboots_first(wor
     await trio.sleep(60)
     assert world.view.node(n2.last_node_id).status.state is NodeState.DOWN
     assert not world.running("store")
+    await trio.sleep(30)
+    worst, *_, down = await world.request("GET", "/swarmlet/problems")
+    assert worst["Title"] == "store is down: 0 of 1 tasks serve"
+    assert (worst["Since"], worst["CausedBy"]) == (down["Since"], [down["ID"]])
     n2.power_on()
     await world.until(lambda: world.running("store"))
     await trio.sleep(20)
