@@ -73,6 +73,11 @@ def test_a_unit_that_does_not_reach_the_disk_leaves_the_earlier_one(cli, machine
     assert machine.places.unit.read_text() == "earlier"
 
 
+def test_the_service_starts_after_the_network_mounts_that_tasks_may_use(cli, machine):
+    assert cli("install").status == 0
+    assert "After=remote-fs.target" in machine.places.unit.read_text().splitlines()
+
+
 def test_an_upgrade_restarts_no_daemon(cli, machine):
     """Upgrading all machines at once would otherwise lose the quorum."""
     cli("install")
