@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from importlib import resources
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -20,6 +21,7 @@ from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable
+from swarmlet.engine.core.dialect import PODMAN_UNIT
 from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit
 from swarmlet.runtime import durable, systemd
 
@@ -41,6 +43,14 @@ _LEFT_BY_SSH: Final = (
 
 #: Where packages, systemd and the daemon keep their files.
 _SYSTEM_FOLDERS: Final = ("/etc", "/usr", "/usr/local", "/var/lib")
+
+#: Podman's containers are units in a slice that systemd would stop first at a shutdown: before the
+#: daemon has taken them out of the load balancers, or has recorded that they are to run again.
+_PODMAN_ORDER: Final = f"""\
+# Written by `swarmlet install`. At a shutdown, swarmletd stops its tasks first.
+[Unit]
+Before={systemd.FILE.name}
+"""
 
 #: This directory exists only while systemd runs, so not while a disk image is prepared.
 _BOOTED: Final = Path("/run/systemd/system")
@@ -69,10 +79,21 @@ class InstallPaths(NamedTuple):
         """The file that exists while the node is in a cluster."""
         return self.state / "node.json"
 
+    @property
+    def podman_order(self) -> Path:
+        """The drop-in for the units of all Podman containers."""
+        return self.unit.parent / "libpod-.scope.d" / "swarmlet.conf"
+
     def existing(self) -> Iterator[Path]:
         """Yield the installed paths that exist, except ``config``."""
         links = (link for link in self.links if is_swarmlet_link(link))
-        files = (self.unit, self.manual, *self.completions.values(), self.settings)
+        files = (
+            self.unit,
+            self.podman_order,
+            self.manual,
+            *self.completions.values(),
+            self.settings,
+        )
         yield from links
         yield from (
             path for path in (*files, self.state, self.socket, *self.remote) if path.exists()
@@ -264,10 +285,14 @@ class Installer:
             self._app.note(f"Docker is not installed: set engine_socket to {socket} in {config}")
         command = shlex.quote(str(self._program)).replace("%", "%%")
         text = (resources.files("swarmlet.cli") / self._paths.unit.name).read_text()
-        text = text.replace("@ENGINE@", engine_unit(config, {}))
+        engine = engine_unit(config, {})
+        text = text.replace("@ENGINE@", engine)
         # systemd takes an empty unit, as a power cut would leave it, for a masked one.
         text = text.replace("@SWARMLET@", command)
         durable.replace_file(self._paths.unit, text.encode(), mode=0o644)
+        if engine == PODMAN_UNIT:
+            self._paths.podman_order.parent.mkdir(exist_ok=True)
+            durable.replace_file(self._paths.podman_order, _PODMAN_ORDER.encode(), mode=0o644)
         self._manage("daemon-reload")
         self._app.note(f"installed the service {self._paths.unit.stem}, which runs {command}")
 
@@ -412,6 +437,8 @@ class Uninstaller:
                 shutil.rmtree(path)
             else:
                 path.unlink()
+        with suppress(OSError):  # there is none, or other programs have drop-ins there
+            paths.podman_order.parent.rmdir()
         _remove_empty(paths.socket.parent)
 
 

@@ -43,7 +43,8 @@ class EngineRequest(NamedTuple):
 
 _BRIDGE_NAME: Final = "com.docker.network.bridge.name"
 
-#: Where Podman's unit listens.
+#: Podman's unit, and where it listens.
+PODMAN_UNIT: Final = "podman.socket"
 PODMAN_SOCKET: Final = "/run/podman/podman.sock"
 
 #: Podman records a container's start time late, possibly after the end of a short run. No host
@@ -248,7 +249,7 @@ def detect_dialect(server: str) -> EngineDialect:
 
 def systemd_unit(socket: Path) -> str:
     """Guess the engine's systemd unit from the path of its socket."""
-    return "podman.socket" if "podman" in str(socket) else "docker"
+    return PODMAN_UNIT if "podman" in str(socket) else "docker"
 
 
 def _libpod_request(

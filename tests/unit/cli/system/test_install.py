@@ -117,6 +117,17 @@ def test_the_service_uses_and_starts_the_engine_of_the_machine(
     wanted = {"podman": "podman.socket", "docker": "docker.service"}[engine]
     assert f"Wants=network-online.target {wanted}\n" in places.unit.read_text()
     assert not settings or settings in places.config.read_text()
+    assert places.podman_order.exists() == (engine == "podman")
+
+
+@pytest.mark.usefixtures("no_docker_socket")
+def test_podmans_containers_stop_after_the_daemon_until_it_is_uninstalled(cli, machine, booted):
+    (booted / "podman").touch(mode=0o755)
+    folder = machine.places.unit.parent / "libpod-.scope.d"
+    assert cli("install").status == 0
+    assert (folder / "swarmlet.conf").read_text().endswith("[Unit]\nBefore=swarmletd.service\n")
+    assert cli("uninstall", "--yes").status == 0
+    assert not folder.exists()
 
 
 @pytest.mark.usefixtures("no_docker_socket")
