@@ -19,6 +19,7 @@ class Fault(enum.StrEnum):
     NETWORK_INCOMPLETE = "network-incomplete"
     ENGINE_RULES_GONE = "engine-rules-gone"
     CLOSED_BY_ENGINE = "closed-by-engine"
+    CLOSED_BY_FIREWALL = "closed-by-firewall"
     DNS_SERVER = "dns-server"
     IPV6_RELAY = "ipv6-relay"
     TUNNEL_KEY = "tunnel-key"
@@ -58,6 +59,7 @@ _OF_NETWORK: Final = {
         f"on {{}}: {ENGINE_RULES_BACK}",
     ),
     Fault.CLOSED_BY_ENGINE: ("the engine of node {} has closed a network", _NETWORK_DOCTOR),
+    Fault.CLOSED_BY_FIREWALL: ("the firewall of node {} cuts off its tasks", _NETWORK_DOCTOR),
     Fault.DNS_SERVER: ("tasks on node {} cannot resolve names", f"{_NETWORK_DOCTOR} --fix"),
     Fault.IPV6_RELAY: ("node {} does not serve all IPv6 clients", f"{_NETWORK_DOCTOR} --fix"),
 }

@@ -46,7 +46,7 @@ from swarmlet.net.kernel.monitor import (
 )
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
-from swarmlet.net.plan.constants import ENGINE_TABLE, bridge_name
+from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
 from swarmlet.net.plan.planner import MANY_TASKS, ForwardingPlan, build_plan, is_large
@@ -358,17 +358,6 @@ class Forwarder:
             encrypted=bool((await self.desired_plan()).links.tunnels),
         )
         return await firewall.find_firewall_blocks(self._nft, samples)
-
-    async def closed_by_engine(self) -> str:
-        """Why an engine with its rules in nftables keeps packets from tasks; "" if it does not."""
-        if not self._facts.engine_table:
-            return ""
-        try:
-            blocks, _ = await self.firewall_blocks()
-        except ForwardingFailed:
-            return ""  # an nft that fails is a fault of its own
-        chains = sorted({block.chain for block in blocks if ENGINE_TABLE in block.chain})
-        return f"packets from other nodes are refused by {', '.join(chains)}" if chains else ""
 
     async def repair(self) -> None:
         """Compare the whole kernel state with the plan now, and repair it."""

@@ -11,7 +11,7 @@ import msgspec
 import trio
 from swarmlet.agent.core.key_rotation import RotationSchedule
 from swarmlet.agent.networks import tunnel_keys
-from swarmlet.agent.networks.diagnostics import check_networking
+from swarmlet.agent.networks.diagnostics import check_networking, firewall_faults
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net.forwarder import Forwarder
@@ -92,7 +92,8 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C
         case {"firewalls": _}:
             return await forwarder.firewall_blocks()
         case {"closed": _}:
-            return await forwarder.closed_by_engine()
+            faults = await firewall_faults(forwarder, forwarder.plan.tables)
+            return {fault: reason for fault, reason in faults.items() if reason}
         case {"refusals": service_id}:
             return sum(refusal.count for refusal in await forwarder.refusals(service_id))
         case {"repair": _}:

@@ -239,7 +239,19 @@ def test_a_bridge_that_the_engines_table_closes_is_reported(lan):
     host.space.run("nft", "-f", "-", stdin=ENGINE_TABLE % "drop")
     assert not passes(lan, "web2", "10.10.9.11")
     assert refused(host) == {("filter-FORWARD", "tasks")}
-    eventually(lambda: "docker-bridges, chain filter-FORWARD" in host.order("closed"))
+    faults = host.order("closed")
+    assert faults.keys() == {"closed-by-engine"}
+    assert "docker-bridges, chain filter-FORWARD" in faults["closed-by-engine"]
+
+
+def test_a_rule_that_drops_the_packets_of_tasks_is_a_fault_until_it_is_deleted(lan):
+    host = lan.hosts[1]
+    host.space.run("iptables", "-I", "FORWARD", "-j", "DROP")
+    assert not passes(lan, "web2", "10.10.9.11")
+    reason = "packets of tasks are refused by nft table ip filter, chain FORWARD"
+    assert host.order("closed") == {"closed-by-firewall": reason}
+    host.space.run("iptables", "-D", "FORWARD", "-j", "DROP")
+    assert not host.order("closed")
 
 
 def test_probes_blocked_by_the_nodes_own_firewall_give_no_result(lan):

@@ -306,7 +306,6 @@ class NetworkManager:
         faults = {
             **self._forwarder.faults(),
             Fault.ENGINE_RULES_GONE: self._bridges.firewall_problem(),
-            Fault.CLOSED_BY_ENGINE: await self._forwarder.closed_by_engine(),
             Fault.TUNNEL_KEY: self.key_problem(),
             Fault.OLD_NETWORKS: self._pruning.lasting,
         }
@@ -317,7 +316,11 @@ class NetworkManager:
         async def ask(fault: Fault, check: Callable[[], Awaitable[str]]) -> None:
             faults[fault] = await diagnostics.lasting_problem(check)
 
+        async def ask_firewalls() -> None:
+            faults.update(await diagnostics.firewall_faults(self._forwarder, self.tables))
+
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask_firewalls)
             nursery.start_soon(ask, Fault.DNS_SERVER, self._resolver.problem)
             nursery.start_soon(ask, Fault.IPV6_RELAY, relay_problem)
         return faults

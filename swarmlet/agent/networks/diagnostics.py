@@ -1,6 +1,7 @@
 """Reports how this node's kernel and DNS differ from the plan, for ``network doctor``."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -9,8 +10,9 @@ from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, NodeCheck, TrafficKind
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.node_faults import Fault, Faults
 from swarmlet.net.forwarder import Forwarder
-from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
+from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE, ENGINE_TABLE
 from swarmlet.runtime.clock import Seconds
 
 #: Seconds to wait for pending updates to reach the kernel before comparing.
@@ -30,7 +32,7 @@ MAX_LISTED: Final = 50
 #: Seconds without a session that a change of the leader does not explain.
 SESSION_GRACE: Final = Seconds(10.0)
 
-#: Seconds in which a DNS server or relay that has died is back. The leader's survey waits for 4.
+#: Seconds in which a dead process or a deleted rule is back. The leader's survey waits for 4.
 BACK_WITHIN: Final = Seconds(2.5)
 
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
@@ -82,6 +84,34 @@ async def lasting_problem(check: Callable[[], Awaitable[str]]) -> str:
         while problem := await check():  # noqa: ASYNC110 - no event announces it
             await trio.sleep(CHECK_INTERVAL)
     return problem
+
+
+async def firewall_faults(forwarder: Forwarder, tables: ForwardingTables) -> Faults:
+    """The chains of other programs that keep refusing the packets or DNS queries of tasks.
+
+    Closed ports between the nodes are left to the probes of other nodes.
+    """
+    kinds = {TrafficKind.NAMES} if tables.tasks else set()
+    if len(tables.peers) > 1 and tables.tasks:
+        kinds |= {TrafficKind.TASKS, TrafficKind.ENCRYPTED}
+    chains: set[str] = set()
+    # An nft that fails is a fault of its own.
+    with trio.move_on_after(BACK_WITHIN), suppress(ForwardingFailed):
+        while kinds:
+            blocks, _ = await forwarder.firewall_blocks()
+            chains = {block.chain for block in blocks if block.traffic in kinds}
+            if not chains:
+                break
+            await trio.sleep(CHECK_INTERVAL)
+    of_engine = {chain for chain in chains if ENGINE_TABLE in chain}
+    return {
+        Fault.CLOSED_BY_ENGINE: _refused_by(of_engine),
+        Fault.CLOSED_BY_FIREWALL: _refused_by(chains - of_engine),
+    }
+
+
+def _refused_by(chains: set[str]) -> str:
+    return f"packets of tasks are refused by {'; '.join(sorted(chains))}" if chains else ""
 
 
 def session_problem(disconnected_for: float) -> str:

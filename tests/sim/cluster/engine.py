@@ -320,8 +320,8 @@ class Kernel:
     def faults(self) -> dict:
         return {}
 
-    async def closed_by_engine(self) -> str:
-        return ""
+    async def firewall_blocks(self) -> tuple[tuple, tuple]:
+        return (), ()
 
     async def problem(self) -> str:
         return ""

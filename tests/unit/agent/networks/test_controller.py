@@ -94,9 +94,6 @@ class FakeForwarder:
     def faults(self) -> dict:
         return {}
 
-    async def closed_by_engine(self) -> str:
-        return ""
-
     async def desired_plan(self) -> ForwardingPlan:
         return build_plan(self.tables, HostNetworkFacts())
 
