@@ -34,6 +34,7 @@ SESSION_GRACE: Final = Seconds(10.0)
 
 #: Seconds in which a dead process or a deleted rule is back. The leader's survey waits for 4.
 BACK_WITHIN: Final = Seconds(2.5)
+WAIT_STEPS: Final = 25
 
 _NO_RECORDS: Final = "no manager has sent this node its forwarding records yet"
 
@@ -80,10 +81,19 @@ async def check_networking(
 async def lasting_problem(check: Callable[[], Awaitable[str]]) -> str:
     """Why a process does not work; "" if it does, or is back after the time of a restart."""
     problem = "its process does not answer"
-    with trio.move_on_after(BACK_WITHIN):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(_cancel_after_waking_time, nursery.cancel_scope)
         while problem := await check():  # noqa: ASYNC110 - no event announces it
             await trio.sleep(CHECK_INTERVAL)
+        nursery.cancel_scope.cancel()
     return problem
+
+
+async def _cancel_after_waking_time(scope: trio.CancelScope) -> None:
+    """Wait for BACK_WITHIN in steps, or a daemon that stalls would blame the process for it."""
+    for _ in range(WAIT_STEPS):
+        await trio.sleep(BACK_WITHIN / WAIT_STEPS)
+    scope.cancel()
 
 
 async def firewall_faults(forwarder: Forwarder, tables: ForwardingTables) -> Faults:

@@ -754,6 +754,19 @@ async def test_a_dns_server_is_a_fault_only_if_it_is_not_back_in_a_moment(
         assert "firewall rules" in faults[Fault.ENGINE_RULES_GONE]
 
 
+async def test_a_daemon_that_stalls_does_not_blame_its_dns_server(mock_clock):
+    async def healthy_server() -> str:
+        mock_clock.jump(10)
+        await trio.lowlevel.checkpoint()
+        return ""
+
+    assert await networks_diagnostics.lasting_problem(healthy_server) == ""
+
+
+async def test_a_process_that_never_answers_is_a_fault(autojump_clock):
+    assert "does not answer" in await networks_diagnostics.lasting_problem(trio.sleep_forever)
+
+
 async def test_a_task_that_waits_for_refused_rules_is_told_their_error(
     fake, directory, monkeypatch
 ):
