@@ -266,6 +266,7 @@ DAMAGE = {
     "nft flush set ip swarmlet swl_live": "nft ip swl_live: 10.10.9.1",
     "nft flush chain ip swarmlet swl_forward": "nft ip chain swl_forward: rules were changed",
     "nft add rule ip swarmlet swl_forward drop": "nft ip chain swl_forward: rules were changed",
+    "nft add table ip swarmlet { flags dormant; }": "nft ip set swl_bridges is missing",
     "ip route del 10.10.9.12/32": "route 10.10.9.12/32 (task web2) is missing",
     "ip route add 10.10.9.77/32 dev lo proto 94": "route 10.10.9.77/32 should not be there",
     "ip route flush table 7002": "route default table 7002 (replies by node 10.88.0.2) is missing",

@@ -365,20 +365,32 @@ class _Listed(msgspec.Struct, gc=False):
     policy: str = ""
     comment: str = ""
     elem: tuple[object, ...] = ()
+    flags: object = None
 
 
 _LISTING: Final = msgspec.json.Decoder(dict[str, list[dict[str, _Listed]]])
 
 
 def parse_listing(document: bytes, planned: NftTable) -> ObservedTable:
-    """Parse the output of ``nft -j list table``. The elements of dynamic sets are ignored."""
+    """Parse the output of ``nft -j list table``. The elements of dynamic sets are ignored.
+
+    A table with a flag is dormant, or owned by another program. It counts as empty, so that it is
+    loaded again.
+    """
+    empty = ObservedTable({}, {}, frozenset())
+    try:
+        entries = _LISTING.decode(document)["nftables"]
+    except msgspec.DecodeError:
+        return empty  # nft 1.0.6 breaks off at a table's flags, and reports success
     dynamic = {SetOption.DYNAMIC, SetOption.SAMPLE, SetOption.CACHE}
     dynamic_sets = {kernel_name(name) for name, s in planned.sets.items() if s.option in dynamic}
     sets: dict[str, dict[str, str]] = {}
     chains: dict[str, list[str]] = {}
     hooks: set[str] = set()
-    for entry in paced(_LISTING.decode(document)["nftables"]):
+    for entry in paced(entries):
         ((kind, body),) = entry.items()
+        if kind == "table" and body.flags:
+            return empty
         if kind in {"set", "map"}:
             sets[body.name] = (
                 {} if body.name in dynamic_sets else dict(map(_item, paced(body.elem)))
