@@ -1,11 +1,13 @@
-"""Decides which processes share the protection that swarmletd's unit has against busy tasks.
+"""Completes the protection that swarmletd's unit has against busy tasks, and says who shares it.
 
 A child inherits the daemon's score for the OOM killer, and the reserves of its cgroup. That is
 right for the proxy, the DNS server and the like, and wrong for programs that work in bulk.
 Each step is left out where the machine does not permit it, as in a container.
 """
 
+import os
 import re
+import subprocess
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -24,6 +26,17 @@ _BULK_WORK: Final = "system.slice/swarmlet-bulk-work"
 _GO_FIRST: Final = "echo 1000 >/proc/self/oom_score_adj"
 _LEAVE_CGROUP: Final = "/bin/mkdir -p {0}; echo $$ >{0}/cgroup.procs"
 
+#: Bytes that stay in memory. The slice's reserve covers the unit's MemoryMin, and that of the
+#: engine, without whose answers a node counts as down.
+_SLICE_RESERVE: Final = 300 << 20
+_ENGINE_RESERVE: Final = 100 << 20
+
+#: A reserve may be filled with old cache, so a small machine must not give it more than this share.
+_LARGEST_SHARE: Final = 1 / 3
+
+#: Timeout in seconds for systemctl.
+_SYSTEMCTL_TIMEOUT: Final = 15.0
+
 #: Memory is short if some process has waited for it during this share of the last ten seconds.
 _SHORT_FROM_PERCENT: Final = 10.0
 
@@ -41,10 +54,27 @@ def unprotected(*command: str | Path) -> list[str | Path]:
     return ["/bin/sh", "-c", script, "sh", *command]
 
 
-def protect_survivors() -> None:
+def complete() -> None:
+    """Do what the unit's file cannot. A daemon outside the unit does nothing."""
+    if any(line.endswith(f":/{_UNIT}") for line in _own_cgroups()):
+        memory = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+        _reserve("system.slice", min(_SLICE_RESERVE, int(memory * _LARGEST_SHARE)))
+        _reserve("system.slice/docker.service", _ENGINE_RESERVE)
+        _protect_survivors()
+
+
+def _reserve(cgroup: str, size: int) -> None:
+    """Give a unit a reserve until the next boot, unless it has one. This needs cgroup v2."""
+    with suppress(OSError, subprocess.TimeoutExpired):
+        if (CGROUPS / cgroup / "memory.min").read_text().strip() == "0":
+            # systemd would undo a write to the cgroup at its next reload.
+            command = ["systemctl", "set-property", "--runtime", Path(cgroup).name]
+            command.append(f"MemoryMin={size}")
+            subprocess.run(command, timeout=_SYSTEMCTL_TIMEOUT, check=False)  # noqa: S603 - our words
+
+
+def _protect_survivors() -> None:
     """Give the daemon's score to the processes that a daemon without protection left running."""
-    if not any(line.endswith(f":/{_UNIT}") for line in _own_cgroups()):
-        return  # they belong to the machine's daemon, and this is another one
     # With cgroup v1, systemd has a hierarchy of its own.
     for hierarchy in (CGROUPS, CGROUPS / "systemd"):
         with suppress(OSError):

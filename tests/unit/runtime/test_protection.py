@@ -1,5 +1,6 @@
 """Which processes are protected from busy tasks. Folders stand in for cgroups."""
 
+import os
 import subprocess
 from pathlib import Path
 
@@ -71,7 +72,7 @@ def test_a_process_that_survived_the_upgrade_is_protected_like_the_daemon(root, 
     write(members, "41\n42\n43\n")  # the first has ended
     proxy = write(root / "proc/42/oom_score_adj", "0\n")
     rsync = write(root / "proc/43/oom_score_adj", "1000\n")
-    protection.protect_survivors()
+    protection.complete()
     assert (proxy.read_text(), rsync.read_text()) == ("-900\n", "1000\n")
 
 
@@ -79,7 +80,7 @@ def test_the_daemon_of_a_playground_leaves_the_processes_of_the_machines_daemon_
     write(root / "proc/self/cgroup", IN_A_PLAYGROUND)
     write(root / "cgroup/system.slice/swarmletd.service/cgroup.procs", "42\n")
     score = write(root / "proc/42/oom_score_adj", "0\n")
-    protection.protect_survivors()
+    protection.complete()
     assert score.read_text() == "0\n"
 
 
@@ -93,3 +94,33 @@ def test_memory_is_short_while_processes_wait_for_it(root, percent, is_short):
 @pytest.mark.usefixtures("root")
 def test_memory_is_not_called_short_on_a_kernel_without_pressure_figures():
     assert not protection.is_memory_short()
+
+
+@pytest.fixture
+def systemctl_calls(root, monkeypatch):
+    """The file in which a stand-in for systemctl notes its arguments."""
+    calls = write(root / "calls", "")
+    write(root / "bin/systemctl", f'#!/bin/sh\necho "$@" >>{calls}\n').chmod(0o755)
+    monkeypatch.setenv("PATH", str(root / "bin"))
+    write(root / "proc/self/cgroup", IN_THE_UNIT)
+    return calls
+
+
+@pytest.mark.parametrize(("machine_mib", "reserve_mib"), [(480, 160), (960, 300), (64_000, 300)])
+def test_the_slice_and_the_engine_get_reserves_that_fit_the_machine(
+    root, systemctl_calls, monkeypatch, machine_mib, reserve_mib
+):
+    monkeypatch.setattr(os, "sysconf", {"SC_PHYS_PAGES": machine_mib, "SC_PAGE_SIZE": 1 << 20}.get)
+    write(root / "cgroup/system.slice/memory.min", "0\n")
+    write(root / "cgroup/system.slice/docker.service/memory.min", "0\n")
+    protection.complete()
+    assert systemctl_calls.read_text().splitlines() == [
+        f"set-property --runtime system.slice MemoryMin={reserve_mib << 20}",
+        f"set-property --runtime docker.service MemoryMin={100 << 20}",
+    ]
+
+
+def test_a_reserve_that_the_administrator_has_chosen_stays(root, systemctl_calls):
+    write(root / "cgroup/system.slice/memory.min", "4096\n")
+    protection.complete()
+    assert not systemctl_calls.read_text()
