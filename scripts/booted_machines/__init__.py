@@ -1,0 +1,1 @@
+"""Trials on two machines that really boot, for scripts/booted-machines."""
