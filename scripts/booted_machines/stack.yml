@@ -16,7 +16,7 @@ services:
       - |
         mkdir -p /var/www/cgi-bin; cd /var/www
         echo $$NODE >index.html
-        printf '#!/bin/sh\necho; echo $$NODE; sleep 60; echo finished\n' >cgi-bin/long
+        printf '#!/bin/sh\necho Content-Type: text/plain; echo; echo $$NODE; sleep 60; echo finished\n' >cgi-bin/long
         chmod +x cgi-bin/long
         trap 'kill $$!; while pidof httpd >/dev/null; do sleep 1; done; exit 0' TERM
         /bin/httpd -f -p 80 & wait
