@@ -327,7 +327,7 @@ def serve(configured: LoadedConfig, settings: DaemonConfig) -> None:
     log_settings(configured)
     sys.meta_path.insert(0, UpgradeGuard(Path(settings.state_dir, SOURCES)))
     garbage.configure()
-    protection.protect_survivors()
+    protection.complete()
     # Only systemd sets this directory, and only systemd restarts the daemon.
     directory = os.environ.get("RUNTIME_DIRECTORY")
     starts = StartCounter(Path(directory)) if directory else None
