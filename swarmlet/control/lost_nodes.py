@@ -167,8 +167,9 @@ def displayed_task(view: StoreView, task: Task) -> Task:
     """
     node = view.node(task.node_id)
     if node is not None and may_resume(node, task):
-        reason = STOPPED_WITH_HOST if is_stopped_with_host(node, task) else MAY_RUN
-        status = replace(task.status, err=task.status.err or reason)
+        status = replace(task.status, err=task.status.err or MAY_RUN)
+        if is_stopped_with_host(node, task):
+            status = replace(task.status, unready="", err=STOPPED_WITH_HOST)
         return replace(task, desired=TaskState.SHUTDOWN, status=status)
     if is_withdrawn(view, task):
         return replace(task, desired=TaskState.SHUTDOWN)

@@ -132,13 +132,16 @@ async def test_a_task_with_a_volume_waits_for_its_node_to_reboot(world, n2):
 
 @story(workers=1)
 async def test_a_task_that_waits_for_a_reboot_is_reported_as_stopped_and_with_its_cause(world, n2):
-    await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
+    spec = service_spec("store", "serves:1", container=VOLUME, EndpointSpec=PUBLISHED)
+    await create_on(world, n2, spec)
+    n2.engine.shutdown_seconds = (3, 3)  # long enough to report that it takes no clients
     await n2.shut_down()
     await trio.sleep(60)
     worst, *_ = await world.request("GET", "/swarmlet/problems")
     assert "waits up to 10m for that node to reboot" in worst["Reason"]
     (task,) = await world.request("GET", "/tasks")
     assert task["Status"]["Err"] == "it was stopped for its node's shutdown"
+    assert "Unready" not in task["Status"]
     service = await world.request("GET", "/services/store?health=why")
     assert service["Health"]["UnheardNodes"] == {}
     n2.power_on()
