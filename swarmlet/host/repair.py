@@ -76,6 +76,10 @@ def engine_unit(config_file: Path, environ: Mapping[str, str]) -> str:
     return name if "." in name else f"{name}.service"
 
 
+def uses_podman(config_file: Path) -> bool:
+    return engine_unit(config_file, {}) == dialect.PODMAN_UNIT
+
+
 def _engine() -> str:
     engine = engine_unit(DEFAULT_FILE, os.environ).removesuffix(".service")
     _run("systemctl", "enable", "--now", engine)

@@ -21,8 +21,7 @@ from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable
-from swarmlet.engine.core.dialect import PODMAN_UNIT
-from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit
+from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit, uses_podman
 from swarmlet.runtime import durable, systemd
 
 #: The file name that swarmlet's own symlinks point to. Other links are never touched.
@@ -285,12 +284,11 @@ class Installer:
             self._app.note(f"Docker is not installed: set engine_socket to {socket} in {config}")
         command = shlex.quote(str(self._program)).replace("%", "%%")
         text = (resources.files("swarmlet.cli") / self._paths.unit.name).read_text()
-        engine = engine_unit(config, {})
-        text = text.replace("@ENGINE@", engine)
+        text = text.replace("@ENGINE@", engine_unit(config, {}))
         # systemd takes an empty unit, as a power cut would leave it, for a masked one.
         text = text.replace("@SWARMLET@", command)
         durable.replace_file(self._paths.unit, text.encode(), mode=0o644)
-        if engine == PODMAN_UNIT:
+        if uses_podman(config):
             self._paths.podman_order.parent.mkdir(exist_ok=True)
             durable.replace_file(self._paths.podman_order, _PODMAN_ORDER.encode(), mode=0o644)
         self._manage("daemon-reload")
