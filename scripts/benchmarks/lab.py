@@ -9,10 +9,11 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, encode_filters
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.playground import api_calls
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.playground.progress import ConsoleStepReporter
@@ -34,7 +35,6 @@ WORKERS: Final = ("w1", "w2")
 HOSTS: Final = (*MANAGERS, *WORKERS)
 
 T = TypeVar("T")
-Json = Any  # the Engine API's objects
 
 
 class TooLate(SwarmletError):

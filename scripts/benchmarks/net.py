@@ -15,11 +15,12 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from scripts.benchmarks import image
 from scripts.benchmarks.figures import Figure, at_least, at_most, ratio
 from scripts.benchmarks.lab import IMAGE, WORKERS, Lab, at_once, say, until
+from swarmlet.model.json_types import Json
 from swarmlet.playground import machine
 from swarmlet.playground.topology import ipv6_address
 
@@ -34,8 +35,6 @@ MESH_PORT: Final = 18_081
 PROXY_PORTS: Final = {"local": 18_082, "remote": 18_083}
 
 SERVE: Final = ("/usr/sbin/nginx", "-c", "/etc/nginx.conf")
-
-Json = Any
 
 
 @contextmanager

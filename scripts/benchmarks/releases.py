@@ -4,7 +4,8 @@ import time
 import urllib.request
 
 from scripts.benchmarks.figures import Figure, at_most, ratio
-from scripts.benchmarks.lab import Json, Lab, spec, until
+from scripts.benchmarks.lab import Lab, spec, until
+from swarmlet.model.json_types import Json
 from swarmlet.model.releases import STEPS
 
 PORT = 8097

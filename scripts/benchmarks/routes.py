@@ -20,13 +20,14 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from scripts.benchmarks import image, line
 from scripts.benchmarks.figures import Figure, Target, at_least, at_most, ratio
 from scripts.benchmarks.lab import WORKERS, Lab, say, until
 from scripts.benchmarks.net import SERVE, wrk_command, wrk_requests
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.json_types import Json
 from swarmlet.playground import cgroups
 
 NAME: Final = "bench.localhost"
@@ -37,7 +38,6 @@ PEERS: Final = ("caddy", "traefik")
 MEGABYTES: Final = 20
 ROUTES: Final = 500
 
-Json = Any
 Series = Mapping[str, Sequence[float]]
 
 _SOURCES: Final = {

@@ -5,7 +5,7 @@ leader holds a lease. If that cannot be confirmed, a read is marked stale and a 
 """
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, TypeVar, TypeVarTuple
+from typing import Final, TypeVar, TypeVarTuple
 from urllib.parse import parse_qsl
 
 import msgspec
@@ -27,13 +27,13 @@ from swarmlet.errors import (
 )
 from swarmlet.model.access.roles import Caller
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Cluster, Node
 from swarmlet.runtime.pacing import RoundGate, run_step
 from swarmlet.state.store import StoreView
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-Json = Any  # builtins that msgspec.json can encode
 
 
 #: Largest JSON body: a config of 1000 KiB in base64, or a service with as much environment as

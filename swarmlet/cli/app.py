@@ -22,8 +22,9 @@ from swarmlet.cli.errors import (
     render_error,
     rewrite_docker_message,
 )
-from swarmlet.client.api import TIMEOUT, Client, DaemonAddress, Json
+from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 

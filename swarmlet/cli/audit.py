@@ -14,8 +14,9 @@ from swarmlet.cli.common.output import print_each
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import Json, encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
     Column("TIME", "Time"),

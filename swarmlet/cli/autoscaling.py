@@ -13,8 +13,9 @@ from swarmlet.cli.common.options import SERVICE
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import UsageError
 from swarmlet.cli.service import change, edit, flags
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.model import autoscaling
+from swarmlet.model.json_types import Json
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.quantities import NANOS, format_duration
 from swarmlet.runtime.plain_text import one_line

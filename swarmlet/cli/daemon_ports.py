@@ -9,7 +9,7 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.errors import CliError, UsageError
-from swarmlet.client.api import Json, TlsAddress
+from swarmlet.client.api import TlsAddress
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import (
     API,
@@ -21,6 +21,7 @@ from swarmlet.model.daemon_ports import (
     DaemonPort,
     address_when_on,
 )
+from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_some
 
 _PATH: Final = "/swarmlet/daemon-ports"

@@ -16,10 +16,11 @@ from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import Json, RemoteError
+from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
 T = TypeVar("T")

@@ -31,9 +31,10 @@ from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks.commands import require_stack_services
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import NotSupported
 from swarmlet.model.dashboard import task_label
+from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import REQUESTS, STDERR
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line, shown_text

@@ -15,8 +15,8 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.secret import read_data
-from swarmlet.client.api import Json
 from swarmlet.errors import NotFound, Unavailable
+from swarmlet.model.json_types import Json
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import file_text

@@ -12,10 +12,11 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.display.amounts import run_time
 from swarmlet.errors import NotFound
 from swarmlet.model.cron import parse_zone
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
 _JOB_COLUMNS: Final = (

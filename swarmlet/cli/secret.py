@@ -28,8 +28,9 @@ from swarmlet.cli.common.pretty import describe_file_object
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, NoSuchObject
-from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import AlreadyExists, InvalidInput, SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind

@@ -24,7 +24,8 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime.plain_text import one_line, shown_text
 

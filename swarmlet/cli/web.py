@@ -12,8 +12,9 @@ from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
-from swarmlet.client.api import Json, TlsAddress, quote_segment
+from swarmlet.client.api import TlsAddress, quote_segment
 from swarmlet.model.daemon_ports import OFF, WEB
+from swarmlet.model.json_types import Json
 
 _PATH: Final = "/swarmlet/web-sessions"
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from contextlib import AbstractContextManager, contextmanager, suppress
 from http.client import HTTPConnection, HTTPResponse
 from select import select
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 from urllib.parse import quote, urlencode
 
 from swarmlet import __version__
@@ -29,6 +29,7 @@ from swarmlet.client.dial import (
 )
 from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 
 T = TypeVar("T")
 
@@ -50,8 +51,6 @@ NODE_HEADER: Final = "Swarmlet-Node"
 
 #: The User-Agent, which the cluster records in the history of changes.
 _PROGRAM: Final = f"swarmlet/{__version__}"
-
-Json = Any  # what json.loads returns; callers know the shape from the Engine API
 
 
 class RemoteError(SwarmletError):

@@ -1,13 +1,12 @@
 """Summarizes the histories of services and stacks, as the API returns them. Pure."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.display.cells import short_image
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.spec_diff import FieldDiff
-
-Json = Any
 
 #: The states of a deployment that has not ended.
 OPEN_STATES: Final = ("applying", "converging", "monitoring")

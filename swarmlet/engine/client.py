@@ -16,7 +16,7 @@ import trio
 
 from swarmlet.engine import incarnation
 from swarmlet.engine.connection import FOREVER, unix_connector
-from swarmlet.engine.core.dialect import READ_TIMEOUT, EngineDialect, EngineRequest, Json
+from swarmlet.engine.core.dialect import READ_TIMEOUT, EngineDialect, EngineRequest
 from swarmlet.engine.core.lines import FRAME_HEADER
 from swarmlet.engine.core.networks import NETWORK_LABEL, network_body
 from swarmlet.engine.core.versions import NEWEST_API, ApiVersion
@@ -25,6 +25,7 @@ from swarmlet.engine.incarnation import Incarnation
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound, PreparationFailed
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import Seconds
 

@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from swarmlet.engine.connection import FOREVER, Connector, EngineConnection, RawHeaders
-from swarmlet.engine.core.dialect import EngineDialect, EngineRequest, Json, detect_dialect
+from swarmlet.engine.core.dialect import EngineDialect, EngineRequest, detect_dialect
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.engine.core.versions import (
     NEWEST_API,
@@ -33,6 +33,7 @@ from swarmlet.errors import (
     EngineUnavailable,
     NotFound,
 )
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import Seconds
 
 #: Seconds for an engine to answer a ping: it needs a millisecond, unless it hangs.

@@ -1,9 +1,9 @@
 """Compares two service specs in the Engine API's format, field by field."""
 
 from collections.abc import Hashable, Iterator
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-Json = Any
+from swarmlet.model.json_types import Json
 
 #: The server's defaults: in general, and for update settings.
 _DEFAULTS: Final[Json] = {"Mode": "vip", "Runtime": "container", "Isolation": "default"}

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import urlencode
 
-from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.connections import dial
 from swarmlet.errors import (
     EngineError,
@@ -19,6 +19,7 @@ from swarmlet.errors import (
     InvalidInput,
     SwarmletError,
 )
+from swarmlet.model.json_types import Json
 from swarmlet.playground.layout import PlaygroundLayout
 from swarmlet.playground.state import HostRecord
 

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Final
 
 from swarmlet.model import host_access, quantities, runtimes
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack import values
 from swarmlet.stack.labels import read_labels
@@ -13,7 +14,6 @@ from swarmlet.stack.merge import HOSTS
 from swarmlet.stack.reader import (
     NAMESPACE_LABEL,
     FieldReader,
-    Json,
     omit_empty,
     standard_fields,
     valid_fields,

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.model import service_labels
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import ServiceSpec
@@ -22,7 +23,7 @@ from swarmlet.stack.labels import warn_of_ignored_labels
 from swarmlet.stack.load import MAX_NODES, YamlNode
 from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError, sort_diagnostics
 from swarmlet.stack.project import Project
-from swarmlet.stack.reader import FieldReader, Json
+from swarmlet.stack.reader import FieldReader
 from swarmlet.stack.references import CONFIG, SECRET
 from swarmlet.stack.resources import (
     FileObjectConverter,

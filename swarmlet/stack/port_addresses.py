@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS, ANY_IPV4, IPV6, parse_addresses
-from swarmlet.stack.reader import Json
 from swarmlet.stack.spec_parts import PortBinding
 
 

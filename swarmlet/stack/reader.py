@@ -1,14 +1,14 @@
 """Reads the fields of a stack's tree; errors are recorded, and reading continues. Pure."""
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
 from swarmlet.stack.problems import Diagnostics, SourceLocation
 
-Json = Any
 T = TypeVar("T")
 
 NAMESPACE_LABEL: Final = STACK_LABEL

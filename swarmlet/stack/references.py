@@ -2,11 +2,10 @@
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import parse_count, quote_input
-
-Json = Any
 
 
 class FileObjectKind(NamedTuple):

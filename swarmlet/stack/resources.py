@@ -5,12 +5,13 @@ from functools import partial
 from ipaddress import ip_network
 from typing import Final, NamedTuple
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import MTU, NODE_LOCAL
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.problems import SourceLocation
-from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, Json, omit_empty, standard_fields
+from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty, standard_fields
 from swarmlet.stack.references import FileObjectKind, build_reference
 from swarmlet.stack.spec_parts import convert_tmpfs, mount_fields, unknown_mount_options
 

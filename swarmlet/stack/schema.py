@@ -6,17 +6,16 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache
 from importlib import resources
-from typing import Any, Final
+from typing import Final
 
 from jsonschema import Draft202012Validator
 from jsonschema.exceptions import ValidationError
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack import extensions
 from swarmlet.stack.load import YamlNode, resolve_scalar
 from swarmlet.stack.problems import Diagnostics, SourceLocation, format_path
-
-Json = Any
 
 _TYPES: Final = {
     "string": "a text",

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from swarmlet.model import quantities
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.serving import EXPOSE
@@ -18,7 +19,7 @@ from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.labels import read_labels, warn_of_overridden_labels
 from swarmlet.stack.port_addresses import address_labels, labels_before_ipv6, unique_ports
-from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, Json, omit_empty
+from swarmlet.stack.reader import NAMESPACE_LABEL, FieldReader, omit_empty
 from swarmlet.stack.resources import NetworkConverter
 from swarmlet.stack.sidecars import sidecar_labels
 from swarmlet.stack.spec_parts import convert_ports, convert_restart, unknown_port_mode

@@ -5,9 +5,10 @@ from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from swarmlet.model import quantities
+from swarmlet.model.json_types import Json
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.reader import Json, standard_fields, valid_fields
+from swarmlet.stack.reader import standard_fields, valid_fields
 
 #: The pieces of a command. Blanks end a word; the others add to it.
 _PIECE: Final = re.compile(

@@ -5,14 +5,13 @@ The results are parts of Docker's ``ServiceSpec``. Pure; a ValueError has a mess
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Final
 
 from swarmlet.model import constraints
 from swarmlet.model.ids import MAX_NAME_LENGTH, is_service_name
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VOLUME_NAME
 from swarmlet.model.quantities import parse_count, parse_size, quote_input
-
-Json = Any
 
 _CONSTRAINT: Final = re.compile(r"\s*([A-Za-z0-9_./-]+)\s*(?:==|!=)\s*\S.*", re.ASCII)
 

@@ -22,6 +22,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import Playground
 
@@ -54,7 +55,6 @@ NOT_YET: Final = (
     subprocess.CalledProcessError,
 )
 
-Json = Any
 T = TypeVar("T")
 Done = subprocess.CompletedProcess[str]
 

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 from cryptography import x509
 from swarmlet.api.core import messages
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.model.json_types import Json
 from swarmlet.node.bootstrap import read_backup
 from swarmlet.runtime.clock import Nanos, wall_clock
 from swarmlet.runtime.durable import TEMPORARY
@@ -16,7 +17,7 @@ from swarmlet.security import ca
 from swarmlet.security.backups import open_state
 from swarmlet.security.identity import IdentityFiles
 
-from tests.e2e.cluster import HOST_NETWORK, Cluster, Json, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 

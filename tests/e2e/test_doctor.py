@@ -6,7 +6,7 @@ import tarfile
 from collections.abc import Callable
 
 import pytest
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 

@@ -4,7 +4,6 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,7 +14,6 @@ pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 
-Json = Any
 Defer = Callable[..., object]
 
 SECRET = "correct-horse-battery-staple"

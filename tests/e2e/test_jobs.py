@@ -1,7 +1,7 @@
 """Jobs reach their number of completions despite failures, and no task runs twice."""
 
 import pytest
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, IMAGE, Cluster, eventually
 

@@ -2,15 +2,15 @@
 
 import os
 import subprocess
-from typing import Any, Self
+from typing import Self
 
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import FOREVER, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
-Json = Any
 
 #: Managers and workers of its playground.
 HOSTS = (2, 1)

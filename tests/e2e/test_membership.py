@@ -7,8 +7,8 @@ import subprocess
 from functools import partial
 
 import pytest
-from swarmlet.client.api import Json
 from swarmlet.errors import AFTER_ROLLBACK, SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.playground.images import BUSYBOX
 from swarmlet.playground.playground import PlaygroundOptions
 

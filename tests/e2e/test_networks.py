@@ -9,7 +9,7 @@ import sys
 from contextlib import ExitStack
 
 import pytest
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 

@@ -5,7 +5,7 @@ import socket
 import urllib.request
 
 import pytest
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually

@@ -5,7 +5,7 @@ from functools import partial
 from itertools import accumulate
 
 import pytest
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 

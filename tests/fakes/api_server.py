@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
-from typing import Any
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-Json = Any
+from swarmlet.model.json_types import Json
+
 Answer = tuple[int, Json]
 
 

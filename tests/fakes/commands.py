@@ -8,11 +8,11 @@ import subprocess
 import termios
 import threading
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
+
+from swarmlet.model.json_types import Json
 
 from tests.fakes.api_server import FakeApi, Request, Upgraded
-
-Json = Any
 
 _CHUNK: Final = 32 * 1024
 

@@ -16,8 +16,8 @@ import h11
 import trio
 from swarmlet.engine.core.networks import GATEWAY_MODE
 from swarmlet.engine.core.versions import parse_version
+from swarmlet.model.json_types import JsonObject
 
-Json = dict[str, Any]
 Matches = Callable[[str, str], bool]
 
 NEVER = "0001-01-01T00:00:00Z"
@@ -48,16 +48,16 @@ class FakeEngine:
         self.oldest_api = "1.12"
         self.images = set(images)
         self.registry: dict[str, str] = {}  # name -> "" to deliver, else the registry's error
-        self.containers: dict[str, Json] = {}
-        self.networks: dict[str, Json] = {}
-        self.volumes: dict[str, Json] = {}
+        self.containers: dict[str, JsonObject] = {}
+        self.networks: dict[str, JsonObject] = {}
+        self.volumes: dict[str, JsonObject] = {}
         self.calls: list[tuple[str, str]] = []
         self.auths: list[str] = []
         self.most_at_once = 0
         self._at_once = 0
         self._ids = itertools.count(1)
         self._pids = itertools.count(1000)
-        self._watchers: set[trio.MemorySendChannel[Json]] = set()
+        self._watchers: set[trio.MemorySendChannel[JsonObject]] = set()
         self._faults: list[tuple[Matches, Callable[[], Any]]] = []
         self._clock = itertools.count(1)
 
@@ -119,7 +119,7 @@ class FakeEngine:
     def count(self, pattern: str) -> int:
         return sum(bool(re.search(pattern, f"{m} {p}")) for m, p in self.calls)
 
-    def of(self, task_id: str) -> Json:
+    def of(self, task_id: str) -> JsonObject:
         """The container of a task."""
         (container,) = (
             c
@@ -199,7 +199,9 @@ class FakeEngine:
         if version > parse_version(self.api_version):
             raise Refusal(400, "client version is too new")
 
-    async def _answer(self, method: str, path: str, query: Json, body: bytes) -> tuple[int, bytes]:
+    async def _answer(
+        self, method: str, path: str, query: JsonObject, body: bytes
+    ) -> tuple[int, bytes]:
         for matches, effect in list(self._faults):
             if matches(method, path):
                 result = effect()
@@ -220,9 +222,11 @@ class FakeEngine:
         raw += wire.send(h11.EndOfMessage()) or b""
         await stream.send_all(raw)
 
-    async def _events(self, wire: h11.Connection, stream: trio.SocketStream, query: Json) -> None:
+    async def _events(
+        self, wire: h11.Connection, stream: trio.SocketStream, query: JsonObject
+    ) -> None:
         wanted = json.loads(query.get("filters", "{}"))
-        send, receive = trio.open_memory_channel[Json](1000)
+        send, receive = trio.open_memory_channel[JsonObject](1000)
         self._watchers.add(send)
         headers = [("Transfer-Encoding", "chunked")]
         await stream.send_all(wire.send(h11.Response(status_code=200, headers=headers)) or b"")
@@ -232,14 +236,14 @@ class FakeEngine:
                     line = json.dumps(event).encode() + b"\n"
                     await stream.send_all(wire.send(h11.Data(data=line)) or b"")
 
-    def _matches(self, event: Json, filters: Json) -> bool:
+    def _matches(self, event: JsonObject, filters: JsonObject) -> bool:
         action = event["Action"].partition(":")[0]
         return action in filters.get("event", [action])
 
     # --- what an engine does --------------------------------------------------------------------
 
     def _handle(  # noqa: C901, PLR0911, PLR0912 - a table of routes
-        self, method: str, path: str, query: Json, body: Json
+        self, method: str, path: str, query: JsonObject, body: JsonObject
     ) -> Any:
         if path == "/_ping":
             return b"OK"
@@ -270,7 +274,7 @@ class FakeEngine:
             return {"Id": f"sha256:{name}", "RepoDigests": []}
         return self._of_container(method, path)
 
-    def _of_networks(self, method: str, path: str, query: Json, body: Json) -> Any:
+    def _of_networks(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:
         _, _, name, verb, *_ = [*path.split("/"), "", ""]
         match method, name, verb:
             case "GET", "", _:
@@ -293,7 +297,7 @@ class FakeEngine:
                 raise Refusal(400, f"{method} {path}")
         return None
 
-    def _create_network(self, body: Json) -> Json:
+    def _create_network(self, body: JsonObject) -> JsonObject:
         if any(n["Name"] == body["Name"] for n in self.networks.values()):
             raise Refusal(409, f"network with name {body['Name']} already exists")
         mode = (body.get("Options") or {}).get(GATEWAY_MODE, "nat")
@@ -306,12 +310,12 @@ class FakeEngine:
         self.networks[network_id] = {**body, "Id": network_id}
         return {"Id": network_id}
 
-    def _connect(self, container: Json, network_id: str, endpoint: Json) -> None:
+    def _connect(self, container: JsonObject, network_id: str, endpoint: JsonObject) -> None:
         network = self._network(network_id)
         endpoints = container["NetworkSettings"]["Networks"]
         endpoints[network["Name"]] = {"NetworkID": network["Id"], **endpoint}
 
-    def _network(self, name: str) -> Json:
+    def _network(self, name: str) -> JsonObject:
         """The network of that identifier or name."""
         matches = (n for n in self.networks.values() if name in (n["Id"], n["Name"]))
         network = next(matches, None)
@@ -337,7 +341,7 @@ class FakeEngine:
                 raise Refusal(400, f"{method} {path}")
         return None
 
-    def _list(self, query: Json) -> list[Json]:
+    def _list(self, query: JsonObject) -> list[JsonObject]:
         filters = json.loads(query.get("filters", "{}"))
         wanted, networks = filters.get("label", []), filters.get("network")
         return [
@@ -353,7 +357,7 @@ class FakeEngine:
             and (networks is None or any(map(c["NetworkSettings"]["Networks"].get, networks)))
         ]
 
-    def _create(self, name: str, body: Json) -> Json:
+    def _create(self, name: str, body: JsonObject) -> JsonObject:
         if body["Image"] not in self.images:
             raise Refusal(404, f"No such image: {body['Image']}")
         if any(c["Name"] == f"/{name}" for c in self.containers.values()):
@@ -377,7 +381,7 @@ class FakeEngine:
             self._connect(self.containers[container_id], network_id, endpoint)
         return {"Id": container_id}
 
-    def _start(self, container: Json) -> None:
+    def _start(self, container: JsonObject) -> None:
         container["State"] |= {
             "Status": "running",
             "Running": True,
@@ -389,16 +393,16 @@ class FakeEngine:
             container["State"]["Health"] = {"Status": "starting"}
         self._emit("start", container)
 
-    def _stopped(self, container: Json, code: int) -> None:
+    def _stopped(self, container: JsonObject, code: int) -> None:
         if container["State"]["Running"]:
             self.end(container["Id"], code)
 
-    def _remove(self, container: Json) -> None:
+    def _remove(self, container: JsonObject) -> None:
         self._stopped(container, 137)
         del self.containers[container["Id"]]
         self._emit("destroy", container)
 
-    def _pull(self, query: Json) -> bytes:
+    def _pull(self, query: JsonObject) -> bytes:
         name = query["fromImage"] + (f":{query['tag']}" if query.get("tag") else "")
         error = self.registry.get(name)
         if error is None:
@@ -408,7 +412,7 @@ class FakeEngine:
         self.images.add(name)
         return json.dumps({"status": "Digest: sha256:0"}).encode()
 
-    def _find(self, name: str) -> Json:
+    def _find(self, name: str) -> JsonObject:
         for container in self.containers.values():
             if name in (container["Id"], container["Name"][1:]):
                 return container
@@ -417,7 +421,7 @@ class FakeEngine:
     def _now(self) -> str:
         return f"2026-01-01T00:00:00.{next(self._clock):09d}Z"
 
-    def _emit(self, action: str, container: Json, **attributes: str) -> None:
+    def _emit(self, action: str, container: JsonObject, **attributes: str) -> None:
         event = {
             "Type": "container",
             "Action": action,
@@ -430,7 +434,7 @@ class FakeEngine:
             watcher.send_nowait(event)
 
 
-def _has(network: Json, wanted: str) -> bool:
+def _has(network: JsonObject, wanted: str) -> bool:
     """Whether a network has a label, ``name`` or ``name=value``."""
     name, equals, value = wanted.partition("=")
     labels = network.get("Labels") or {}

@@ -4,7 +4,9 @@ import json
 from collections.abc import Collection
 from typing import Any
 
-from tests.fakes.fake_engine import FakeEngine, Json, Refusal
+from swarmlet.model.json_types import JsonObject
+
+from tests.fakes.fake_engine import FakeEngine, Refusal
 
 _OWN = "/v5.0.0/libpod"
 
@@ -20,7 +22,7 @@ class FakePodman(FakeEngine):
     # The cluster networks whose bridge, and so whose subnet, already exists on the host.
     bridged: Collection[str] = ()
 
-    def _handle(self, method: str, path: str, query: Json, body: Json) -> Any:
+    def _handle(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:
         if path == "/info":
             drivers = ["k8s-file", "none", "passthrough"]
             return {"Plugins": {"Log": drivers}, "Runtimes": {"runsc": {"path": "/bin/runsc"}}}
@@ -31,7 +33,7 @@ class FakePodman(FakeEngine):
         answer = super()._handle(method, path, query, body)
         return b"OK" if path.endswith(("/connect", "/disconnect")) else answer
 
-    def _own(self, method: str, path: str, query: Json, body: Json) -> Any:
+    def _own(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:
         match method, path.split("/")[1:]:
             case "GET", ["networks", "json"]:
                 (label,) = json.loads(query["filters"])["label"]
@@ -52,12 +54,12 @@ class FakePodman(FakeEngine):
                 return {"Status": "healthy" if self.healthy else "unhealthy"}
         raise Refusal(404, f"{method} {path}")
 
-    def _matches(self, event: Json, filters: Json) -> bool:
+    def _matches(self, event: JsonObject, filters: JsonObject) -> bool:
         labels = (label.partition("=") for label in filters.get("label", ()))
         return super()._matches(event, filters) and all(
             event["Actor"]["Attributes"].get(name) == value for name, _, value in labels
         )
 
-    def _emit(self, action: str, container: Json, **attributes: str) -> None:
+    def _emit(self, action: str, container: JsonObject, **attributes: str) -> None:
         named = {"destroy": "remove"}.get(action, action.partition(":")[0])
         super()._emit(named, container, **attributes)

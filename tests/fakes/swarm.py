@@ -1,9 +1,8 @@
 """Objects of a swarm as the API shows them."""
 
 import datetime as dt
-from typing import Any
 
-Json = Any
+from swarmlet.model.json_types import Json
 
 
 def ago(seconds: float) -> str:

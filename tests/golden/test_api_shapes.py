@@ -4,13 +4,13 @@ import base64
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
 from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.api.core import bodies, network_shapes, shapes
 from swarmlet.model.forwarding import Attachment
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import Ipam, IpamConfig, NetworkSpec
 from swarmlet.model.objects import (
     Cluster,
@@ -46,8 +46,6 @@ from swarmlet.model.specs import (
 )
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import Store
-
-Json = Any
 
 #: Recordings are not part of the repository; they may lie beside it.
 TRACES = Path(os.environ.get("SWARMLET_TRACES", "../shared/docker-api/traces"))

@@ -8,10 +8,10 @@ format 7 on, also have their types and defaults.
 
 import gzip
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
+from swarmlet.model.json_types import Json
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import decode
 from swarmlet.state.formats import NEWEST, SINCE
@@ -19,8 +19,6 @@ from swarmlet.state.store import Store
 
 from tests.golden.format_log import digest, forms, replicated_structs
 from tests.releases import FORMATS
-
-Json = Any
 
 LEVELS = sorted(set(FORMATS.values()))
 

@@ -7,13 +7,14 @@ from typing import Any
 
 import trio
 from scripts.benchmarks.hollow import remote
-from tests.fakes.fake_engine import FakeEngine, Json
+from swarmlet.model.json_types import JsonObject
+from tests.fakes.fake_engine import FakeEngine
 
 
 class EmptyEngine(FakeEngine):
     """A fake engine that also describes its machine."""
 
-    def _handle(self, method: str, path: str, query: Json, body: Json) -> Any:
+    def _handle(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:
         if path == "/volumes":
             return {"Volumes": []}
         if path != "/info":

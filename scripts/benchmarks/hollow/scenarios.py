@@ -13,8 +13,9 @@ import msgspec
 from scripts.benchmarks.baseline import baselines
 from scripts.benchmarks.figures import Figure, Target, at_most
 from scripts.benchmarks.hollow.cluster import TIMEOUT, HollowCluster, LeaderUsage
-from scripts.benchmarks.lab import MANAGERS, Json, spec
+from scripts.benchmarks.lab import MANAGERS, spec
 from swarmlet.model import defaults
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import SECOND
 

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Final
 
 from scripts.benchmarks.calls import Calls
-from scripts.benchmarks.lab import COMMAND, HOSTS, IMAGE, MANAGERS, Json, say
+from scripts.benchmarks.lab import COMMAND, HOSTS, IMAGE, MANAGERS, say
 from scripts.benchmarks.peers.hosts import LABEL, Hosts
 from scripts.benchmarks.peers.systems import System
 from scripts.benchmarks.peers.table import NOMAD
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.json_types import Json
 from swarmlet.playground import cgroups, machine
 
 _HTTP_PORT: Final = 4646

@@ -12,10 +12,11 @@ from typing import ClassVar, Final
 
 import msgspec
 from scripts.benchmarks.calls import Calls
-from scripts.benchmarks.lab import HOSTS, MANAGERS, Json, spec, until
+from scripts.benchmarks.lab import HOSTS, MANAGERS, spec, until
 from scripts.benchmarks.peers.hosts import LABEL, Hosts
 from scripts.benchmarks.peers.table import SWARM, SWARMLET
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.json_types import Json
 from swarmlet.playground import provision
 
 #: A web server whose page is the container's host name.

@@ -5,14 +5,13 @@ There are two versions of control groups. On a host that mounts both, version 1 
 
 from collections import Counter
 from collections.abc import Iterable
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from swarmlet.model.dashboard import ResourceUsage
+from swarmlet.model.json_types import JsonObject
 from swarmlet.runtime.clock import Seconds
-
-Json = dict[str, Any]
 
 #: The names of the I/O byte counters in both cgroup versions and in engines' statistics.
 _IO_FIELDS: Final = {
@@ -209,7 +208,7 @@ def parse_disk_io(text: str) -> dict[str, tuple[int, int]]:
 # --- the engine ---------------------------------------------------------------------------------
 
 
-def parse_engine_stats(stats: Json, timestamp: Seconds) -> UsageCounters:
+def parse_engine_stats(stats: JsonObject, timestamp: Seconds) -> UsageCounters:
     """Parse usage counters from the engine's response to ``/containers/ID/stats``."""
     memory = stats.get("memory_stats") or {}
     parts = memory.get("stats") or {}

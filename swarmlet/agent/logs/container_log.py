@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet.engine.connection import FOREVER
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.dialect import EngineRequest, Json
+from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.engine.core.lines import LINE_LIMIT
 from swarmlet.engine.core.log_rotation import (
     LogRotation,
@@ -24,6 +24,7 @@ from swarmlet.engine.core.log_rotation import (
 from swarmlet.engine.core.log_stream import EngineLogParser, LogCursor
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineError
+from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import GapReason, LogEntry, LogGap, LogOrigin, entries_size, log_time
 from swarmlet.runtime.clock import SECOND, Seconds
 from swarmlet.runtime.pacing import run_step

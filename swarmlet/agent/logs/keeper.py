@@ -20,10 +20,10 @@ from swarmlet.agent.logs.archive import LogArchive
 from swarmlet.agent.logs.container_log import ContainerLog
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert, log_stream
-from swarmlet.engine.core.dialect import Json
 from swarmlet.engine.core.log_rotation import UNLIMITED_DRIVERS, default_rotation, parse_rotation
 from swarmlet.engine.core.log_stream import LogCursor
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import (
     ENTRY_OVERHEAD,
     GapReason,

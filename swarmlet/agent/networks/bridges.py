@@ -3,7 +3,7 @@
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, Final
+from typing import Final
 
 import structlog
 import trio
@@ -14,9 +14,8 @@ from swarmlet.engine.core import networks
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineRulesGone, ForwardingFailed
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.model.json_types import JsonObject
 from swarmlet.net.forwarder import Forwarder
-
-Json = dict[str, Any]
 
 log = structlog.get_logger(__name__)
 
@@ -27,7 +26,7 @@ RULES_GONE: Final = (
 )
 
 
-def _with_local_mtu(record: NetworkRecord, network: Json) -> NetworkRecord:
+def _with_local_mtu(record: NetworkRecord, network: JsonObject) -> NetworkRecord:
     """Fill in a network record's missing MTU from the engine's network, to match its ports."""
     mtu = networks.network_mtu(network)
     return replace(record, mtu=int(mtu)) if mtu.isdecimal() and not record.mtu else record
@@ -107,7 +106,7 @@ class BridgeManager:
         renamed = replace(record, name=record.name + networks.BESIDE_SWARM)
         return await self._engine.create_local_network(renamed, bridge=bridge, mtu=mtu)
 
-    async def _is_outdated(self, network: Json, record: NetworkRecord, mtu: int) -> bool:
+    async def _is_outdated(self, network: JsonObject, record: NetworkRecord, mtu: int) -> bool:
         """Whether a local network has the wrong MTU and no container, and so can be replaced.
 
         Version 0.1 ignored the MTU option. A copy in use must stay: containers refer to its ID.
@@ -123,7 +122,7 @@ class BridgeManager:
         ):
             self._unconfigured.add(record.id)
 
-    async def _remove(self, network: Json) -> None:
+    async def _remove(self, network: JsonObject) -> None:
         """Remove a network from the engine, and its bridge too if swarmlet created the bridge."""
         await self._engine.remove_network(str(network["Id"]))
         if not (await self._engine.dialect()).makes_bridges:

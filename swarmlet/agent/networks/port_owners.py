@@ -9,7 +9,7 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
-from typing import Any, Final, NoReturn
+from typing import Final, NoReturn
 
 import structlog
 import trio
@@ -18,6 +18,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core import networks
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import is_address
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel.port_owners import Sandbox, unowned_ports
@@ -29,7 +30,6 @@ from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
 
-Json = dict[str, Any]
 
 PARALLEL_INSPECTIONS: Final = 8
 
@@ -117,7 +117,7 @@ class PortOwnerResolver:
             if namespaces:
                 await self._forwarder.set_port_owners(namespaces)
 
-    async def _bridges_of(self, *containers: Json) -> Mapping[str, str]:
+    async def _bridges_of(self, *containers: JsonObject) -> Mapping[str, str]:
         """Bridge names by network ID. Queries the engine only if a container has a new network."""
         used = {n: "" for container in containers for n in networks.container_endpoints(container)}
         if not used.keys() <= self._bridges.keys():
@@ -171,7 +171,7 @@ def _open(process: int) -> int | None:
         return None  # it has ended
 
 
-def _port_mappings(details: Json) -> Iterator[PortMapping]:
+def _port_mappings(details: JsonObject) -> Iterator[PortMapping]:
     """The ports that a container publishes at IPv4 addresses."""
     for target, bindings in (details["NetworkSettings"].get("Ports") or {}).items():
         port, _, protocol = target.partition("/")
@@ -183,7 +183,7 @@ def _port_mappings(details: Json) -> Iterator[PortMapping]:
 
 
 def _port_owners(
-    container: Json, copies: Mapping[str, str], mappings: tuple[PortMapping, ...] = ()
+    container: JsonObject, copies: Mapping[str, str], mappings: tuple[PortMapping, ...] = ()
 ) -> dict[str, PortOwner]:
     """A container's IP and MAC address on each of the cluster's bridges, by bridge name."""
     return {

@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Any, Final, Protocol, assert_never
+from typing import Final, Protocol, assert_never
 
 import structlog
 import trio
@@ -34,6 +34,7 @@ from swarmlet.errors import (
     SwarmletError,
 )
 from swarmlet.model import template_expansion, templates
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import ImageSource, NodeDescription
 from swarmlet.model.sidecars import is_companion
@@ -43,7 +44,6 @@ from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)
-Json = Any
 
 
 class TaskImages(Protocol):

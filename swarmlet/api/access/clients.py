@@ -11,7 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.core import shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
 from swarmlet.api.routing import RouteHandler
 from swarmlet.control.access import client_rights
 from swarmlet.control.problems.clients import notice_period
@@ -25,6 +25,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.defaults import CERT_EXPIRY
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import ApiClient, Cluster, Node
 from swarmlet.model.quantities import quote_input

@@ -3,9 +3,10 @@
 import msgspec
 
 from swarmlet.api.access import view as scoped_view
-from swarmlet.api.handler import ApiCall, Json, manager_view
+from swarmlet.api.handler import ApiCall, manager_view
 from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL, task_id_of
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.json_types import Json
 
 
 def shows_container(call: ApiCall, summary: Json) -> bool:

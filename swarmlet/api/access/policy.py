@@ -10,7 +10,7 @@ from urllib.parse import quote
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.api.handler import ApiCall, Json, fresh_view
+from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.control import admission
 from swarmlet.control.access import (
     client_rights,
@@ -25,6 +25,7 @@ from swarmlet.control.access.denials import Denial, StackScope, describe, shorte
 from swarmlet.engine.core.volumes import confined_volume_problem, unchecked_volumes
 from swarmlet.errors import NotAllowed
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Service, Task

@@ -9,17 +9,17 @@ import functools
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 from msgspec import inspect
 
 from swarmlet.api.core.messages import UNKNOWN_WORDS
 from swarmlet.errors import InvalidInput
+from swarmlet.model.json_types import Json
 
 T = TypeVar("T")
 
-Json = Any  # what JSON decodes to, before it has a type
 
 #: Levels of nesting: the deepest spec has nine.
 _DEPTH: Final = 32

@@ -12,7 +12,8 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-Json = Any
+from swarmlet.model.json_types import Json
+
 T = TypeVar("T")
 
 Fragments = Iterator[bytes | None]

@@ -11,7 +11,8 @@ from typing import Final
 import msgspec
 
 from swarmlet.api.core import service_status
-from swarmlet.api.core.json_stream import Json, join_fragments
+from swarmlet.api.core.json_stream import join_fragments
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import (
     JobStatus,
     Node,

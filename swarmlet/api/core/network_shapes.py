@@ -4,9 +4,10 @@ from collections.abc import Iterator
 from typing import Final
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object, sort_incrementally
-from swarmlet.api.core.shapes import Json, ipam_config_to_json, rfc3339
+from swarmlet.api.core.shapes import ipam_config_to_json, rfc3339
 from swarmlet.control import forwarding
 from swarmlet.engine.core.networks import NETWORK_LABEL
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import AttachedContainer, Network, NodeState, Service, Task
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
@@ -14,7 +15,7 @@ from swarmlet.state.store import StoreView
 _OVERLAY: Final = {"Scope": "swarm", "Driver": "overlay"}
 
 
-def network_to_json(network: Network) -> Json:
+def network_to_json(network: Network) -> JsonObject:
     spec = network.spec
     return {
         "Name": spec.name,
@@ -34,7 +35,7 @@ def network_to_json(network: Network) -> Json:
     }
 
 
-def node_local_to_json(name: str) -> Json:
+def node_local_to_json(name: str) -> JsonObject:
     """The JSON of a predefined network, such as ``host``, with the scope ``swarm``.
 
     Clients inspect such a network before they put it in a service's spec. It is never listed.
@@ -58,17 +59,17 @@ def node_local_to_json(name: str) -> Json:
     }
 
 
-def is_local_overlay(shape: Json) -> bool:
+def is_local_overlay(shape: JsonObject) -> bool:
     """Whether an engine's network is the local bridge of an overlay network."""
     return bool(cluster_network_id(shape))
 
 
-def cluster_network_id(shape: Json) -> str:
+def cluster_network_id(shape: JsonObject) -> str:
     """The ID of the overlay network that an engine's bridge represents, or ""."""
     return str((shape.get("Labels") or {}).get(NETWORK_LABEL, ""))
 
 
-def local_overlay_to_json(shape: Json) -> Json:
+def local_overlay_to_json(shape: JsonObject) -> JsonObject:
     """Present an engine's bridge network as the overlay network it implements, for workers."""
     labels = {k: v for k, v in (shape.get("Labels") or {}).items() if k != NETWORK_LABEL}
     return {**shape, "Id": cluster_network_id(shape), **_OVERLAY, "Options": {}, "Labels": labels}
@@ -79,7 +80,7 @@ def node_endpoint_to_json(network: str) -> str:
     return f"{network}-endpoint"
 
 
-def containers_to_json(copy: Json) -> Json:
+def containers_to_json(copy: JsonObject) -> JsonObject:
     """The ``Containers`` of an overlay network on this node, with the node's own endpoint.
 
     That endpoint is the load balancer. Docker shows it too while the network has a local container,
@@ -99,7 +100,7 @@ def containers_to_json(copy: Json) -> Json:
     return {**copy["Containers"], f"lb-{copy['Name']}": endpoint}
 
 
-def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> Json:
+def ipam_status_to_json(network: Network, view: StoreView, now: Instant) -> JsonObject:
     """How many addresses of a network are in use, and how many can still be given.
 
     A subnet's first and last address are reserved, and count as in use.
@@ -117,7 +118,7 @@ def is_used(network: Network, view: StoreView) -> bool:
     return any(view.services_in(network.id)) or view.allocated_addresses(network.id) > 0
 
 
-def peers_to_json(network: Network, view: StoreView) -> Iterator[Json | None]:
+def peers_to_json(network: Network, view: StoreView) -> Iterator[JsonObject | None]:
     """Yield a network's ``Peers``: nodes with a task or container in it; None for other nodes.
 
     The peers of the ingress network are all nodes that are not down.
@@ -137,7 +138,7 @@ def network_services_to_json(network: Network, view: StoreView) -> Fragments:
     Plain containers are listed under the service name "", as in Docker.
     """
     members = sorted(view.services_in(network.id), key=lambda s: s.spec.name)
-    entries: Json = {s.spec.name: _service(network, s, view) for s in members}
+    entries: JsonObject = {s.spec.name: _service(network, s, view) for s in members}
     attached = (c for node in view.nodes() for c in view.containers_on_node(node.id))
     standalone = sorted(attached, key=lambda c: (c.name, c.id))
     if tasks := [shape for c in standalone for shape in _endpoints(network, c, view)]:
@@ -156,14 +157,16 @@ def _service(network: Network, service: Service, view: StoreView) -> Fragments:
     yield from json_object(document)
 
 
-def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[Json | None]:
+def _tasks(network: Network, service: Service, view: StoreView) -> Iterator[JsonObject | None]:
     for task in sort_incrementally(view.tasks_of_service(service.id), key=lambda t: (t.slot, t.id)):
         yield None
         if task is not None and not task.status.state.ended:
             yield from _endpoints(network, task, view)
 
 
-def _endpoints(network: Network, owner: Task | AttachedContainer, view: StoreView) -> list[Json]:
+def _endpoints(
+    network: Network, owner: Task | AttachedContainer, view: StoreView
+) -> list[JsonObject]:
     node = view.node(owner.node_id)
     info = {"Host IP": node.status.addr} if node else {}
     return [

@@ -2,7 +2,6 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from typing import Any
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
@@ -11,14 +10,13 @@ from swarmlet.control.health import SlotProblem, unmet_requirements
 from swarmlet.control.releases.status import STARTING, awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
 from swarmlet.state.store import StoreView
 
-Json = dict[str, Any]
 
-
-def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[Json]:
+def task_counts_to_json(service: Service, view: StoreView) -> health.Steps[JsonObject]:
     """The running, desired and completed tasks of a service as JSON (``status=true``)."""
     task_counts = yield from health.count_tasks(view, service)
     return {

@@ -3,7 +3,7 @@
 import base64
 import datetime as dt
 import functools
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from swarmlet.model import defaults
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.routes import RouteRecord
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import DEFAULT_SUBNET_SIZE, is_ip_address
 from swarmlet.model.objects import (
@@ -48,8 +49,6 @@ from swarmlet.security.ca import digest, issuer_info
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import StoreView
 
-Json = dict[str, Any]
-
 #: The defaults of swarmkit's Raft, which are shown because clients print them.
 _RAFT: Final = {
     "SnapshotInterval": 10_000,
@@ -82,8 +81,8 @@ def _format_seconds(seconds: int) -> str:
     return dt.datetime.fromtimestamp(seconds, dt.UTC).strftime("%Y-%m-%dT%H:%M:%S")
 
 
-def _spec(spec: Spec) -> Json:
-    document: Json = msgspec.to_builtins(spec)
+def _spec(spec: Spec) -> JsonObject:
+    document: JsonObject = msgspec.to_builtins(spec)
     return document
 
 
@@ -92,7 +91,7 @@ def _number(value: float) -> float:
     return int(value) if value == int(value) else value
 
 
-def _head(stored: StoreObject) -> Json:
+def _head(stored: StoreObject) -> JsonObject:
     return {
         "ID": stored.id,
         "Version": {"Index": stored.version},
@@ -105,7 +104,7 @@ def _head(stored: StoreObject) -> Json:
 
 
 @functools.lru_cache(maxsize=8)  # the root and, while it is replaced, its successor
-def _tls_info(trusted: str, issuer: str) -> Json:
+def _tls_info(trusted: str, issuer: str) -> JsonObject:
     """The ``TLSInfo`` for a trusted root certificate and the certificate of the issuing CA."""
     document = {"TrustRoot": trusted} if trusted else {}
     try:
@@ -119,7 +118,7 @@ def _tls_info(trusted: str, issuer: str) -> Json:
     }
 
 
-def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
+def _tls_of(description: NodeDescription, cluster: Cluster) -> JsonObject:
     """A node's ``TLSInfo``, from the credentials that it reports. A retired root is not shown.
 
     A node that has left is shown as up to date, or Docker's client would wait for it for ever.
@@ -137,7 +136,9 @@ def _tls_of(description: NodeDescription, cluster: Cluster) -> Json:
 # --- node ---------------------------------------------------------------------------------------
 
 
-def node_to_json(node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]) -> Json:
+def node_to_json(
+    node: Node, cluster: Cluster | None, health: dict[str, ManagerHealth]
+) -> JsonObject:
     status = {"State": node.status.state.value}
     status |= {"Message": node.status.message} if node.status.message else {}
     status |= {"Addr": node.status.addr} if node.status.addr else {}
@@ -152,10 +153,10 @@ def node_to_json(node: Node, cluster: Cluster | None, health: dict[str, ManagerH
     return document
 
 
-def _description(description: NodeDescription | None, cluster: Cluster | None) -> Json:
+def _description(description: NodeDescription | None, cluster: Cluster | None) -> JsonObject:
     if description is None:
         return {"Platform": {}, "Resources": {}, "Engine": {}, "TLSInfo": {}}
-    engine: Json = {"EngineVersion": description.engine_version}
+    engine: JsonObject = {"EngineVersion": description.engine_version}
     engine |= {"Labels": description.engine_labels} if description.engine_labels else {}
     engine |= {"Plugins": [{"Type": p.type, "Name": p.name} for p in description.plugins]}
     return {
@@ -167,7 +168,7 @@ def _description(description: NodeDescription | None, cluster: Cluster | None) -
     }
 
 
-def _manager_status(node: Node, health: ManagerHealth | None) -> Json:
+def _manager_status(node: Node, health: ManagerHealth | None) -> JsonObject:
     reachability = "unknown"
     if health is not None:
         reachability = "reachable" if health.reachable else "unreachable"
@@ -178,7 +179,9 @@ def _manager_status(node: Node, health: ManagerHealth | None) -> Json:
 # --- service ------------------------------------------------------------------------------------
 
 
-def service_to_json(service: Service, view: StoreView, *, with_defaults: bool = False) -> Json:
+def service_to_json(
+    service: Service, view: StoreView, *, with_defaults: bool = False
+) -> JsonObject:
     """A service in the Engine API's form. ``with_defaults`` is Docker's ``insertDefaults``."""
     document = {
         **_head(service),
@@ -201,11 +204,11 @@ def service_to_json(service: Service, view: StoreView, *, with_defaults: bool = 
     return document
 
 
-def _index(number: int) -> Json:
+def _index(number: int) -> JsonObject:
     return {"Index": number} if number else {}
 
 
-def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> Json:
+def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> JsonObject:
     document = _spec(spec)
     template = replace(
         spec.task_template, networks=spec.effective_networks
@@ -221,7 +224,7 @@ def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> J
     return document
 
 
-def _task_spec(spec: TaskSpec) -> Json:
+def _task_spec(spec: TaskSpec) -> JsonObject:
     document = {"ForceUpdate": 0, **_spec(spec)}
     if "RestartPolicy" in document:
         document["RestartPolicy"].setdefault("MaxAttempts", 0)
@@ -245,7 +248,7 @@ def _task_spec(spec: TaskSpec) -> Json:
     return document
 
 
-def _add_empty_parts(template: Json) -> None:
+def _add_empty_parts(template: JsonObject) -> None:
     """Add the empty objects that Docker's client always sends, so that all specs look alike."""
     container, resources = template["ContainerSpec"], template.setdefault("Resources", {})
     if STACK_LABEL in container.get("Labels", ()):
@@ -256,7 +259,7 @@ def _add_empty_parts(template: Json) -> None:
         resources.setdefault("Reservations", {})
 
 
-def _make_readable(container: Json) -> None:
+def _make_readable(container: JsonObject) -> None:
     """Drop invalid values that older versions stored: typed clients would reject the whole list."""
     dns = container.get("DNSConfig", {})
     if "Nameservers" in dns:
@@ -266,7 +269,7 @@ def _make_readable(container: Json) -> None:
             del mount["TmpfsOptions"]["Mode"]
 
 
-def _fill(document: Json, spec: ServiceSpec) -> None:
+def _fill(document: JsonObject, spec: ServiceSpec) -> None:
     """Fill in the defaults for the absent parts of a spec."""
     template = document["TaskTemplate"]
     container = template.setdefault("ContainerSpec", {})
@@ -284,7 +287,7 @@ def _fill(document: Json, spec: ServiceSpec) -> None:
         document["RollbackConfig"] = _full_update(rollback_config(spec))
 
 
-def _full_update(update: UpdateConfig | None) -> Json:
+def _full_update(update: UpdateConfig | None) -> JsonObject:
     config = update or UpdateConfig(parallelism=1)
     delay = {"Delay": config.delay} if config.delay else {}
     return {
@@ -297,7 +300,7 @@ def _full_update(update: UpdateConfig | None) -> Json:
     }
 
 
-def _endpoint(service: Service, view: StoreView) -> Json:
+def _endpoint(service: Service, view: StoreView) -> JsonObject:
     """A service's ``Endpoint``: its requested and allocated ports, virtual IPs and routes."""
     spec = service.spec.endpoint_spec or EndpointSpec()
     if not service.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
@@ -319,7 +322,7 @@ def _endpoint(service: Service, view: StoreView) -> Json:
     }
 
 
-def _route(route: RouteRecord) -> Json:
+def _route(route: RouteRecord) -> JsonObject:
     """An HTTP route that is in effect, an extension of Docker's API."""
     return {
         "URLs": [route.url(host) for host in route.hosts],
@@ -345,7 +348,7 @@ def _with_length(attachment: Attachment, view: StoreView) -> str:
     )
 
 
-def _update_status(status: UpdateStatus) -> Json:
+def _update_status(status: UpdateStatus) -> JsonObject:
     document = {"State": status.state.value, "StartedAt": rfc3339(status.started_at)}
     document |= {"CompletedAt": rfc3339(status.completed_at)} if status.completed_at else {}
     return {**document, "Message": status.message}
@@ -354,7 +357,7 @@ def _update_status(status: UpdateStatus) -> Json:
 # --- task ---------------------------------------------------------------------------------------
 
 
-def task_to_json(task: Task, view: StoreView) -> Json:
+def task_to_json(task: Task, view: StoreView) -> JsonObject:
     return TaskSerializer(view).to_json(task)
 
 
@@ -363,10 +366,10 @@ class TaskSerializer:
 
     def __init__(self, view: StoreView) -> None:
         self._view = view
-        self._specs: dict[tuple[str, int], Json] = {}
-        self._networks: dict[str, Json] = {}
+        self._specs: dict[tuple[str, int], JsonObject] = {}
+        self._networks: dict[str, JsonObject] = {}
 
-    def to_json(self, task: Task) -> Json:
+    def to_json(self, task: Task) -> JsonObject:
         task = lost_nodes.displayed_task(self._view, task)
         resources = [_spec(resource) for resource in task.generic_resources]
         document = {
@@ -384,13 +387,13 @@ class TaskSerializer:
         attachments = [self._attachment(a) for a in task.attachments if a.address]
         return document | ({"NetworksAttachments": attachments} if attachments else {})
 
-    def _spec(self, task: Task) -> Json:
+    def _spec(self, task: Task) -> JsonObject:
         key = task.service_id, task.spec_version
         if key not in self._specs:
             self._specs[key] = _task_spec(task.spec)
         return self._specs[key]
 
-    def _attachment(self, attachment: Attachment) -> Json:
+    def _attachment(self, attachment: Attachment) -> JsonObject:
         ident = attachment.network_id
         if ident not in self._networks:
             network = self._view.network(ident)
@@ -401,7 +404,7 @@ class TaskSerializer:
         }
 
 
-def _swarm_network(network: Network) -> Json:
+def _swarm_network(network: Network) -> JsonObject:
     """The JSON of a network inside a task, which has swarmkit's field names."""
     spec = network.spec
     # The field names differ from the Engine API's, and there are fewer.
@@ -429,7 +432,7 @@ def _swarm_network(network: Network) -> Json:
     }
 
 
-def ipam_config_to_json(network: Network) -> Json:
+def ipam_config_to_json(network: Network) -> JsonObject:
     requested = network.spec.addresses
     return {
         "Subnet": network.subnet,
@@ -439,8 +442,8 @@ def ipam_config_to_json(network: Network) -> Json:
     }
 
 
-def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
-    document: Json = {"Timestamp": rfc3339(status.at), "State": status.state.api_name}
+def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> JsonObject:
+    document: JsonObject = {"Timestamp": rfc3339(status.at), "State": status.state.api_name}
     document |= {"Message": status.message} if status.message else {}
     document |= {"Err": status.err} if status.err else {}
     document |= {"FailedCheck": status.failed_check} if status.failed_check else {}
@@ -459,7 +462,7 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> Json:
 # --- secret, config -----------------------------------------------------------------------------
 
 
-def file_to_json(obj: Secret | Config) -> Json:
+def file_to_json(obj: Secret | Config) -> JsonObject:
     """A secret or config in the Engine API's form. Only a config includes its data."""
     spec = _spec(obj.spec)
     if isinstance(obj, Config):
@@ -470,7 +473,7 @@ def file_to_json(obj: Secret | Config) -> Json:
 # --- swarm --------------------------------------------------------------------------------------
 
 
-def event_to_json(event: ClusterEvent) -> Json:
+def event_to_json(event: ClusterEvent) -> JsonObject:
     """An event in the Engine API's form, with its attributes sorted as by Go's encoder."""
     return {
         "Type": event.kind,
@@ -482,7 +485,7 @@ def event_to_json(event: ClusterEvent) -> Json:
     }
 
 
-def cluster_spec_to_json(spec: ClusterSpec) -> Json:
+def cluster_spec_to_json(spec: ClusterSpec) -> JsonObject:
     """The cluster's spec in the Engine API's form, with every section present."""
     document = _spec(spec)
     return {
@@ -506,7 +509,7 @@ def raft_warnings(spec: ClusterSpec) -> list[str]:
     ]
 
 
-def cluster_to_json(cluster: Cluster) -> Json:
+def cluster_to_json(cluster: Cluster) -> JsonObject:
     """The cluster, without its secrets (``/info``)."""
     return {
         **_head(cluster),
@@ -519,16 +522,16 @@ def cluster_to_json(cluster: Cluster) -> Json:
     }
 
 
-def swarm_to_json(stored: Cluster) -> Json:
+def swarm_to_json(stored: Cluster) -> JsonObject:
     """The cluster with its join tokens (``GET /swarm``)."""
     tokens = {"Worker": stored.tokens.worker, "Manager": stored.tokens.manager}
     return {**cluster_to_json(stored), "JoinTokens": tokens}
 
 
-def swarm_info_to_json(local: LocalState, view: StoreView | None) -> Json:
+def swarm_info_to_json(local: LocalState, view: StoreView | None) -> JsonObject:
     """The ``Swarm`` section of ``/info``; ``view`` is None on a node that is no manager."""
     managers = [{"NodeID": node_id, "Addr": addr} for node_id, addr in local.managers]
-    document: Json = {
+    document: JsonObject = {
         "NodeID": local.node_id,
         "NodeAddr": local.node_addr,
         "LocalNodeState": local.state,

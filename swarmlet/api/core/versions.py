@@ -13,6 +13,7 @@ from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, format_version, parse_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import (
     BindOptions,
     ContainerSpec,
@@ -25,9 +26,6 @@ from swarmlet.model.specs import (
     TmpfsOptions,
     VolumeOptions,
 )
-
-Json = Any
-
 
 #: The implemented range of API versions, whatever the engine supports. Today's clients refuse
 #: servers below 1.40 or 1.44, and Debian's engine supports up to 1.41. Old tools use a fixed

@@ -13,7 +13,7 @@ import msgspec
 from swarmlet.api.access.containers import shows_container
 from swarmlet.api.core import filters, messages, network_shapes
 from swarmlet.api.core.versions import require_supported
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, manager_view
+from swarmlet.api.handler import ApiCall, ApiResponse, manager_view
 from swarmlet.api.routes import networks, pruning
 from swarmlet.api.routes.network_lookup import EngineNetworks
 from swarmlet.control import forwarding
@@ -31,6 +31,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model import label_places
 from swarmlet.model.forwarding import Attachment, NetworkRecord
+from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Place
 from swarmlet.model.network_policies.labels import has_policy
 from swarmlet.model.networks import NODE_LOCAL

@@ -7,7 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.access import policy
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.images import logins
 from swarmlet.control.images import store as images
 from swarmlet.control.platforms import check_platform
@@ -15,6 +15,7 @@ from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict

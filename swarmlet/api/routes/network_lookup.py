@@ -12,12 +12,12 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.core import messages, network_shapes
-from swarmlet.api.core.shapes import Json
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotAllowed, NotFound
 from swarmlet.model.access.grants import NETWORK
 from swarmlet.model.field_errors import raise_problems
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
 from swarmlet.model.validate import endpoint
@@ -108,7 +108,7 @@ async def _id_of(call: ApiCall, reference: str) -> str:
     )
 
 
-async def find_in_engine(call: ApiCall, reference: str) -> Json | None:
+async def find_in_engine(call: ApiCall, reference: str) -> JsonObject | None:
     """A network of the engine; None also while it is down, which a request to it then reports."""
     try:
         return await EngineNetworks(call).find(reference)
@@ -128,7 +128,7 @@ def unknown_network(call: ApiCall, reference: str) -> NotFound:
 _COPIES: Final = {"label": [NETWORK_LABEL]}
 
 
-def _is_of_docker_swarm(network: Json) -> bool:
+def _is_of_docker_swarm(network: JsonObject) -> bool:
     """Whether a network belongs to a Docker Swarm that the engine has yet to leave."""
     return bool(network.get("Scope") == "swarm")
 
@@ -139,24 +139,24 @@ class EngineNetworks:
     def __init__(self, call: ApiCall) -> None:
         self._call = call
 
-    async def list_networks(self, filter_json: str) -> list[Json]:
-        listed = msgspec.json.decode(await self._get("", filter_json), type=list[Json])
+    async def list_networks(self, filter_json: str) -> list[JsonObject]:
+        listed = msgspec.json.decode(await self._get("", filter_json), type=list[JsonObject])
         return [network for network in listed if not _is_of_docker_swarm(network)]
 
-    async def list_overlays(self) -> list[Json]:
+    async def list_overlays(self) -> list[JsonObject]:
         return await self.list_networks(msgspec.json.encode(_COPIES).decode())
 
-    async def find(self, reference: str) -> Json | None:
+    async def find(self, reference: str) -> JsonObject | None:
         try:
             raw = await self._get("/" + quote(reference, safe=""))
         except EngineError as exc:
             if exc.status < 500:
                 return None
             raise
-        network = msgspec.json.decode(raw, type=Json)
+        network = msgspec.json.decode(raw, type=JsonObject)
         return None if _is_of_docker_swarm(network) else network
 
-    async def find_overlay(self, reference: str) -> Json | None:
+    async def find_overlay(self, reference: str) -> JsonObject | None:
         """The local copy of an overlay network, by name, ID or cluster ID prefix. For workers."""
         copies = [(network_shapes.cluster_network_id(c), c) for c in await self.list_overlays()]
         exact = [c for ident, c in copies if reference in {ident, c["Name"], c["Id"]}]

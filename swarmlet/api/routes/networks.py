@@ -16,7 +16,6 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, messages
 from swarmlet.api.core import network_shapes as shapes
-from swarmlet.api.core.shapes import Json
 from swarmlet.api.core.versions import require_supported
 from swarmlet.api.handler import UNCONFIRMED, ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import pruning
@@ -34,6 +33,7 @@ from swarmlet.errors import (
 )
 from swarmlet.model import defaults
 from swarmlet.model.field_errors import NOT_YET, FieldProblem, raise_problems
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
 from swarmlet.model.objects import Network, Task
 from swarmlet.model.validate.network import PREDEFINED, network_problems, network_warnings
@@ -94,8 +94,8 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.NETWORK_FILTERS)
     view = await _manager_view(call)
     engine = EngineNetworks(call)
-    engine_networks: list[Json] = []
-    copies: list[Json] = []
+    engine_networks: list[JsonObject] = []
+    copies: list[JsonObject] = []
     try:
         engine_networks = await engine.list_networks(call.query.get("filters", ""))
         copies = [] if view else await engine.list_overlays()
@@ -113,8 +113,8 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
 
 
 def _overlays(
-    view: StoreView | None, copies: list[Json], criteria: filters.Filters
-) -> Iterator[Json | None]:
+    view: StoreView | None, copies: list[JsonObject], criteria: filters.Filters
+) -> Iterator[JsonObject | None]:
     if view is None:
         yield from (
             n
@@ -128,7 +128,7 @@ def _overlays(
         yield shape if filters.matches_network(shape, criteria, in_use=in_use) else None
 
 
-def _for_version(call: ApiCall, shape: Json) -> Json:
+def _for_version(call: ApiCall, shape: JsonObject) -> JsonObject:
     """A network's JSON with the fields that the client's API version adds."""
     return shape | {"EnableIPv4": True} if call.version >= (1, 47) else shape
 
@@ -168,7 +168,7 @@ async def _inspect_local_network(call: ApiCall, reference: str) -> ApiResponse:
     return ApiResponse(network | {"Containers": {}})
 
 
-def _containers(call: ApiCall, copy: Json) -> Json:
+def _containers(call: ApiCall, copy: JsonObject) -> JsonObject:
     """The containers in an engine's copy of an overlay network that the caller sees."""
     if not call.caller.sees_all_stacks:
         view, members = call.backend.view(), (copy["Containers"] or {}).items()
@@ -176,7 +176,7 @@ def _containers(call: ApiCall, copy: Json) -> Json:
     return shapes.containers_to_json(copy)
 
 
-async def _local_network(call: ApiCall, network: Network) -> Json:
+async def _local_network(call: ApiCall, network: Network) -> JsonObject:
     """The engine's local copy of a cluster network, which lists its containers; {} if none."""
     copy = await find_in_engine(call, network.spec.name)
     return copy if copy and shapes.cluster_network_id(copy) == network.id else {}
@@ -197,7 +197,7 @@ async def _manager_view(call: ApiCall) -> StoreView | None:
 
 async def _resolve_for_caller(
     call: ApiCall, reference: str, *, scope: str = ""
-) -> Network | Json | None:
+) -> Network | JsonObject | None:
     """Like :func:`resolve_network`; a caller with stacks reaches no network of the engine."""
     if call.caller.sees_all_stacks:
         return await resolve_network(call, reference, scope=scope)
@@ -208,7 +208,7 @@ async def _resolve_for_caller(
 
 async def resolve_network(
     call: ApiCall, reference: str, *, scope: str = ""
-) -> Network | Json | None:
+) -> Network | JsonObject | None:
     """Find a cluster network (on a worker, its local copy); None for the engine's own network.
 
     An exact ID or name takes precedence over an ID prefix.

@@ -10,18 +10,18 @@ from urllib.parse import quote, urlencode
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.api.backend import Json
 from swarmlet.api.core import bodies, filters, network_shapes
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.engine.core import convert
 from swarmlet.errors import EngineError
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.runtime.clock import SECOND
 
 
-async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[Json]:
+async def list_engine_objects(call: ApiCall, path: str, **query: str) -> list[JsonObject]:
     response = await call.request_engine("GET", f"{path}?{urlencode(query)}")
-    return msgspec.json.decode(response.body, type=list[Json])
+    return msgspec.json.decode(response.body, type=list[JsonObject])
 
 
 class Pruner:
@@ -106,7 +106,7 @@ async def prune_images(call: ApiCall) -> ApiResponse | None:
     if not protected:
         return None
     response = await call.request_engine("POST", f"/images/prune?{urlencode(call.query)}")
-    report = msgspec.json.decode(response.body, type=Json)
+    report = msgspec.json.decode(response.body, type=JsonObject)
     deleted = report["ImagesDeleted"] or []
     for name in [entry["Untagged"] for entry in deleted if entry.get("Untagged") in protected]:
         repository, _, tag = name.rpartition(":")

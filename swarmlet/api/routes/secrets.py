@@ -19,11 +19,12 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, messages, shapes
 from swarmlet.api.core.bodies import convert
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.https import require_unused_by_acme
 from swarmlet.control.volumes import protection
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.model.field_errors import FieldProblem
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.specs import ConfigSpec, ContainerSpec, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems

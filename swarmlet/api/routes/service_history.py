@@ -8,9 +8,10 @@ from msgspec.structs import replace
 from swarmlet.api import streaming
 from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.errors import NotFound
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
 from swarmlet.model.specs import ServiceSpec

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import filters, json_stream, service_status, shapes
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import (
     admission,
     service_history,
@@ -26,6 +26,7 @@ from swarmlet.control.updater import (
 )
 from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.ids import generate_name
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.specs import ServiceSpec

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from swarmlet import __version__
-from swarmlet.api.backend import Backend, Json
+from swarmlet.api.backend import Backend
 from swarmlet.api.core import messages, shapes
 from swarmlet.api.core.versions import NEWEST, OLDEST
 from swarmlet.api.handler import ApiCall, ApiResponse, error_response, manager_view
@@ -26,6 +26,7 @@ from swarmlet.control.volumes import protection
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
 from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.model import host_access, label_places
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.labels import Place
 from swarmlet.model.specs import Role
 from swarmlet.obs import metrics
@@ -95,7 +96,7 @@ async def get_version(call: ApiCall) -> ApiResponse:
     return ApiResponse(body)
 
 
-def _fallback_version() -> Json:
+def _fallback_version() -> JsonObject:
     return {
         "Platform": {"Name": "swarmlet (the Docker Engine does not answer)"},
         "Components": [],
@@ -140,7 +141,7 @@ _PUBLIC_INFO: Final = frozenset(
 )
 
 
-def _public_info(body: Json) -> Json:
+def _public_info(body: JsonObject) -> JsonObject:
     """``/info`` for a viewer or deployer. The cluster's labels may hold passwords."""
     if spec := body["Swarm"].get("Cluster", {}).get("Spec"):
         spec["Labels"] = {k: v for k, v in spec["Labels"].items() if k == host_access.ALLOWED.name}
@@ -171,7 +172,7 @@ def _missing_secrets(view: StoreView) -> Iterator[str]:
             yield f"WARNING: service {service.spec.name}: {missing}"
 
 
-def _fallback_info(problem: str) -> Json:
+def _fallback_info(problem: str) -> JsonObject:
     return {
         "ID": "",
         "Name": os.uname().nodename,
@@ -183,9 +184,9 @@ def _fallback_info(problem: str) -> Json:
     }
 
 
-async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = None) -> Json:
+async def _engine_json(call: ApiCall, target: str, version: ApiVersion | None = None) -> JsonObject:
     answer = await call.engine.get(target, version)
-    return msgspec.json.decode(answer.body, type=Json)
+    return msgspec.json.decode(answer.body, type=JsonObject)
 
 
 async def get_metrics(call: ApiCall) -> ApiResponse:
@@ -213,12 +214,12 @@ async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
         return None
     query = call.exchange.request.target.partition(b"?")[2].decode("latin-1")
     answer = await call.request_engine("GET", f"/system/df?{query}")
-    disk = msgspec.json.decode(answer.body, type=Json)
+    disk = msgspec.json.decode(answer.body, type=JsonObject)
     kinds = parse_qs(query).get("type", list(_KINDS))
     if unknown := [kind for kind in kinds if kind not in _KINDS]:
         raise InvalidInput(f"unknown object type: {unknown[0]}")
     verbose = call.flag("verbose")
-    response: Json = {} if verbose else disk
+    response: JsonObject = {} if verbose else disk
     for kind in kinds:
         field, name, totals_of = _KINDS[kind]
         items = disk.get(field) or []
@@ -233,7 +234,7 @@ async def get_disk_usage(call: ApiCall) -> ApiResponse | None:
     return ApiResponse(response)
 
 
-def _images(disk: Json, images: list[Json]) -> _UsageTotals:
+def _images(disk: JsonObject, images: list[JsonObject]) -> _UsageTotals:
     unused = [image for image in images if image["Containers"] == 0 and image["SharedSize"] >= 0]
     return _UsageTotals(
         active=sum(image["Containers"] > 0 for image in images),
@@ -242,20 +243,20 @@ def _images(disk: Json, images: list[Json]) -> _UsageTotals:
     )
 
 
-def _containers(_: Json, containers: list[Json]) -> _UsageTotals:
+def _containers(_: JsonObject, containers: list[JsonObject]) -> _UsageTotals:
     sizes = [container.get("SizeRw", 0) for container in containers]
     active_sizes = [c.get("SizeRw", 0) for c in containers if c.get("State") in _ACTIVE_STATES]
     return _UsageTotals(len(active_sizes), sum(sizes), sum(sizes) - sum(active_sizes))
 
 
-def _volumes(_: Json, volumes: list[Json]) -> _UsageTotals:
+def _volumes(_: JsonObject, volumes: list[JsonObject]) -> _UsageTotals:
     usages = [volume.get("UsageData") or {"RefCount": 0, "Size": 0} for volume in volumes]
     active_sizes = [max(usage["Size"], 0) for usage in usages if usage["RefCount"] > 0]
     size = sum(max(usage["Size"], 0) for usage in usages)
     return _UsageTotals(len(active_sizes), size, size - sum(active_sizes))
 
 
-def _cache(_: Json, records: list[Json]) -> _UsageTotals:
+def _cache(_: JsonObject, records: list[JsonObject]) -> _UsageTotals:
     """The totals of the build cache, without shared records, which are counted elsewhere."""
     active_sizes = [0 if r["Shared"] else r["Size"] for r in records if r["InUse"]]
     size = sum(record["Size"] for record in records if not record["Shared"])
@@ -263,7 +264,9 @@ def _cache(_: Json, records: list[Json]) -> _UsageTotals:
 
 
 # By the query's ``type``: the old field, the new field, and the function for the totals.
-_KINDS: Final[dict[str, tuple[str, str, Callable[[Json, list[Json]], _UsageTotals]]]] = {
+_KINDS: Final[
+    dict[str, tuple[str, str, Callable[[JsonObject, list[JsonObject]], _UsageTotals]]]
+] = {
     "image": ("Images", "ImageUsage", _images),
     "container": ("Containers", "ContainerUsage", _containers),
     "volume": ("Volumes", "VolumeUsage", _volumes),

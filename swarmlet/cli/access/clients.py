@@ -25,10 +25,11 @@ from swarmlet.cli.daemon_ports import (
     with_switches,
 )
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.client.dial import TlsAddress
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import API
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import durable
 from swarmlet.security import ca
 

@@ -9,8 +9,9 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, parse_option
-from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.access.grants import KINDS
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 
 _F = TypeVar("_F", bound=Callable[..., Any])

@@ -12,7 +12,7 @@ from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_duration_option, parse_timeout
 from swarmlet.cli.errors import DidNotConverge, UsageError
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.runtime.plain_text import file_text, one_line
 

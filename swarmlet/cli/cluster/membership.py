@@ -18,11 +18,12 @@ from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.node.change import node_report
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.model import encryption
+from swarmlet.model.json_types import Json
 from swarmlet.model.paths import is_public
 from swarmlet.runtime.clock import Instant
 

@@ -14,11 +14,11 @@ from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
-from swarmlet.client.api import Json
 from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.https.acme_settings import DNS
 from swarmlet.model.https.settings import PROXY_PROTOCOL
+from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.model.service_labels import SETTINGS
 

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import field
 
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
 from swarmlet.model.service_health import HealthReport
 from swarmlet.model.specs import PortConfig, ServiceSpec, TaskSpec

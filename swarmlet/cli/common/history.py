@@ -10,8 +10,8 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.options import F
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject, UsageError
-from swarmlet.client.api import Json
 from swarmlet.display.changes import author_cells
+from swarmlet.model.json_types import Json
 
 #: The value of ``--diff`` without a version.
 _ALL: Final = "all"

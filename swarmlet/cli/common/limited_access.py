@@ -2,8 +2,9 @@
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.message_codes import is_unknown_route
-from swarmlet.client.api import Json, RemoteError
+from swarmlet.client.api import RemoteError
 from swarmlet.client.dial import TlsAddress
+from swarmlet.model.json_types import Json
 
 
 def is_limited(app: App) -> bool:

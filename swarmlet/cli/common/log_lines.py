@@ -10,8 +10,9 @@ from urllib.parse import parse_qsl
 from swarmlet.api.core import log_lines
 from swarmlet.api.core.log_lines import LogDecoder
 from swarmlet.cli.app import App
-from swarmlet.client.api import Json, quote_segment, split_lines
+from swarmlet.client.api import quote_segment, split_lines
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import shown_text
 
 

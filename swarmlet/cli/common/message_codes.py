@@ -10,9 +10,10 @@ from contextlib import contextmanager
 
 from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.common.api_objects import ApiNode
-from swarmlet.client.api import Json, RemoteError
+from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.model import naming, objects
+from swarmlet.model.json_types import Json
 
 
 class NodeCondition(enum.Enum):

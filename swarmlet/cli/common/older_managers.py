@@ -4,9 +4,10 @@ from collections.abc import Mapping, Sequence
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.message_codes import is_unknown_route
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import is_option
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.runtimes import RUNTIME
 

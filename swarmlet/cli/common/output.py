@@ -8,7 +8,7 @@ from pathlib import Path
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import durable
 
 

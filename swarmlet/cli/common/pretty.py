@@ -4,9 +4,9 @@ from collections.abc import Mapping
 
 from swarmlet.cli.common import ago, services
 from swarmlet.cli.common.api_objects import ApiService
-from swarmlet.client.api import Json
 from swarmlet.display.cells import format_labels, format_mode, mode_of
 from swarmlet.model import quantities
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import FileTarget, Mount, Resources, RestartPolicy
 from swarmlet.runtime.plain_text import one_line

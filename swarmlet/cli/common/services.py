@@ -8,11 +8,12 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
 from swarmlet.model import autoscaling
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import ADDRESS
 

@@ -6,7 +6,8 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
 from swarmlet.cli.errors import NoSuchObject
-from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.model.json_types import Json
 
 #: The states in which a task has a running container, the preferred one last.
 RUNNING: Final = ("starting", "running")

@@ -8,11 +8,11 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask, decode
 from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import Json
 from swarmlet.display.cells import ENDED, short_image
 from swarmlet.display.ports import single_port
 from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
     Column("ID", "ID"),

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from swarmlet.cli.errors import BadValue
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.model.templates import FUNCTIONS, BadTemplate, Constant, TemplateParser, Term, Token
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line

@@ -10,8 +10,8 @@ import shlex
 from collections.abc import Callable
 from typing import Final
 
-from swarmlet.client.api import Json
 from swarmlet.model import quantities
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack import references, values
 

@@ -10,7 +10,7 @@ import click
 from swarmlet.cli.app import App, CapturedOutput
 from swarmlet.cli.common import ago, template
 from swarmlet.cli.common.polling import RetryingPoller
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 

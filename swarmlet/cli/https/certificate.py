@@ -8,7 +8,8 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common.options import ObjectNameType, list_options
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
+from swarmlet.model.json_types import Json
 
 _PATH: Final = "/swarmlet/certificates"
 _CERTIFICATE: Final = ObjectNameType("certificate")

@@ -9,7 +9,6 @@ from swarmlet.cli.common import services
 from swarmlet.cli.common.api_objects import ApiRoute, ApiService, decode
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import InvalidSpec
-from swarmlet.client.api import Json
 from swarmlet.model.https.options import PASSWORD, password_digests
 from swarmlet.model.https.routes import (
     TLS_SECRET,
@@ -17,6 +16,7 @@ from swarmlet.model.https.routes import (
     declared_routes,
     published_proxy_port,
 )
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.security.https.pem_bundles import BundleError, read_bundle
 from swarmlet.stack.plan import Stack

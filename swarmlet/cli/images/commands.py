@@ -12,7 +12,8 @@ from swarmlet.cli.errors import UsageError
 from swarmlet.cli.images import upload
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.cli.service import registry
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 
 COLUMNS: Final = (

@@ -11,7 +11,7 @@ from typing import IO
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 
 class EngineCli:

@@ -18,10 +18,10 @@ from swarmlet.cli.machines import bundle, ssh
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts, parse_system_facts
 from swarmlet.cli.machines.core.plan import ClusterNode, is_newer
 from swarmlet.cli.system.install import VERSIONS
-from swarmlet.client.api import Json
 from swarmlet.client.dial import SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import HostCheckResult
+from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line

@@ -28,8 +28,9 @@ from swarmlet.cli.machines.rolling_upgrade import CONTINUE, PAUSE, require_up, w
 from swarmlet.cli.machines.ssh import LoginFailed, last_line
 from swarmlet.cli.node.change import edit_node, node_report, wait_until_drained
 from swarmlet.cli.node.show import resolve_node
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.runtime.plain_text import one_line
 

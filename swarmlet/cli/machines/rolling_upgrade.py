@@ -27,9 +27,10 @@ from swarmlet.cli.machines.ssh import LoginFailed, login_name, parse_destination
 from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.cli.node.show import resolve_node
 from swarmlet.cli.system.backup import read_passphrase, save_backup
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.client.dial import DaemonUnreachable, SshAddress
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 
 #: Seconds for a node to be well after its restart.
 _WELL_WITHIN: Final = 90.0

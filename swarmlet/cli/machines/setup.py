@@ -28,11 +28,12 @@ from swarmlet.cli.machines.machine import (
 from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.cli.node.change import edit_node, set_spec
 from swarmlet.cli.node.show import resolve_node
-from swarmlet.client.api import Client, Json
+from swarmlet.client.api import Client
 from swarmlet.client.dial import SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import WARNING
 from swarmlet.model import encryption
+from swarmlet.model.json_types import Json
 from swarmlet.model.paths import is_public
 from swarmlet.model.reboots import PROGRESS
 

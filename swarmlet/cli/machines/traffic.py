@@ -20,10 +20,11 @@ from swarmlet.cli.machines.core import traffic
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.core.traffic import ClientPath
 from swarmlet.cli.machines.machine import Machine, try_each
-from swarmlet.client.api import Json, encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget
+from swarmlet.model.json_types import Json
 
 #: Seconds for the tasks to start. A slow start becomes a problem of the cluster only later.
 _START_WITHIN: Final = 120.0

@@ -20,8 +20,9 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import to_unix_time
-from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
     Column("NETWORK ID", "ID", 1),

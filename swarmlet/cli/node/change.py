@@ -15,7 +15,8 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
 from swarmlet.cli.node.show import resolve_node
-from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
 NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)

@@ -18,9 +18,10 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.service import edit, flags, registry, wait
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import labels_by_route
+from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE
 
 

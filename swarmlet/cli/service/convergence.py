@@ -5,9 +5,10 @@ from typing import NamedTuple
 
 from swarmlet.cli.common import message_codes
 from swarmlet.cli.common.api_objects import ApiService, decode
-from swarmlet.client.api import Client, Json, encode_filters, quote_segment
+from swarmlet.client.api import Client, encode_filters, quote_segment
 from swarmlet.display.cells import HALTED
 from swarmlet.model import autoscaling
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import (
     NOT_UPDATED,

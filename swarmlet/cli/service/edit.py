@@ -19,9 +19,9 @@ from swarmlet.cli.service.flags import (
     param_name,
 )
 from swarmlet.cli.service.registry import auth_header
-from swarmlet.client.api import Json
 from swarmlet.model import quantities
 from swarmlet.model.https import routes as http_routes
+from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.runtime.plain_text import file_encoding
 

@@ -12,11 +12,12 @@ from swarmlet.cli.common.api_objects import ApiNode, ApiService, ApiTask, decode
 from swarmlet.cli.common.options import FORMAT, SERVICE
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.tasks import fetch_tasks
-from swarmlet.client.api import Json, encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.display.ports import port_ranges
 from swarmlet.model.basic_labels import WEIGHT
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
     Column("NETWORK", "Network", 1),

@@ -13,8 +13,8 @@ import click
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
 from swarmlet.cli.https.flags import ROUTE_HELP, ROUTE_METAVAR
-from swarmlet.client.api import Json
 from swarmlet.model import quantities, service_labels
+from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.stack import references
 

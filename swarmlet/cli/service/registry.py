@@ -17,8 +17,9 @@ from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import BadValue
-from swarmlet.client.api import Client, DaemonTimeout, Json, RemoteError, quote_segment
+from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
 from swarmlet.model.images.store import FROM_STORE
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
 
 # --- digests ------------------------------------------------------------------------------------

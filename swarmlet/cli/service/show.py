@@ -20,13 +20,14 @@ from swarmlet.cli.common.options import (
 from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.pretty import describe_service
 from swarmlet.cli.common.table import Column, TableRow
-from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.display.changes import (
     NOT_STORED,
     author_cells,
     parse_fields,
     summarize_revision,
 )
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
 

@@ -10,8 +10,8 @@ from swarmlet.cli.stacks import config, secrets
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.history import stack_path
-from swarmlet.client.api import Json
 from swarmlet.errors import NotAllowed
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 

@@ -10,10 +10,10 @@ from swarmlet.cli.common.older_managers import require_support
 from swarmlet.cli.common.services import has_mode
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.service.edit import image_of
-from swarmlet.client.api import Json
 from swarmlet.display.cells import HALTED
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.schedules.labels import SCHEDULE, has_schedule
 from swarmlet.model.sidecars import change_warning, main_name_in

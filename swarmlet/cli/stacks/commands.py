@@ -15,7 +15,8 @@ from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks import idempotent, networks, secrets
-from swarmlet.client.api import Json, encode_filters, quote_segment
+from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))

@@ -21,7 +21,7 @@ from swarmlet.cli.errors import BadValue, InvalidSpec, parse_option
 from swarmlet.cli.https.stack_checks import certificate_problems
 from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stacks.secrets import DesiredFile
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems

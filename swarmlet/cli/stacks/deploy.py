@@ -26,9 +26,10 @@ from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deployment import RecordedDeployment
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
 from swarmlet.model import host_access
+from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind

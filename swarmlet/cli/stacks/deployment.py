@@ -14,9 +14,10 @@ from swarmlet.cli.service.wait import print_failure_log
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.history import stack_path
-from swarmlet.client.api import Json, RemoteError, encode_filters
+from swarmlet.client.api import RemoteError, encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 
 #: Seconds between heartbeats while services are being sent. The leader tolerates three periods.

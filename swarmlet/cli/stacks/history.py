@@ -12,7 +12,7 @@ from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.display.changes import (
     author_cells,
     deployment_result,
@@ -21,6 +21,7 @@ from swarmlet.display.changes import (
     summarize_deployment,
     summarize_service_change,
 )
+from swarmlet.model.json_types import Json
 
 COLUMNS: Final = (
     Column("VERSION", "Version"),

@@ -2,8 +2,9 @@
 
 from collections.abc import Callable, Iterable, Mapping
 
-from swarmlet.client.api import Client, Json, RemoteError
+from swarmlet.client.api import Client, RemoteError
 from swarmlet.errors import AlreadyExists
+from swarmlet.model.json_types import Json
 
 
 def find_named(objects: Iterable[Json], name: str) -> Json:

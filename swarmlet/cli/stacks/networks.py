@@ -8,7 +8,8 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.network.commands import REMOVING
 from swarmlet.cli.stacks import idempotent
-from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.resources import StackNetwork
 

@@ -13,9 +13,9 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.stacks.history import no_history, stack_path
-from swarmlet.client.api import Json
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.json_types import Json
 
 LIMITS: Final = "data and finished jobs are never rolled back"
 

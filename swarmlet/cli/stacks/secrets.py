@@ -10,8 +10,9 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import idempotent
-from swarmlet.client.api import Json, RemoteError, encode_filters, quote_segment
+from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.model.https.routes import TLS_SECRET, route_secrets
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind

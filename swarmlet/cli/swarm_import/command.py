@@ -24,9 +24,10 @@ from swarmlet.cli.swarm_import.core.facts import ImportChoices
 from swarmlet.cli.swarm_import.restart import resume_nodes
 from swarmlet.cli.swarm_import.survey import ImportSides, read_swarm
 from swarmlet.cli.swarm_import.takeover import Takeover
-from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 
 #: The least seconds for each wait on the way back from a failure. If a short ``--timeout`` broke it
 #: off, the services would run nowhere.

@@ -13,7 +13,8 @@ from swarmlet.cli.swarm_import.core.data import container_name, is_plain, is_wit
 from swarmlet.cli.swarm_import.core.facts import DataPlace
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.cli.swarm_import.survey import ImportSides
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 

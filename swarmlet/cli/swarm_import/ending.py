@@ -16,7 +16,8 @@ from swarmlet.cli.swarm_import.core.facts import DataPlace, DataTransfer, Import
 from swarmlet.cli.swarm_import.core.nodes import meets
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, constraints_of
 from swarmlet.cli.swarm_import.survey import ImportSides, all_records, read_cluster, read_swarm
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 
 #: Seconds for which a task must have run in the Swarm.

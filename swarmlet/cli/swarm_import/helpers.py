@@ -22,10 +22,11 @@ from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helper_program, images
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmState, hostname, is_usable
 from swarmlet.cli.swarm_import.helper_program import FrameStream
-from swarmlet.client.api import Client, Json, RemoteError, encode_filters
+from swarmlet.client.api import Client, RemoteError, encode_filters
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import SECOND, Instant, wall_clock
 from swarmlet.security import ca
 

@@ -7,8 +7,9 @@ from swarmlet.cli.app import App
 from swarmlet.cli.images.archive import ImageArchive
 from swarmlet.cli.images.upload import ImageUpload, parse_target, temporary_file
 from swarmlet.cli.service.registry import PinnedImage
-from swarmlet.client.api import Client, Json, quote_segment
+from swarmlet.client.api import Client, quote_segment
 from swarmlet.model.constraints import normalize_architecture
+from swarmlet.model.json_types import Json
 from swarmlet.playground.images import build_archive
 
 _EMPTY: Final = "swarmlet-import"

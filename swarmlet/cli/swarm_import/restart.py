@@ -7,8 +7,9 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import import services
 from swarmlet.cli.swarm_import.core.data import is_system_path, mount_source
 from swarmlet.cli.swarm_import.core.facts import DataTransfer
-from swarmlet.cli.swarm_import.core.swarm import Json, SwarmService, SwarmState, only_on
+from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides
+from swarmlet.model.json_types import Json
 
 
 def _data_names(swarm: SwarmState, service: SwarmService, slot: int) -> list[str]:

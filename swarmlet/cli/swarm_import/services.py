@@ -7,7 +7,8 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import count_unended, poll, retry_on_conflict, wait_until_gone
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.swarm_import.core.swarm import SwarmService
-from swarmlet.client.api import Client, Json, encode_filters
+from swarmlet.client.api import Client, encode_filters
+from swarmlet.model.json_types import Json
 
 #: Seconds for a scheduler to choose nodes.
 _PLACEMENT_TIMEOUT: Final = 60.0

@@ -24,7 +24,8 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.plan import is_everywhere
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, SwarmState, is_usable
 from swarmlet.cli.swarm_import.helpers import MachineSession
-from swarmlet.client.api import Client, Json, RemoteError, encode_filters
+from swarmlet.client.api import Client, RemoteError, encode_filters
+from swarmlet.model.json_types import Json
 
 _RECORD: Final = "swarmlet-import."
 

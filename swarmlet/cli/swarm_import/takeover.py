@@ -20,7 +20,8 @@ from swarmlet.cli.swarm_import.core.facts import (
 from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_former_ports
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
-from swarmlet.client.api import Json, RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.labels import POLICY

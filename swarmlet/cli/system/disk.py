@@ -17,11 +17,12 @@ from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.diagnostics import list_check_targets, query_nodes
 from swarmlet.cli.errors import PartialFailure
-from swarmlet.client.api import Client, Json, RemoteError, quote_segment
+from swarmlet.client.api import Client, RemoteError, quote_segment
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.images.store import STORE_ADDRESSES
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import familiar_image_name
 from swarmlet.model.quantities import format_bytes
 

@@ -32,7 +32,6 @@ from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
 from swarmlet.cli.notifications import STATUS_PATH, describe_silence, receiver_fault
 from swarmlet.client.api import (
     DaemonUnreachable,
-    Json,
     RemoteError,
     SocketDenied,
     TlsAddress,
@@ -54,6 +53,7 @@ from swarmlet.host.core.checks import (
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.host.repair import FIXES
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import STATE_DIFFERS
 from swarmlet.runtime import systemd
 from swarmlet.runtime.clock import wall_clock

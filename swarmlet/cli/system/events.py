@@ -9,8 +9,9 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT, FilterValues, filter_option
 from swarmlet.cli.common.output import print_each
 from swarmlet.cli.common.times import period_query
-from swarmlet.client.api import Json, encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import format_labels
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
 FILTERS: Final = (

@@ -8,8 +8,8 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.errors import rewrite_docker_message
-from swarmlet.client.api import Json
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 
 
 @click.command(epilog=example("swarmlet info", "swarmlet info --format json"))

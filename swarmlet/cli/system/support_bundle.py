@@ -21,7 +21,7 @@ from swarmlet.cli.common.options import FILE
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import doctor
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 
 #: The lines of the daemon's log to include: enough for a night of errors, and small enough to mail.
 LOG_LINES: Final = 5000

@@ -14,8 +14,9 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup, terminal, values
 from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.errors import UsageError, parse_option
-from swarmlet.client.api import Json, quote_segment
+from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime import console
 

@@ -5,7 +5,7 @@ that was connected later has no label, and is identified by its own ID.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -15,9 +15,7 @@ from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL, mount_too_n
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.engine.core.versions import ApiFeature, ApiVersion
 from swarmlet.model.forwarding import ServiceRecord
-
-Json = Any
-
+from swarmlet.model.json_types import Json
 
 # --- attachments --------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from swarmlet.engine.core.networks import Endpoint
 from swarmlet.model import generic_resources, host_access
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS, normalize_path
 from swarmlet.model.defaults import HEALTH_PERIOD, HEALTH_RETRIES, stop_grace
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import ContainerStatus
 from swarmlet.model.specs import (
@@ -26,8 +27,6 @@ from swarmlet.model.specs import (
 )
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, Nanos, Seconds
-
-Json = dict[str, Any]
 
 #: Marks the containers of tasks; its value is the task's ID. They also get Docker's swarm labels,
 #: for clients, but so do the containers of a real Swarm, which must never be touched.
@@ -59,7 +58,7 @@ def create_body(
     files: Sequence[tuple[str, str]] = (),
     *,
     api: str = "",
-) -> Json:
+) -> JsonObject:
     """Body of ``POST /containers/create`` for a task; its name is ``task.name``.
 
     Zero values are left out, so that the defaults of the image and the engine apply. Only the first
@@ -68,7 +67,7 @@ def create_body(
     of Docker's: programs like Traefik and Portainer's agent need the Swarm API.
     """
     spec = task.spec.container
-    body: Json = {
+    body: JsonObject = {
         "Image": spec.image,
         "Labels": container_labels(task),
         "Hostname": spec.hostname,
@@ -103,7 +102,7 @@ def create_body(
     return _present(body)
 
 
-def in_namespace_of(body: Json, container_id: str) -> Json:
+def in_namespace_of(body: JsonObject, container_id: str) -> JsonObject:
     """A create body for the network namespace of another container.
 
     Engines refuse the settings that such a container shares with the other one.
@@ -115,7 +114,7 @@ def in_namespace_of(body: Json, container_id: str) -> Json:
     return own | {"HostConfig": config | {"NetworkMode": f"container:{container_id}"}}
 
 
-def networks_of(details: Json) -> set[str]:
+def networks_of(details: JsonObject) -> set[str]:
     """The IDs of the engine's networks that an inspected container is connected to."""
     endpoints = (details.get("NetworkSettings") or {}).get("Networks") or {}
     return {str(endpoint.get("NetworkID") or "") for endpoint in endpoints.values()}
@@ -137,11 +136,11 @@ def container_labels(task: Assignment) -> dict[str, str]:
 
 def _host_config(
     task: Assignment, spec: ContainerSpec, files: Sequence[tuple[str, str]], api: str
-) -> Json:
+) -> JsonObject:
     limits = task.spec.limits
     access = host_access.parse_host_access(spec.labels)
     dns = spec.dns_config
-    config: Json = {
+    config: JsonObject = {
         "RestartPolicy": {"Name": "no"},  # a task that ended stays ended: managers decide
         "NanoCpus": limits.nano_cpus,
         "Memory": limits.memory_bytes,
@@ -200,7 +199,7 @@ def _host_config(
     return present | _swap(task.spec.resources)
 
 
-def _swap(resources: ResourceRequirements | None) -> Json:
+def _swap(resources: ResourceRequirements | None) -> JsonObject:
     """The swap settings of a container. Its ``MemorySwap`` is the service's memory plus swap."""
     if resources is None:
         return {}
@@ -222,7 +221,7 @@ def _network_mode(spec: TaskSpec) -> str | None:
     return modes[0] if modes else None
 
 
-def _present(body: Json) -> Json:
+def _present(body: JsonObject) -> JsonObject:
     """Drop the zero values from a request body, except for ``Cmd`` and ``StopTimeout``.
 
     An empty Cmd overrides the image's arguments, and a timeout of 0 is valid.
@@ -256,12 +255,12 @@ def mount_too_new(api: tuple[int, int], *, subpath: bool, read_only: bool) -> st
     return ""
 
 
-def _mount(mount: Mount, api: str) -> Json:
+def _mount(mount: Mount, api: str) -> JsonObject:
     """A mount has the same fields in a container as in a service."""
     if api and mount.type == "bind" and normalize_path(mount.source) in DOCKER_SOCKETS:
         mount = msgspec.structs.replace(mount, source=api)
     # 0.1.0 stored tmpfs options on mounts of other types, where the engine refuses them.
-    body: Json = msgspec.to_builtins(msgspec.structs.replace(mount, tmpfs_options=None))
+    body: JsonObject = msgspec.to_builtins(msgspec.structs.replace(mount, tmpfs_options=None))
     return body
 
 
@@ -318,9 +317,9 @@ def _port_key(port: PortConfig) -> str:
     return f"{port.target_port}/{port.protocol or 'tcp'}"
 
 
-def _bindings(ports: list[PortConfig]) -> dict[str, list[Json]]:
+def _bindings(ports: list[PortConfig]) -> dict[str, list[JsonObject]]:
     """The engine's ``PortBindings`` for host-mode ports. Port 0 lets the engine choose."""
-    bound: dict[str, list[Json]] = {}
+    bound: dict[str, list[JsonObject]] = {}
     for port in ports:
         host = str(port.published_port) if port.published_port else ""
         bound.setdefault(_port_key(port), []).append({"HostPort": host})
@@ -429,7 +428,7 @@ class Container(msgspec.Struct, frozen=True, kw_only=True):
 _PLAIN_RUNTIME: Final = re.compile(r"\b(runc|crun|youki|nvidia|oci)\b")
 
 
-def parse_container(details: Json) -> Container:
+def parse_container(details: JsonObject) -> Container:
     state = details.get("State") or {}
     config = details.get("Config") or {}
     health, check = state.get("Health") or {}, _check(config)
@@ -469,7 +468,7 @@ def parse_container(details: Json) -> Container:
     )
 
 
-def _check_result(entry: Json, check: HealthCheck | None) -> HealthCheckResult:
+def _check_result(entry: JsonObject, check: HealthCheck | None) -> HealthCheckResult:
     code, output = entry.get("ExitCode", 0), entry.get("Output", "")
     started_at, ended_at = (parse_instant(entry.get(key, "")) for key in ("Start", "End"))
     if code and not output and check and ended_at - started_at >= check.timeout:
@@ -479,7 +478,7 @@ def _check_result(entry: Json, check: HealthCheck | None) -> HealthCheckResult:
     )
 
 
-def _health_of(state: Json, check: HealthCheck | None) -> str:
+def _health_of(state: JsonObject, check: HealthCheck | None) -> str:
     """A container's health status, corrected for the engine's false "unhealthy".
 
     Engines report every container with a check as unhealthy once it has ended, and from a pause
@@ -493,7 +492,7 @@ def _health_of(state: Json, check: HealthCheck | None) -> str:
     return "" if status == "none" else status
 
 
-def _check(config: Json) -> HealthCheck | None:
+def _check(config: JsonObject) -> HealthCheck | None:
     """The health check of a container, out of its ``Config`` (moby, daemon/health.go)."""
     healthcheck = config.get("Healthcheck") or {}
     match healthcheck.get("Test") or []:

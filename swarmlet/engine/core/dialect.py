@@ -8,15 +8,13 @@ engine's name.
 import json
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import ClassVar, Final, NamedTuple
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.engine.core.versions import NEWEST_API, ApiVersion
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import MTU
 from swarmlet.runtime.clock import SECOND, Seconds
-
-Json = Any  # a response; callers know its shape from the Engine API
-
 
 # --- requests -----------------------------------------------------------------------------------
 

@@ -3,13 +3,12 @@
 import re
 from collections.abc import Mapping, Sequence
 from pathlib import PurePath
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import LogEntry, entries_size, instant_of
 from swarmlet.model.quantities import parse_size
 from swarmlet.runtime.clock import SECOND, Instant
-
-Json = Any
 
 #: The drivers of Docker and Podman whose files grow without a limit unless options set one.
 UNLIMITED_DRIVERS: Final = ("json-file", "k8s-file")

@@ -1,12 +1,11 @@
 """Builds and parses the engine's bridge networks that implement overlay networks on a node."""
 
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.engine.core.versions import ApiVersion
 from swarmlet.model.forwarding import NetworkRecord
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import MTU
-
-Json = dict[str, Any]
 
 #: Marks the engine's copy of a cluster's network; its value is the network's identifier.
 NETWORK_LABEL: Final = "com.docker.swarm.network.id"
@@ -34,7 +33,7 @@ class Endpoint(NamedTuple):
 
 def network_body(
     record: NetworkRecord, *, bridge: str, mtu: int, api: ApiVersion = _HAS_GATEWAY_MODES
-) -> Json:
+) -> JsonObject:
     """Body of ``POST /networks/create``, for an engine that speaks ``api``."""
     # Engines from 28 on drop what comes to a container from outside its bridge. Engine 27 has
     # other modes, and refuses this one.
@@ -56,7 +55,7 @@ def network_body(
     }
 
 
-def network_matches(network: Json, record: NetworkRecord, bridge: str) -> bool:
+def network_matches(network: JsonObject, record: NetworkRecord, bridge: str) -> bool:
     """Whether the engine's network is the one that :func:`network_body` asks for."""
     pools = (network.get("IPAM") or {}).get("Config") or [{}]
     options = network.get("Options") or {}
@@ -68,12 +67,12 @@ def network_matches(network: Json, record: NetworkRecord, bridge: str) -> bool:
     )
 
 
-def network_mtu(network: Json) -> str:
+def network_mtu(network: JsonObject) -> str:
     """The MTU option of an engine's network; "" if it has none."""
     return str((network.get("Options") or {}).get(MTU, ""))
 
 
-def container_endpoints(container: Json) -> dict[str, tuple[str, str]]:
+def container_endpoints(container: JsonObject) -> dict[str, tuple[str, str]]:
     """A container's IPv4 and MAC addresses, by the engine's network ID.
 
     Accepts a listed or an inspected container. Endpoints that are not up are left out.
@@ -92,7 +91,7 @@ def container_endpoints(container: Json) -> dict[str, tuple[str, str]]:
     }
 
 
-def container_pid(details: Json) -> int:
+def container_pid(details: JsonObject) -> int:
     """The PID of an inspected container; 0 if it does not run."""
     state = details.get("State") or {}
     return int(state.get("Pid") or 0) if state.get("Running") else 0

@@ -5,8 +5,8 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
 
 from swarmlet.engine.core.convert import parse_instant
-from swarmlet.engine.core.dialect import Json
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.requests import NodeVolume
 

@@ -9,7 +9,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
 from swarmlet.api.routing import ADMIN, routes
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.features.base import Feature
@@ -18,6 +18,7 @@ from swarmlet.features.daemon_ports.messages import DaemonPortState
 from swarmlet.model import daemon_ports
 from swarmlet.model.daemon_ports import OFF, PORTS, DaemonPort
 from swarmlet.model.field_errors import raise_problems
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
 from swarmlet.model.objects import Node
 from swarmlet.model.quantities import quote_input

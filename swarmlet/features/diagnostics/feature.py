@@ -7,12 +7,13 @@ from typing import Final
 import structlog
 import trio
 
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, VIEW, routes
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import Feature
 from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.model.diagnostics import NodeCheck
+from swarmlet.model.json_types import Json
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.rpc.calls import ConnectionsRequest
 from swarmlet.rpc.legacy import CONNECTIONS

@@ -16,7 +16,7 @@ from swarmlet.api.access import policy
 from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import nodes
 from swarmlet.api.routes.images import ask_registry
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes
@@ -27,6 +27,7 @@ from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.runtime.pacing import run_steps

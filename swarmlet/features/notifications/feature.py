@@ -6,13 +6,14 @@ from typing import Final
 import msgspec
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
 from swarmlet.api.routing import ADMIN, routes
 from swarmlet.control.notifications import heartbeat
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.notifications.node import ReceiverTester
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.json_types import Json
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.model.notifications.records import (
     MAX_SILENCE,

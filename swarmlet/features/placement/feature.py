@@ -5,7 +5,6 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.api.backend import Json
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, VIEW_ALL, routes
 from swarmlet.control import evictions
@@ -14,6 +13,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
 from swarmlet.model import placement
 from swarmlet.model.defaults import update_policy
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import EvictionState, Task
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import formats
@@ -54,7 +54,7 @@ def _require_idle(view: StoreView) -> None:
         )
 
 
-def _move_to_json(view: StoreView, task: Task, target: str) -> Json:
+def _move_to_json(view: StoreView, task: Task, target: str) -> JsonObject:
     service = view.service(task.service_id)
     start_first = service is not None and update_policy(service.spec.update_config).start_first
     return {

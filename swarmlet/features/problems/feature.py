@@ -3,11 +3,12 @@
 from typing import Final
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import VIEW, routes
 from swarmlet.features.base import Feature
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
+from swarmlet.model.json_types import Json
 from swarmlet.model.problem_groups import group_problems
 from swarmlet.model.problems import ClusterProblem
 

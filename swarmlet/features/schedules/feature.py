@@ -7,13 +7,14 @@ from swarmlet.api import streaming
 from swarmlet.api.access.policy import require_changeable
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import DEPLOY, VIEW, routes
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Service
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus

@@ -9,7 +9,7 @@ from swarmlet.api import streaming
 from swarmlet.api.access import policy
 from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import json_array
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import DEPLOY, VIEW, routes
 from swarmlet.control.https.route_notes import write_warnings
@@ -20,6 +20,7 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_f
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
 from swarmlet.model.https.routes import route_secrets
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec

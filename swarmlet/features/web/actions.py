@@ -6,13 +6,13 @@ from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
-from swarmlet.api.handler import Json
 from swarmlet.display import amounts, changes
 from swarmlet.display.actions import ACTIONS
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.dashboard import BoardRow
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
 

@@ -12,12 +12,12 @@ import h11
 import msgspec
 import trio
 
-from swarmlet.api.handler import Json
 from swarmlet.api.http.exchange import Exchange, HttpRequest, ResponseTruncated
 from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.access.roles import Caller
+from swarmlet.model.json_types import Json
 
 ApiHandler = Callable[[Exchange, Caller], Awaitable[None]]
 ChunkReceiver = Callable[[bytes], Awaitable[None]]

@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view, require_cluster
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
 from swarmlet.api.local_user import identify_local_user
 from swarmlet.control.access.client_rights import parse_rights
 from swarmlet.errors import FailedPrecondition, NotAllowed, NotFound, OutOfSequence
@@ -18,6 +18,7 @@ from swarmlet.model import daemon_ports
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.https.certificates import THE_ISSUERS
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.web import LINK_LIFETIME, SESSION_LIFETIME, WebSession

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 import msgspec
 import trio
 
-from swarmlet.api.handler import Json
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.errors import SwarmletError
 from swarmlet.features.web.core.places import PagePlace, parse_place
@@ -20,6 +19,7 @@ from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.features.web.logs import PageLine, log_query, read_log
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.features.web.websocket import JsonSocket
+from swarmlet.model.json_types import Json
 from swarmlet.model.service_health import HealthReport, SlotProblemCause
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.wakeup import Wakeup

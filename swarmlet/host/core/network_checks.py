@@ -1,14 +1,13 @@
 """The checks of ``network doctor``: they turn reports of nodes into problems and fixes. Pure."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import LET_THROUGH
+from swarmlet.model.json_types import Json
 from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, GIVE_PUBLIC, NEEDS_IPV4, is_public
 from swarmlet.net.plan.constants import ENGINE_TABLE
-
-Json = Any
 
 OK: Final = "ok"
 WARNING: Final = "warning"

@@ -6,13 +6,14 @@ chain is reported as blocking only if all its relevant rules are understood.
 
 import shlex
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.errors import ForwardingFailed
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
+from swarmlet.model.json_types import Json
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.plan.constants import (
@@ -28,8 +29,6 @@ from swarmlet.runtime.pacing import compute
 
 #: The name of the translated table, in the family ``ip``.
 IPTABLES: Final = "iptables"
-
-Json = Any
 
 
 # --- iptables listing -----------------------------------------------------------------------------

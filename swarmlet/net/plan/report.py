@@ -3,12 +3,13 @@
 import functools
 from collections.abc import Callable, Iterator, Mapping
 from collections.abc import Set as AbstractSet
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import node_address
 from swarmlet.net.plan.constants import FIRST_TABLE, vtep_mac
 from swarmlet.net.plan.links import LinkState, Tunnel, destination_text
@@ -19,7 +20,6 @@ from swarmlet.net.plan.ruleset import ObservedTable, expected_listing
 from swarmlet.runtime.checkpoints import paced
 
 K = TypeVar("K")
-Json = dict[str, Any]
 
 
 class ObservedHost(msgspec.Struct, frozen=True):
@@ -40,7 +40,7 @@ def format_plan(plan: ForwardingPlan) -> str:
     return "\n".join(_dump(plan)) + "\n"
 
 
-def plan_to_json(plan: ForwardingPlan) -> Json:
+def plan_to_json(plan: ForwardingPlan) -> JsonObject:
     """The whole plan as JSON, without its records. Rules and routes are in their tools' syntax."""
     links = replace(
         plan.links,
@@ -60,7 +60,7 @@ def plan_to_json(plan: ForwardingPlan) -> Json:
     stripped = replace(
         plan, links=links, rules=rules, tables=tables, base=None, parts=None, policies=None
     )
-    document: Json = msgspec.to_builtins(stripped, str_keys=True, order="deterministic")
+    document: JsonObject = msgspec.to_builtins(stripped, str_keys=True, order="deterministic")
     del document["base"], document["parts"], document["policies"], document["links"]["misplaced"]
     return document
 

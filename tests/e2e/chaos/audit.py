@@ -10,8 +10,9 @@ from functools import partial
 from typing import Final
 
 from swarmlet import __version__
-from swarmlet.client.api import Client, Json
+from swarmlet.client.api import Client
 from swarmlet.engine.core.networks import NETWORK_LABEL
+from swarmlet.model.json_types import Json
 
 from tests.e2e.chaos.faults import STEADY
 from tests.e2e.chaos.history import ENDED, SeenTask, note_tasks

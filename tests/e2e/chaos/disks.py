@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from swarmlet.client.api import Json
+from swarmlet.model.json_types import Json
 from swarmlet.playground import machine
 
 from tests.e2e.chaos import faults, recovery, wishes

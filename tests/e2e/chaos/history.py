@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, NamedTuple
 
-from swarmlet.client.api import Json, encode_filters
+from swarmlet.client.api import encode_filters
 from swarmlet.errors import SwarmletError
+from swarmlet.model.json_types import Json
 
 from tests.e2e.chaos.faults import STEADY
 from tests.e2e.cluster import Cluster

@@ -13,7 +13,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
+from swarmlet.model.json_types import Json
 
 from tests.e2e.crowd import Crowd
 from tests.sim.linearizable import INFINITY, Op, is_linearizable

@@ -5,7 +5,8 @@ import random
 from contextlib import suppress
 from typing import Final
 
-from swarmlet.client.api import Client, Json, RemoteError
+from swarmlet.client.api import Client, RemoteError
+from swarmlet.model.json_types import Json
 
 from tests.e2e.chaos import wishes
 from tests.e2e.chaos.monkey import Broken

@@ -6,7 +6,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
+from swarmlet.model.json_types import Json
 
 from tests.e2e.chaos.monkey import Broken, Fault, Refused, call_api
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster

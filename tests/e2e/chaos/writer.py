@@ -6,7 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, Self
 
-from swarmlet.client.api import Client, DaemonUnreachable, Json, RemoteError
+from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
+from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster
 

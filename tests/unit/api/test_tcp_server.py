@@ -18,6 +18,7 @@ from swarmlet.api.tcp_server import RemoteApi
 from swarmlet.cli.common.terminal import relay
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError, TlsAddress
 from swarmlet.client.dial import NoneReachable
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Role
 from swarmlet.rpc.listener import RemoteNode, dial, serve
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, wall_clock
@@ -36,8 +37,6 @@ from tests.unit.api.http_client import ask, connected
 from tests.unit.api.routes.test_swarm import SPEC
 from tests.unit.rpc.test_admission import hello
 from tests.waiting import eventually
-
-Json = Any
 
 PING = b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n"
 

@@ -2,19 +2,18 @@
 
 import os
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import pytest
 from click.testing import CliRunner
 from swarmlet.cli.app import App
 from swarmlet.cli.main import run as run_cli
 from swarmlet.cli.system import install
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request, serve
 from tests.fakes.machine import Machine
-
-Json = Any
 
 
 class Result(NamedTuple):

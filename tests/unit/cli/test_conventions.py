@@ -2,7 +2,6 @@
 
 import json
 from functools import partial
-from typing import Any
 
 import click
 import pytest
@@ -10,14 +9,13 @@ from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.main import LazyGroup
 from swarmlet.cli.main import cli as root
 from swarmlet.cli.tree import NO_OPTIONS
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Request
 from tests.fakes.images import listed_image
 from tests.unit.cli.test_help import paths
 from tests.unit.cli.test_notifications import STATUS as NOTIFICATIONS
-
-Json = Any
 
 #: All commands of docker 28 except those of plugins, and some of its aliases.
 DOCKER = """

@@ -1,14 +1,11 @@
 """Requests, output and exit status of ``network plan`` and ``network doctor``."""
 
-from typing import Any
-
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Request
 from tests.unit.host.core.test_network_checks import report
-
-Json = Any
 
 CHECK = "/swarmlet/network/check"
 MANAGER, WORKER = swarm.node("mgr-1")["ID"], swarm.node("wrk-1")["ID"]

@@ -11,7 +11,6 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -19,14 +18,13 @@ from swarmlet.cli.common.log_lines import LogPart, TaskLogLine
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.logs import LogPrinter
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import console
 from swarmlet.runtime.console import sanitize_line
 from swarmlet.runtime.plain_text import shown_text
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Pieces, Request
-
-Json = Any
 
 
 @pytest.fixture(autouse=True)

@@ -1,13 +1,11 @@
 """``secret`` and ``config`` commands, and the options that give them to services."""
 
 import base64
-from typing import Any
 
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
-
-Json = Any
 
 
 def _file(name: str, data: bytes | None = None) -> Json:

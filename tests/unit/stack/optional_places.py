@@ -2,11 +2,11 @@
 
 import copy
 from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from swarmlet.model.json_types import Json
 from swarmlet.stack.schema import load_schema
 
-Json = Any
 KeyPath = tuple[str | int, ...]
 
 _BASE = {

@@ -10,6 +10,7 @@ import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
+from swarmlet.model.json_types import Json
 from swarmlet.model.spec_diff import comparable
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.interpolation import substitute
@@ -20,8 +21,6 @@ from swarmlet.stack.project import load_project
 from swarmlet.stack.variables import parse_dotenv
 
 from tests.unit.stack.stacks import load, stack_of
-
-Json = Any
 
 
 def service(keys: str, more: str = "", **given: Any) -> Json:

@@ -1,20 +1,17 @@
 """Stack files become Docker's ServiceSpec."""
 
-from typing import Any
-
 import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model import quantities
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack import values
 from swarmlet.stack.problems import StackError
 from swarmlet.stack.spec_parts import parse_short_mount
 
 from tests.unit.stack.stacks import stack_of
-
-Json = Any
 
 
 def _specs(text: str) -> list[Json]:

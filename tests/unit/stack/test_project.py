@@ -1,8 +1,7 @@
 """What stack files refer to: variables, other files, services that they extend, profiles."""
 
-from typing import Any
-
 import pytest
+from swarmlet.model.json_types import Json
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.plan import Stack, validate_stack
@@ -10,8 +9,6 @@ from swarmlet.stack.problems import StackError
 from swarmlet.stack.project import load_project
 
 from tests.unit.stack.stacks import load, stack_of
-
-Json = Any
 
 
 def environment(stack: Stack) -> list[str]:

@@ -29,11 +29,12 @@ from swarmlet.cli.system.install import (
     sync_installation,
     systemctl,
 )
-from swarmlet.client.api import Client, DaemonUnreachable, Json
+from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.config import DEFAULT_FILE
 from swarmlet.errors import SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
+from swarmlet.model.json_types import Json
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable, systemd
 

@@ -24,8 +24,9 @@ from swarmlet.cli.machines.core.traffic import LABEL, NAME, TASK_PORT
 from swarmlet.cli.machines.remote import daemon_process
 from swarmlet.cli.machines.ssh import last_line
 from swarmlet.cli.stacks.idempotent import remove_if_present
-from swarmlet.client.api import Client, Json, RemoteError, encode_filters
+from swarmlet.client.api import Client, RemoteError, encode_filters
 from swarmlet.model.constraints import normalize_architecture
+from swarmlet.model.json_types import Json
 from swarmlet.playground.images import build_archive
 
 #: The host's end of the client's link, and the addresses of both ends. They are private, because

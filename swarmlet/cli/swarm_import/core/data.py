@@ -16,9 +16,10 @@ from swarmlet.cli.swarm_import.core.facts import (
     refused,
 )
 from swarmlet.cli.swarm_import.core.nodes import NodeMap, find_nodes
-from swarmlet.cli.swarm_import.core.swarm import Json, SwarmService, constraints_of, hostname
+from swarmlet.cli.swarm_import.core.swarm import SwarmService, constraints_of, hostname
 from swarmlet.errors import SwarmletError
 from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text

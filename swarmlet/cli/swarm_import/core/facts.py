@@ -5,7 +5,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from swarmlet.cli.swarm_import.core.swarm import Json, SwarmState
+from swarmlet.cli.swarm_import.core.swarm import SwarmState
+from swarmlet.model.json_types import Json
 
 
 class MachineFacts(NamedTuple):

@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 
 from swarmlet.cli.swarm_import.core.facts import ImportSurvey, differs, refused
-from swarmlet.cli.swarm_import.core.swarm import Json, hostname
+from swarmlet.cli.swarm_import.core.swarm import hostname
 from swarmlet.model.constraints import node_matches, parse_constraint
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import FORMER_LABELS
 from swarmlet.model.objects import Node, NodeDescription, NodeStatus
 from swarmlet.model.specs import NodeSpec, Platform, Resources

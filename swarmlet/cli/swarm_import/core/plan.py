@@ -11,7 +11,6 @@ from swarmlet.cli.swarm_import.core.data import DataPlanner
 from swarmlet.cli.swarm_import.core.facts import ImportFinding, ImportSurvey, differs, refused
 from swarmlet.cli.swarm_import.core.nodes import NodeMap
 from swarmlet.cli.swarm_import.core.swarm import (
-    Json,
     SwarmService,
     constraints_of,
     container_of,
@@ -19,6 +18,7 @@ from swarmlet.cli.swarm_import.core.swarm import (
 )
 from swarmlet.display.cells import ENDED
 from swarmlet.model.images.store import ImageReference
+from swarmlet.model.json_types import Json
 from swarmlet.model.networks import DEFAULT_POOLS, NODE_LOCAL, NetworkSpec, find_overlap
 from swarmlet.model.specs import ConfigSpec, SecretSpec
 from swarmlet.model.validate.network import network_problems

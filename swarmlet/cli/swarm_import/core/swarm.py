@@ -3,11 +3,10 @@
 import copy
 import json
 from collections.abc import Collection, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-
-Json = Any
 
 #: Label of the temporary objects of an import.
 HELPER_LABEL: Final = "org.swarmlet-import.temporary"

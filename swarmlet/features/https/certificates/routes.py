@@ -5,7 +5,7 @@ from collections.abc import Callable
 from swarmlet.api import streaming
 from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.https import certificate_orders as orders
 from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.https.certificate_upkeep import put_command
@@ -13,6 +13,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
 from swarmlet.model.https.names import parse_host
 from swarmlet.model.https.routes import TLS_SECRET
+from swarmlet.model.json_types import Json
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import format_time
 from swarmlet.state.store import StoreView

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -26,11 +26,10 @@ from swarmlet.engine.core.volumes import parse_volume
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.features.volumes.node import files
+from swarmlet.model.json_types import Json
 from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS, VERIFY_LABEL, NodeVolume
 from swarmlet.runtime import clock, durable
 from swarmlet.runtime.clock import SECOND, Instant
-
-Json = Any
 
 INCOMING: Final = "incoming"
 

@@ -8,12 +8,13 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import ownership
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.api.handler import ApiCall, ApiResponse, Json, fresh_view
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.volumes import notes, operations, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels

@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Mapping, Sequence
-from typing import Any
 
 import pytest
 import trio
@@ -16,6 +15,7 @@ from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
 from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import EngineError, EngineUnavailable, FailedPrecondition, Unavailable
 from swarmlet.model.forwarding import Attachment, ForwardingTables
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import AttachedContainer
 from swarmlet.rpc.calls import (
     AttachmentRpcRequest,
@@ -39,7 +39,6 @@ from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.fakes.world import World, a_network, a_node
 from tests.waiting import eventually
 
-Json = Any
 IDENT = "c" * 25
 
 

@@ -1,7 +1,6 @@
 """Two stacks with one object of each kind, and callers with rights to the first one."""
 
 import base64
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -10,6 +9,7 @@ from swarmlet.engine.core.convert import SERVICE_LABEL, TASK_LABEL
 from swarmlet.features.volumes.client import VOLUME
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.images.store import ImageReference
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.volumes.records import VolumeGroup
@@ -20,8 +20,6 @@ from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit
 from tests.fakes.nodes import NodeNetwork
 from tests.unit.api.http_client import ask
-
-Json = Any
 
 DEPLOYER = Caller(name="ci", role=ClientRole.DEPLOYER, stacks=("shop",))
 VIEWER = Caller(name="ann", role=ClientRole.VIEWER, stacks=("shop",))

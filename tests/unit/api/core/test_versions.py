@@ -1,6 +1,5 @@
 """Responses for each API version, and the errors for features that an engine or manager lacks."""
 
-from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -9,12 +8,11 @@ from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.model.json_types import Json
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import VERSION, FakeEngine, Visit
 from tests.unit.api.http_client import Reply, ask
-
-Json = Any
 
 
 class VersionedApi:

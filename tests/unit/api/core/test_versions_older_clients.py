@@ -1,15 +1,13 @@
 """Clients of an older API change services that newer ones made."""
 
 import copy
-from typing import Any
 
 import pytest
 from swarmlet.api.server import Api
+from swarmlet.model.json_types import Json
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create, get, service, spec, template
-
-Json = Any
 
 #: Settings, and the first version of the API that has them.
 NEWER: list[tuple[Json, str]] = [

@@ -1,18 +1,15 @@
 """An update or a rollback warns when a mount path changes from one volume to another."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 from swarmlet.api.server import Api
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import UpdateState, UpdateStatus
 from swarmlet.state.commands import PutService
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_port_conflicts import create, update
 from tests.unit.api.routes.test_swarm import get
-
-Json = Any
 
 BY_LABEL = 'data_{{index .Service.Labels "set"}}_{{.Task.Slot}}'
 

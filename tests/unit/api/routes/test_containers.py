@@ -1,6 +1,5 @@
 """Containers that join and leave the cluster's networks through the API, on any node."""
 
-from typing import Any
 from urllib.parse import parse_qs, quote, urlsplit
 
 import msgspec
@@ -10,6 +9,7 @@ from swarmlet.api.backend import LocalState
 from swarmlet.api.core import messages
 from swarmlet.api.server import Api
 from swarmlet.engine.core.convert import ATTACHED_LABEL, SERVICE_LABEL, TASK_LABEL
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import AttachedContainer, Service
 from swarmlet.model.specs import (
     ContainerSpec,
@@ -28,8 +28,6 @@ from tests.unit.api.http_client import Reply, ask
 from tests.unit.api.routes.test_networks import WORKER, copy_of, engine_network, has
 from tests.unit.api.routes.test_swarm import create as create_service
 from tests.unit.api.routes.test_swarm import get
-
-Json = Any
 
 BOX = "0123456789ab" + "0" * 52
 

@@ -2,7 +2,6 @@
 
 import math
 from collections.abc import Callable
-from typing import Any
 from urllib.parse import parse_qsl, quote
 
 import h11
@@ -12,6 +11,7 @@ import trio
 from msgspec.structs import replace
 from swarmlet.api.server import Api
 from swarmlet.manager.event_log import EVENTS_KEPT
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND
 
@@ -19,7 +19,6 @@ from tests.fakes.backend import START
 from tests.fakes.engine import Visit
 from tests.unit.api.http_client import Client, ask, connected
 
-Json = Any
 Play = Callable[..., None]
 
 

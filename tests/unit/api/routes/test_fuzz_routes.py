@@ -5,7 +5,7 @@ A longer campaign: ``HYPOTHESIS_PROFILE=nightly pytest tests/unit/api/routes/tes
 
 import copy
 import json
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from swarmlet.api.routes.table import ROUTES as CORE_ROUTES
 from swarmlet.api.routing import Route
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.specs import ConfigSpec, SecretSpec
 from swarmlet.runtime.clock import wall_clock
@@ -25,8 +26,6 @@ from swarmlet.state.commands import PutCluster, PutConfig, PutSecret
 
 from tests.unit.api.http.test_fuzz_http import Rig
 from tests.unit.api.http_client import ask
-
-Json = Any
 
 ROOT = ca.create_root(wall_clock())
 REQUEST = ca.signing_request(ca.new_key()).decode()

@@ -1,17 +1,14 @@
 """Services that request host privileges by labels."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 from swarmlet.model import host_access
+from swarmlet.model.json_types import Json
 from swarmlet.state.commands import PutCluster
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create, service, spec, template, update
-
-Json = Any
 
 PRIVILEGES = {
     "swarmlet.privileged": "true",

@@ -14,6 +14,7 @@ from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Network, NodeState, TaskState
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import (
@@ -28,8 +29,6 @@ from tests.fakes.engine import FakeEngine, Visit
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create as create_service
 from tests.unit.api.routes.test_swarm import get, service, spec, template, update
-
-Json = Any
 
 WORKER = LocalState(state="active", node_id="w", node_addr="10.66.0.3", role=Role.WORKER)
 

@@ -1,16 +1,13 @@
 """Published ports that conflict with programs listening on the nodes' hosts."""
 
-from typing import Any
-
 import pytest
 from swarmlet.api.server import Api
+from swarmlet.model.json_types import Json
 from swarmlet.model.listeners import Listener
 from swarmlet.model.publish_addresses import ADDRESS, OVERRIDE
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import get
-
-Json = Any
 
 SSH, WEB = Listener("tcp", 22, "sshd"), Listener("tcp", 80, "nginx")
 

@@ -1,18 +1,15 @@
 """Prunes and volumes: requests that the engine alone would handle wrongly."""
 
-from typing import Any
-
 import msgspec
 import pytest
 from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.backend import START
 from tests.fakes.engine import FakeEngine, Script, Visit
 from tests.unit.api.http_client import ask
-
-Json = Any
 
 
 def answering(body: Json, status: int = 200) -> Script:

@@ -1,16 +1,14 @@
 """A service looks the same whichever client made it, and lists find it as Swarm's do."""
 
-from typing import Any
 from urllib.parse import quote
 
 import pytest
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_port_conflicts import create, update
 from tests.unit.api.routes.test_swarm import get
-
-Json = Any
 
 
 def spec(container: Json, template: Json, **fields: Json) -> Json:

@@ -7,14 +7,13 @@ import pytest
 from swarmlet.api.backend import LocalState
 from swarmlet.api.core import messages
 from swarmlet.api.server import Api
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Role
 from swarmlet.state.commands import PutConfig, PutSecret, PutService
 
 from tests.fakes.world import a_config, a_secret, a_service
 from tests.unit.api.http_client import Reply, ask
 from tests.unit.api.routes.test_swarm import create, get, spec, template
-
-Json = Any
 
 KINDS = pytest.mark.parametrize("kind", ["secret", "config"])
 PREFIX = "rpc error: code = InvalidArgument desc = "

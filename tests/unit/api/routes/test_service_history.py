@@ -1,7 +1,6 @@
 """The history of a service: its changes and their authors."""
 
 import getpass
-from typing import Any
 
 import trio
 from swarmlet import __version__
@@ -9,11 +8,10 @@ from swarmlet.api import local_user
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
 from swarmlet.client.api import Client
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import UpdateState
 
 from tests.unit.api.routes.test_swarm import SPEC, create, get, service, spec, template, update
-
-Json = Any
 
 
 async def history(api: Api) -> Json:

@@ -4,7 +4,6 @@ import itertools
 import re
 from collections.abc import Callable
 from random import Random
-from typing import Any
 from urllib.parse import quote
 
 import msgspec
@@ -19,6 +18,7 @@ from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import LeaderTimeout, OutOfSequence, ReplicaBehind
 from swarmlet.model.defaults import READ_BARRIER_TIMEOUT
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import (
     ApiClient,
     NodeState,
@@ -46,8 +46,6 @@ from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_secret
 from tests.unit.api.http_client import Reply, ask
 from tests.unit.net.clusters import keys
-
-Json = Any
 
 SPEC: Json = {
     "Name": "web",

@@ -3,15 +3,13 @@
 import shlex
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 from cryptography import x509
 from swarmlet.cli import contexts
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.images.local_engine import EngineCli
-
-Json = Any
+from swarmlet.model.json_types import Json
 
 MADE: Json = {
     "Name": "ci",

@@ -1,14 +1,11 @@
 """``unlock``, ``unlock-key``, and the ``--autolock`` option."""
 
-from typing import Any
-
 import pytest
 from swarmlet.api.core.messages import LOCKED
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
 
-Json = Any
 KEY = "SWMKEY-1-" + "k" * 43
 
 

@@ -1,12 +1,9 @@
 """``swarmlet ca``: its output, its requests, and the progress of a rotation."""
 
-from typing import Any
-
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
-
-Json = Any
 
 OLD = {"TrustRoot": "old root\n", "CertIssuerSubject": "s", "CertIssuerPublicKey": "old"}
 ALMOST = OLD | {"CertIssuerPublicKey": "new"}

@@ -2,19 +2,17 @@
 
 import json
 from collections.abc import Iterator
-from typing import Any
 
 import pyte
 import pytest
 from swarmlet.cli.common.ago import describe_age
 from swarmlet.cli.common.watch import LiveRegion, diff_rows
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
 from tests.fakes.terminal import seat
 from tests.unit.cli.conftest import Cli
-
-Json = Any
 
 
 def _serve_in_turn(api: FakeApi, cli: Cli, *later: Json) -> None:

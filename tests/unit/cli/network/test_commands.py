@@ -1,12 +1,8 @@
 """Requests and output of ``network``, of services' network options, and of ``endpoints``."""
 
-from typing import Any
-
 import pytest
 
 from tests.fakes import swarm
-
-Json = Any
 
 OV = {"Id": "n".ljust(25, "1"), "Name": "ov", "Driver": "overlay", "Scope": "swarm"}
 BRIDGE = {"Id": "b" * 64, "Name": "bridge", "Driver": "bridge", "Scope": "local"}

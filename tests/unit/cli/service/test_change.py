@@ -3,15 +3,13 @@
 import base64
 import json
 from collections.abc import Callable
-from typing import Any
 
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request
 from tests.unit.cli.conftest import Cli
-
-Json = Any
 
 
 def _created(api: FakeApi, tasks: Callable[[Json], list[Json]] | None = None, **how: Json) -> Json:

@@ -1,7 +1,6 @@
 """When a service counts as converged or as failed, and what a wait prints meanwhile."""
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 from hypothesis import given
@@ -14,13 +13,13 @@ from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem
 from swarmlet.cli.service.progress import render_progress
 from swarmlet.cli.service.wait import PlainProgress
 from swarmlet.cli.service.why import explanation_lines
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport
 
 from tests.fakes import swarm
 from tests.unit.cli.conftest import Result
 
-Json = Any
 NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
 
 

@@ -1,15 +1,13 @@
 """``service history``, and the rollback to one of its versions."""
 
 import json
-from typing import Any
 
 import pytest
 from swarmlet.display.changes import summarize_fields
+from swarmlet.model.json_types import Json
 from swarmlet.model.spec_diff import diff_specs
 
 from tests.fakes import swarm
-
-Json = Any
 
 ANN = {
     "User": "root", "Login": "ann", "Client": "", "Address": "", "Program": "swarmlet/0.1.0",

@@ -1,14 +1,11 @@
 """Jobs on the command line: the requests, the end of the wait, and the lists."""
 
-from typing import Any
-
 import pytest
 from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.unit.cli.service.test_convergence import progress_of
-
-Json = Any
 
 
 def a_job(total: int | None = 3, at_a_time: int = 2, **template: Json) -> Json:

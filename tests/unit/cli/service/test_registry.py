@@ -3,19 +3,18 @@
 import base64
 import json
 import threading
-from typing import Any
 
 import pytest
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.registry import auth_header, same_name
+from swarmlet.model.json_types import Json
 from swarmlet.model.naming import familiar_image_name
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request
 from tests.unit.cli.conftest import Cli
 
-Json = Any
 DIGEST = f"sha256:{'a' * 64}"
 OTHER = f"sha256:{'b' * 64}"
 AMD64 = {"Architecture": "amd64", "OS": "linux"}

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -11,6 +10,7 @@ from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.service import wait
 from swarmlet.cli.stacks.changes import preserve_unmanaged_fields, runs_again
 from swarmlet.cli.stacks.deploy import describe_published_ports
+from swarmlet.model.json_types import Json
 from swarmlet.model.spec_diff import comparable
 from swarmlet.model.specs import ServiceSpec
 
@@ -18,7 +18,6 @@ from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces
 from tests.unit.stack.stacks import stack_of
 
-Json = Any
 SHOP = """
 services:
   web: {image: "nginx:1.29", deploy: {replicas: 2}}

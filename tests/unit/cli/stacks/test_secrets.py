@@ -4,15 +4,13 @@ import base64
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Request
 from tests.unit.cli.conftest import Cli
-
-Json = Any
 
 STACK = """
 services:

@@ -1,7 +1,6 @@
 """``system backup`` and ``system restore``: their requests and files."""
 
 import base64
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -9,7 +8,6 @@ from swarmlet.security import backups
 
 from tests.fakes import swarm
 
-Json = Any
 STATE = b"\0the whole state"
 CHEAP = mock.patch.dict(backups._COST, n=2)
 

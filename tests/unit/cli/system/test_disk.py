@@ -1,16 +1,13 @@
 """``system df`` and ``system prune`` on all nodes, through one manager."""
 
-from typing import Any
-
 import pytest
 from swarmlet.cli.system import disk as system_disk
 from swarmlet.cli.system.disk import DiskAmount, DiskUsage, PruneOptions
+from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi
 from tests.fakes.images import listed_image
-
-Json = Any
 
 M, W = swarm.node("mgr-1")["ID"], swarm.node("wrk-1")["ID"]
 TASK = "com.docker.swarm.task.id"

@@ -2,7 +2,6 @@
 
 import json
 import socket
-from typing import Any
 
 import msgspec
 import pytest
@@ -10,14 +9,13 @@ from msgspec.structs import replace
 from swarmlet import __version__
 from swarmlet.host import repair
 from swarmlet.host.core.facts import HostFacts
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import STATE_DIFFERS
 
 from tests.fakes import swarm
 from tests.unit.cli.conftest import Cli
 from tests.unit.host.core.test_checks import MANAGER, WELL
 from tests.unit.host.core.test_network_checks import report
-
-Json = Any
 
 HERE = replace(WELL, daemon=__version__, member=replace(MANAGER, expires=2**62))
 M, W = swarm.node("mgr-1")["ID"], swarm.node("wrk-1")["ID"]

@@ -2,13 +2,11 @@
 
 import datetime as dt
 import json
-from typing import Any
 
 import pytest
+from swarmlet.model.json_types import Json
 
 from tests.fakes.api_server import Pieces
-
-Json = Any
 
 EVENT: Json = {
     "Type": "service",

@@ -2,15 +2,12 @@
 
 import json
 import tarfile
-from typing import Any
 
 import pytest
 from swarmlet.cli.system.support_bundle import HIDDEN, Redactor, private_values, redact
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Pieces
-
-Json = Any
 
 TOKEN = "SWMTKN-1-49nj1cmql0jkz5s954yi3oex3nedyz0fb0xx14ie39trti4wxv-8vxv8rssmk743ojnwacrr2e7c"
 KEY = "SWMKEY-1-" + "k" * 43

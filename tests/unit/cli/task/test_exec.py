@@ -6,15 +6,12 @@ import subprocess
 import sys
 import termios
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Upgraded
 from tests.fakes.commands import Commands
-
-Json = Any
 
 
 @pytest.fixture

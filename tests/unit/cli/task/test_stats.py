@@ -1,14 +1,13 @@
 """``stats``: the table of task usage, built from the stream of ``/swarmlet/board``."""
 
 import json
-from typing import Any
 
 import pytest
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 
 from tests.fakes.api_server import Pieces
 
-Json = Any
 MIB = 1 << 20
 
 

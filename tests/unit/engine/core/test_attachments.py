@@ -1,14 +1,11 @@
 """Rewriting the create requests of plain containers, and parsing the engine's list of them."""
 
-from typing import Any
-
 import pytest
 from swarmlet.engine.core import attachments
 from swarmlet.engine.core.attachments import DNS_LABEL, PlainContainer
 from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
 from swarmlet.engine.core.networks import Endpoint
-
-Json = Any
+from swarmlet.model.json_types import Json
 
 FRONT = Endpoint("f" * 64, "10.9.0.5", "10.9.0.1", "front")
 BACK = Endpoint("b" * 64, "10.9.1.5", "10.9.1.1", "back")

@@ -1,12 +1,9 @@
 """Conflicts between a container's host ports and the published ports of services."""
 
-from typing import Any
-
 import pytest
 from swarmlet.engine.core import attachments
 from swarmlet.model.forwarding import PublishedPort, ServiceRecord
-
-Json = Any
+from swarmlet.model.json_types import Json
 
 WEB = ServiceRecord(id="web", name="web", ports=(PublishedPort("tcp", 8080, 80),))
 AT = ServiceRecord(

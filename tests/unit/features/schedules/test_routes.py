@@ -1,17 +1,14 @@
 """Jobs through the API, as Docker's clients see them."""
 
-from typing import Any
-
 import pytest
 from swarmlet.api.server import Api
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.state.commands import ReportTasks, TaskReport
 
 from tests.fakes.backend import FakeBackend
 from tests.unit.api.http_client import ask
 from tests.unit.api.routes.test_swarm import create, get, spec, template, update
-
-Json = Any
 
 JOB: Json = {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 3}}
 

@@ -1,7 +1,5 @@
 """The network checks turn the reports of nodes into problems, each with a fix."""
 
-from typing import Any
-
 import pytest
 from swarmlet.host.core import network_checks
 from swarmlet.host.core.network_checks import (
@@ -10,8 +8,7 @@ from swarmlet.host.core.network_checks import (
     QueryFailure,
     evaluate_network_checks,
 )
-
-Json = Any
+from swarmlet.model.json_types import Json
 
 A, B, C = (CheckTarget(f"id-{n}", n, f"10.0.0.{i}") for i, n in enumerate("abc", start=1))
 

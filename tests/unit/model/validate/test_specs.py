@@ -1,9 +1,8 @@
 """Validation refuses a spec for each invalid field, and accepts valid specs."""
 
-from typing import Any
-
 import msgspec
 import pytest
+from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
 from swarmlet.model.validate.specs import (
     cluster_problems,
@@ -13,8 +12,6 @@ from swarmlet.model.validate.specs import (
     service_warnings,
 )
 from swarmlet.runtime.clock import SECOND
-
-Json = Any
 
 
 def service(**changes: Json) -> ServiceSpec:

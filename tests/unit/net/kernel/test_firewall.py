@@ -2,13 +2,11 @@
 
 import json
 from collections.abc import Sequence
-from typing import Any
 
 import pytest
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
+from swarmlet.model.json_types import Json
 from swarmlet.net.kernel.firewall import FirewallRuleset, Packet, required_packets
-
-Json = Any
 
 REQUIRED = required_packets(data_port=4789, control_port=2377, underlay="eth0")
 INCOMING = [packet for packet in REQUIRED if packet.hook == "input"]
