@@ -525,7 +525,7 @@ class AgentSession:
             return await channel.receive()
         raise ConnectionLost(f"{channel.peer} sends nothing")
 
-    def _handle_message(  # noqa: C901, PLR0912 - one case for each message
+    def _handle_message(
         self, message: ManagerMessage, channel: Channel[ManagerMessage], nursery: trio.Nursery
     ) -> None:
         match message:

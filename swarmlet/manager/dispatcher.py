@@ -439,7 +439,7 @@ class Dispatcher:
             change = NodeChange(id=node_id, description=description)
             self._committer.submit(ChangeNodes(changes=(change,)))
 
-    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:  # noqa: C901, PLR0912 - one case for each message
+    async def _read(self, session: DispatcherSession, nursery: trio.Nursery) -> None:
         """Handle an agent's messages until its Goodbye. Raises ConnectionLost."""
         open_reports: set[int] = set()
         while True:

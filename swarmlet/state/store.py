@@ -130,7 +130,7 @@ class ChangeSet:
 class StoreView:
     """The state and all its reading methods. Do not keep a view across an ``await``."""
 
-    def __init__(self) -> None:  # noqa: PLR0915 - a line for each table and index
+    def __init__(self) -> None:
         # The declared tables, in the order in which a snapshot stores them: a new one comes last.
         self.secrets = NamedTable(Secret)
         self.configs = NamedTable(Config)

@@ -242,9 +242,7 @@ class FakeEngine:
 
     # --- what an engine does --------------------------------------------------------------------
 
-    def _handle(  # noqa: C901, PLR0911, PLR0912 - a table of routes
-        self, method: str, path: str, query: JsonObject, body: JsonObject
-    ) -> Any:
+    def _handle(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:
         if path == "/_ping":
             return b"OK"
         if path == "/version":

@@ -71,7 +71,7 @@ async def next_held(forwarder):
     return held[0]
 
 
-async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # noqa: C901, PLR0911, PLR0912  # a table of orders
+async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # a table of orders
     match order:
         case {"tables": records}:
             forwarder.set_tables(msgspec.convert(records, ForwardingTables))

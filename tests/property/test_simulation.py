@@ -216,7 +216,7 @@ LOSSES = {"die": NodeState.DOWN, "suspect": NodeState.DISCONNECTED}
 ORDERS = {"drain": Availability.DRAIN, "pause": Availability.PAUSE}
 
 
-def happen(sim: Sim, event: tuple[str, object]) -> None:  # noqa: C901, PLR0912 - a table of events
+def happen(sim: Sim, event: tuple[str, object]) -> None:
     match event:
         case ("lead", _):
             sim.lead()

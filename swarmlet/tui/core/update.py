@@ -46,7 +46,7 @@ def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
     )
 
 
-def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:  # noqa: C901, PLR0911 - a case for each
+def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:
     match message:
         case KeyPressed(name=name):
             return _on_key(state, name)

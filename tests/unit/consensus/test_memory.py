@@ -55,7 +55,7 @@ async def test_watcher_gets_the_current_leadership_and_then_each_change():
 
     async def watch() -> None:
         async for view in member.watch_leadership():
-            seen.append(view.is_leader)  # noqa: PERF401 -- it never ends
+            seen.append(view.is_leader)
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(watch)

@@ -149,7 +149,7 @@ class VolumeServer(NodePart):
         fenced = request.trial if isinstance(request, VerifyBackup) else request
         async with self._fenced(_fences(fenced), fenced.attempt):
             reply = await self._handle_fenced(request)
-        return reply  # noqa: RET504 - a cancelled body raises, and does not get here
+        return reply
 
     async def _handle_fenced(self, request: rpc.FencedRequest | VerifyBackup) -> VolumeReply:
         match request:
