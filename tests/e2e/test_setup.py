@@ -166,6 +166,9 @@ DROP_FORWARDED = """nft 'add table ip fault
 add chain ip fault out { type filter hook postrouting priority 0; }
 add rule ip fault out oifname "sl-*" fib saddr type != local drop'"""
 
+#: The kernel's word for a MAC address that a program has chosen. udev replaces a random one.
+MAC_IS_SET = "3"
+
 TRACES_OF_CHECK = "docker ps -aq; docker images -q swarmlet-*; ip -o link | grep swarmlet-; :"
 
 
@@ -184,6 +187,7 @@ def test_setup_and_node_add_succeed_only_if_clients_get_answers_across_nodes(mak
     laptop.shell("a", DROP_FORWARDED)
     with laptop.start("setup", "a", "b") as process:
         eventually(lambda: "swarmlet-check" in laptop.shell("b", "ip link"), "a client", within=180)
+        assert laptop.shell("b", "cat /sys/class/net/swarmlet-check/addr_assign_type") == MAC_IS_SET
         process.send_signal(signal.SIGINT)
         assert process.wait() == 130
     eventually(lambda: laptop.on_all(TRACES_OF_CHECK) == ["", ""], "all is removed", within=120)

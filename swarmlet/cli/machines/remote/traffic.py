@@ -35,6 +35,10 @@ _LINK: Final = "swarmlet-check"
 _HOST_ADDRESS: Final = "172.16.255.252"
 _CLIENT_ADDRESS: Final = "172.16.255.253"
 
+#: udev replaces the MAC address of a link that was made without one. A client that had asked for
+#: the address by then would send to the old one for half a minute, and blame the cluster.
+_HOST_MAC: Final = "02:73:77:6c:00:01"
+
 _CLONE_NEWNET: Final = 0x4000_0000
 
 #: A task answers with its node's ID this many times, so that packets of the full size must pass.
@@ -94,7 +98,7 @@ def _visit_from_outside(tasks: Sequence[tuple[int, str]], deadline: float) -> li
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
         raise CliError(f"cannot make a network namespace: {os.strerror(ctypes.get_errno())}")
     # The link ends with the namespace, so also if this process is killed.
-    _run(f"ip link add client type veth peer name {_LINK} netns {os.getpid()}")
+    _run(f"ip link add client type veth peer name {_LINK} address {_HOST_MAC} netns {os.getpid()}")
     try:
         on_host = f"nsenter --target {os.getpid()} --net"
         _run(f"{on_host} ip address add {_HOST_ADDRESS}/31 dev {_LINK} scope link")
