@@ -21,9 +21,7 @@ async def test_a_failure_lasts_only_after_several_attempts_and_some_time(
 
 
 @pytest.mark.parametrize(("gap", "lasts"), [(1, True), (MAX_GAP, True), (MAX_GAP + 1, False)])
-async def test_a_failure_that_keeps_returning_lasts_until_its_return_is_overdue(
-    autojump_clock, gap, lasts
-):
+async def test_repeated_failures_count_as_lasting_until_a_long_pause(autojump_clock, gap, lasts):
     setbacks = Setbacks()
     for _ in range(RETURNS):
         assert setbacks.lasting == ""
