@@ -71,12 +71,18 @@ def is_any_manager_rebooting(view: StoreView) -> bool:
     )
 
 
+def is_waiting(view: StoreView, service: Service, task: Task) -> bool:
+    """Whether a task has no successor, and gets none while its node reboots."""
+    if not task.is_active:
+        return False
+    has_successor = sum(other.is_active for other in view.tasks_in_slot(task.slot_key)) > 1
+    return not has_successor and waits_for_reboot(view, service, task)
+
+
 def waiting_reason(view: StoreView, service: Service, task: Task) -> str:
     """Why a task gets no successor while its node reboots, with the way out; else empty."""
     node = view.node(task.node_id)
-    has_successor = sum(other.is_active for other in view.tasks_in_slot(task.slot_key)) > 1
-    is_waiting = task.is_active and not has_successor and waits_for_reboot(view, service, task)
-    if node is None or not is_waiting:
+    if node is None or not is_waiting(view, service, task):
         return ""
     return (
         f"{slot_name(task)} has a volume on {node.display_name}, and waits up to "
@@ -87,9 +93,12 @@ def waiting_reason(view: StoreView, service: Service, task: Task) -> str:
 
 def waiting_tasks(view: StoreView, service: Service) -> Iterator[Task]:
     """A service's tasks that get no successor while their node reboots."""
-    for node in filter(lambda node: node.is_shutting_down, view.nodes()):
-        tasks = (task for task in view.tasks_on_node(node.id) if task.service_id == service.id)
-        yield from (task for task in tasks if waiting_reason(view, service, task))
+    for node in view.nodes():
+        if not node.is_shutting_down:
+            continue
+        for task in view.tasks_on_node(node.id):
+            if task.service_id == service.id and is_waiting(view, service, task):
+                yield task
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
