@@ -187,7 +187,8 @@ def test_setup_and_node_add_succeed_only_if_clients_get_answers_across_nodes(mak
     laptop.shell("a", DROP_FORWARDED)
     with laptop.start("setup", "a", "b") as process:
         eventually(lambda: "swarmlet-check" in laptop.shell("b", "ip link"), "a client", within=180)
-        assert laptop.shell("b", "cat /sys/class/net/swarmlet-check/addr_assign_type") == MAC_IS_SET
+        origin = laptop.shell("b", "cat /sys/class/net/swarmlet-check/addr_assign_type")
+        assert origin.strip() == MAC_IS_SET
         process.send_signal(signal.SIGINT)
         assert process.wait() == 130
     eventually(lambda: laptop.on_all(TRACES_OF_CHECK) == ["", ""], "all is removed", within=120)
