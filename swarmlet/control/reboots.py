@@ -38,46 +38,80 @@ class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
 
 
 def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
-    tasks = [t for t in view.tasks_on_node(node.id) if t.is_active and not t.main_task]
+    """What a reboot of the node would interrupt and wait for, and what has not recovered yet."""
+    # A sidecar stops and moves with its main task, so it is not judged on its own.
+    tasks = [task for task in view.tasks_on_node(node.id) if task.is_active and not task.main_task]
     result = Outlook(warnings=planned_work.risk_warnings(view, tasks))
-    by_service = defaultdict[str, list[Task]](list)
-    for task in sorted(tasks, key=lambda task: (task.service_name, task.slot)):
-        by_service[task.service_id].append(task)
-    nodes, gate = NodeSet.from_view(view), Gate(view, now)
-    stop_first: list[Task] = []
-    for service in filter(None, map(view.service, by_service)):
-        here = by_service[service.id]
-        if here[0].slot and has_unmanaged_data(group_spec(view, service)):
+    nodes = NodeSet.from_view(view)
+    down_until_return: list[Task] = []
+    down_while_moving: list[Task] = []
+    for service, here in _by_service(view, tasks):
+        # A drain alone would start these replicas on another node, with empty volumes.
+        is_held = bool(here[0].slot) and has_unmanaged_data(group_spec(view, service))
+        if is_held:
             result.held[service.id] = [task.slot for task in here]
+
         if runs_once(service.spec):
+            # Left out of ``serving``: the reboot would wait for ever for a task that has ended.
             result.interrupted.append(f"{service.spec.name}, whose tasks there are stopped")
             continue
+
         serving = serving_slots(view, [service.id])
         result.serving[service.id] = len(serving)
+        serves_only_here = bool(serving) and serving <= {task.slot_key for task in here}
+
+        if is_held or not _can_leave(view, nodes, here[0]):
+            down_until_return += here
+            if serves_only_here:
+                result.interrupted.append(f"{service.spec.name}, until the node is back")
+            continue
+
         policy = update_policy(service.spec.update_config)
+        # A managed volume moves only after all tasks that use it have stopped, whatever the
+        # service's update_config says.
         is_gradual = not volumes.groups_of(view, here[0])
-        if service.id in result.held or not _can_leave(view, nodes, here[0]):
-            gap = "until the node is back"
-            result.staying.update(task.service_name for task in here if task.slot)
-            refused = (task for task in here if not gate.stop(task))
-            result.waiting += (planned_work.waiting_line(t, gate.waits_for) for t in refused)
-        elif is_gradual and policy.start_first:
-            gap = ""
-        else:
-            gap = (
-                "" if is_gradual and 0 < policy.parallelism < len(serving) else "whenever it moves"
-            )
-            stop_first += here
-        if gap and serving and serving <= {task.slot_key for task in here}:
-            result.interrupted.append(f"{service.spec.name}, {gap}")
+        if is_gradual and policy.start_first:
+            continue
+        down_while_moving += here
+        moves_in_batches = is_gradual and 0 < policy.parallelism < len(serving)
+        if serves_only_here and not moves_in_batches:
+            result.interrupted.append(f"{service.spec.name}, whenever it moves")
+
+    # The task of a global service belongs to its node: it is no reason to keep that node.
+    result.staying = {task.service_name for task in down_until_return if task.slot}
+    result.waiting = list(_budget_waits(Gate(view, now), down_until_return, down_while_moving))
     _hold_sleepers(view, node, result)
-    obstacles = ((task, gate.obstacle(task)) for task in stop_first)
-    result.waiting += (planned_work.waiting_line(task, why) for task, why in obstacles if why)
     for service, line in _lacking(view, node):
         result.lacking.append(line)
         if _is_starting(view.active_tasks(service.id)):
             result.moving.append(line)
     return result
+
+
+def _by_service(view: StoreView, tasks: Iterable[Task]) -> Iterator[tuple[Service, list[Task]]]:
+    """The services of these tasks by name, each with its tasks by slot."""
+    by_service = defaultdict[str, list[Task]](list)
+    for task in sorted(tasks, key=lambda task: (task.service_name, task.slot)):
+        by_service[task.service_id].append(task)
+    for service_id, own in by_service.items():
+        if service := view.service(service_id):
+            yield service, own
+
+
+def _budget_waits(
+    gate: Gate, down_until_return: Iterable[Task], down_while_moving: Iterable[Task]
+) -> Iterator[str]:
+    """A line for each task whose budget would hold up the drain."""
+    # These are all down at the same time, so the gate counts each stop against the next one.
+    # Judged singly, two members of three could each stop, and the majority would be lost.
+    for task in down_until_return:
+        if not gate.stop(task):
+            yield planned_work.waiting_line(task, gate.waits_for)
+    # These can move one after the other. Counted together, they would hold up a reboot that the
+    # drain can carry out within the budget.
+    for task in down_while_moving:
+        if obstacle := gate.obstacle(task):
+            yield planned_work.waiting_line(task, obstacle)
 
 
 def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
