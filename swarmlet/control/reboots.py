@@ -115,16 +115,22 @@ def _budget_waits(
 
 
 def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
-    """Record the sleeping slots whose local data is on this node: they must wait for it."""
+    """Record the sleeping slots whose local data is on this node: they must wait for it.
+
+    They have no task to hold, so a client would wake them on another node, with an empty volume.
+    """
     for service in view.services():
-        if service.scaling and has_unmanaged_data(group_spec(view, service)):
-            awake = {task.slot for task in view.active_tasks(service.id) if task.node_id}
-            homes = enumerate(service.scaling.data_nodes, start=1)
-            if slots := [slot for slot, home in homes if home == node.id and slot not in awake]:
-                result.held.setdefault(service.id, []).extend(slots)
-                result.staying.add(service.spec.name)
-                if not awake:
-                    result.interrupted.append(f"{service.spec.name}, which cannot wake meanwhile")
+        if not service.scaling or not has_unmanaged_data(group_spec(view, service)):
+            continue
+        awake = {task.slot for task in view.active_tasks(service.id) if task.node_id}
+        homes = enumerate(service.scaling.data_nodes, start=1)
+        asleep_here = [slot for slot, home in homes if home == node.id and slot not in awake]
+        if not asleep_here:
+            continue
+        result.held.setdefault(service.id, []).extend(asleep_here)
+        result.staying.add(service.spec.name)
+        if not awake:
+            result.interrupted.append(f"{service.spec.name}, which cannot wake meanwhile")
 
 
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
