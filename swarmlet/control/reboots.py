@@ -147,10 +147,16 @@ def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
     """The services that have not recovered from the node's drain, each with a description."""
     turn = turn_of(node) or Reboot()
     for service in filter(None, map(view.service, {**turn.serving, **turn.held})):
-        count, held = len(serving_slots(view, [service.id])), turn.held.get(service.id, ())
-        if count < (wanted := min(turn.serving.get(service.id, 0), member_count(view, service))):
+        count = len(serving_slots(view, [service.id]))
+        # A service that was scaled down meanwhile would never reach its earlier count.
+        wanted = min(turn.serving.get(service.id, 0), member_count(view, service))
+        if count < wanted:
             yield service, f"{service.spec.name} ({count} of {wanted} serve)"
-        elif any(task.slot in held and not task.node_id for task in view.active_tasks(service.id)):
+            continue
+        # The count misses a held task that did not serve before the drain. If the reboot ended
+        # before that task is placed, nothing would keep it from starting elsewhere, empty.
+        held = turn.held.get(service.id, ())
+        if any(task.slot in held and not task.node_id for task in view.active_tasks(service.id)):
             yield service, f"{service.spec.name} (a task has not returned to its data)"
 
 
