@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 import msgspec
 
@@ -12,7 +13,7 @@ from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.restart import runs_once
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Node, Service, Task
-from swarmlet.model.reboots import Reboot, turn_of
+from swarmlet.model.reboots import GapKind, Reboot, turn_of
 from swarmlet.model.volumes.labels import POLICY
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
@@ -20,10 +21,27 @@ from swarmlet.state.budgets import serving_slots
 from swarmlet.state.sidecars import as_unplaced, group_spec
 from swarmlet.state.store import StoreView
 
+_GAP_TEXTS: Final = {
+    GapKind.UNTIL_RETURN: "until the node is back",
+    GapKind.WHILE_MOVING: "whenever it moves",
+    GapKind.STOPPED: "whose tasks there are stopped",
+    GapKind.CANNOT_WAKE: "which cannot wake meanwhile",
+}
+
+
+class Gap(msgspec.Struct, frozen=True, rename="pascal"):
+    """An interruption of the service with this name. ``text`` names the service too."""
+
+    service: str
+    kind: GapKind
+    text: str
+
 
 class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
     """The effects of a node's reboot. ``held`` and ``serving`` go into its :class:`Reboot`."""
 
+    gaps: list[Gap] = []
+    #: The texts of ``gaps``, which are all that clients of 0.4 read.
     interrupted: list[str] = []
     waiting: list[str] = []
     warnings: list[str] = []
@@ -35,6 +53,12 @@ class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
     #: get more without the node.
     lacking: list[str] = []
     moving: list[str] = []
+
+    def add_gap(self, service: Service, kind: GapKind) -> None:
+        name = service.spec.name
+        text = f"{name}, {_GAP_TEXTS[kind]}"
+        self.gaps.append(Gap(name, kind, text))
+        self.interrupted.append(text)
 
 
 def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
@@ -53,7 +77,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
         if runs_once(service.spec):
             # Left out of ``serving``: the reboot would wait for ever for a task that has ended.
-            result.interrupted.append(f"{service.spec.name}, whose tasks there are stopped")
+            result.add_gap(service, GapKind.STOPPED)
             continue
 
         serving = serving_slots(view, [service.id])
@@ -63,7 +87,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         if is_held or not _can_leave(view, nodes, here[0]):
             down_until_return += here
             if serves_only_here:
-                result.interrupted.append(f"{service.spec.name}, until the node is back")
+                result.add_gap(service, GapKind.UNTIL_RETURN)
             continue
 
         policy = update_policy(service.spec.update_config)
@@ -75,7 +99,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         down_while_moving += here
         moves_in_batches = is_gradual and 0 < policy.parallelism < len(serving)
         if serves_only_here and not moves_in_batches:
-            result.interrupted.append(f"{service.spec.name}, whenever it moves")
+            result.add_gap(service, GapKind.WHILE_MOVING)
 
     # The task of a global service belongs to its node: it is no reason to keep that node.
     result.staying = {task.service_name for task in down_until_return if task.slot}
@@ -130,7 +154,7 @@ def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
         result.held.setdefault(service.id, []).extend(asleep_here)
         result.staying.add(service.spec.name)
         if not awake:
-            result.interrupted.append(f"{service.spec.name}, which cannot wake meanwhile")
+            result.add_gap(service, GapKind.CANNOT_WAKE)
 
 
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:

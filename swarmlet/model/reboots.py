@@ -1,5 +1,6 @@
-"""The label in which ``node reboot`` keeps a node's progress, so that another run can go on."""
+"""A node's reboot: how it interrupts services, and the label that lets another run continue it."""
 
+import enum
 from collections.abc import Iterable
 from typing import Final
 
@@ -7,6 +8,19 @@ import msgspec
 
 from swarmlet.model.labels import Label
 from swarmlet.model.objects import Node
+
+
+class GapKind(enum.StrEnum):
+    """How a node's drain interrupts a service."""
+
+    #: Its tasks cannot leave the node, so it is down until the node is back.
+    UNTIL_RETURN = "until-return"
+    #: All its tasks stop before their successors start.
+    WHILE_MOVING = "while-moving"
+    #: Its tasks run once, as those of a job do, and the drain stops them.
+    STOPPED = "stopped"
+    #: It sleeps, and its data is on the node.
+    CANNOT_WAKE = "cannot-wake"
 
 
 class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

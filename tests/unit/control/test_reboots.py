@@ -1,11 +1,12 @@
 """What the managers say of a node's reboot, and how they treat its tasks meanwhile."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import planned_work, reboots
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.reboots import PROGRESS, Reboot
+from swarmlet.model.reboots import PROGRESS, GapKind, Reboot
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
 from swarmlet.state.commands import DeleteNode
 
@@ -85,12 +86,20 @@ def test_the_reboot_plan_describes_an_interruption_according_to_the_volume_polic
     assert (outlook.interrupted, outlook.held) == ([f"name-db, {gap}"], {})
 
 
+@pytest.mark.parametrize(("spare", "kind"), [(0, "until-return"), (1, "while-moving")])
+def test_the_api_gives_each_gap_its_service_and_kind_beside_the_text(spare, kind):
+    answer = msgspec.to_builtins(Cluster(a_service(replicas=1), spare=spare).outlook())
+    [text] = answer["Interrupted"]
+    assert answer["Gaps"] == [{"Service": "name-web", "Kind": kind, "Text": text}]
+
+
 def test_the_plan_names_a_running_job_but_the_reboot_does_not_wait_for_it():
     world = Cluster(a_service("other", replicas=0))
     world.goal = lambda _: TaskState.RUNNING
     world.service(a_job(total=1, placement=ON_N0))
     world.run()
     assert world.outlook().interrupted == ["name-web, whose tasks there are stopped"]
+    assert [gap.kind for gap in world.outlook().gaps] == [GapKind.STOPPED]
     assert world.outlook().serving == {}
 
 

@@ -159,6 +159,7 @@ def test_a_service_that_wakes_during_the_reboot_of_its_datas_node_waits_for_it()
     node = world.store.node("n0")
     outlook = reboots.outlook(world.store, node, world.now)
     assert outlook.interrupted == ["name-web, which cannot wake meanwhile"]
+    assert [gap.kind for gap in outlook.gaps] == ["cannot-wake"]
     assert not reboots.outlook(world.store, world.store.node("n1"), world.now).held
     labels = {PROGRESS.name: Reboot(availability="active", held=outlook.held).encode()}
     for availability, places in ((Availability.DRAIN, []), (Availability.ACTIVE, ["n0"])):
