@@ -4,8 +4,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-import msgspec
-
 from swarmlet.control import planned_work, scheduler
 from swarmlet.control.autoscaling.sleepers import has_unmanaged_data
 from swarmlet.control.budgets import Gate, member_count
@@ -13,7 +11,7 @@ from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.restart import runs_once
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Node, Service, Task
-from swarmlet.model.reboots import GapKind, Reboot, turn_of
+from swarmlet.model.reboots import Gap, GapKind, Outlook, Reboot, turn_of
 from swarmlet.model.volumes.labels import POLICY
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
@@ -27,38 +25,6 @@ _GAP_TEXTS: Final = {
     GapKind.STOPPED: "whose tasks there are stopped",
     GapKind.CANNOT_WAKE: "which cannot wake meanwhile",
 }
-
-
-class Gap(msgspec.Struct, frozen=True, rename="pascal"):
-    """An interruption of the service with this name. ``text`` names the service too."""
-
-    service: str
-    kind: GapKind
-    text: str
-
-
-class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
-    """The effects of a node's reboot. ``held`` and ``serving`` go into its :class:`Reboot`."""
-
-    gaps: list[Gap] = []
-    #: The texts of ``gaps``, which are all that clients of 0.4 read.
-    interrupted: list[str] = []
-    waiting: list[str] = []
-    warnings: list[str] = []
-    #: The replicated services that cannot leave the node, or only without their data.
-    staying: set[str] = set()
-    held: dict[str, list[int]] = {}
-    serving: dict[str, int] = {}
-    #: The services with fewer members than before the node's drain, and those of them that can
-    #: get more without the node.
-    lacking: list[str] = []
-    moving: list[str] = []
-
-    def add_gap(self, service: Service, kind: GapKind) -> None:
-        name = service.spec.name
-        text = f"{name}, {_GAP_TEXTS[kind]}"
-        self.gaps.append(Gap(name, kind, text))
-        self.interrupted.append(text)
 
 
 def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
@@ -77,7 +43,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
 
         if runs_once(service.spec):
             # Left out of ``serving``: the reboot would wait for ever for a task that has ended.
-            result.add_gap(service, GapKind.STOPPED)
+            _add_gap(result, service, GapKind.STOPPED)
             continue
 
         serving = serving_slots(view, [service.id])
@@ -87,7 +53,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         if is_held or not _can_leave(view, nodes, here[0]):
             down_until_return += here
             if serves_only_here:
-                result.add_gap(service, GapKind.UNTIL_RETURN)
+                _add_gap(result, service, GapKind.UNTIL_RETURN)
             continue
 
         policy = update_policy(service.spec.update_config)
@@ -99,7 +65,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         down_while_moving += here
         moves_in_batches = is_gradual and 0 < policy.parallelism < len(serving)
         if serves_only_here and not moves_in_batches:
-            result.add_gap(service, GapKind.WHILE_MOVING)
+            _add_gap(result, service, GapKind.WHILE_MOVING)
 
     # The task of a global service belongs to its node: it is no reason to keep that node.
     result.staying = {task.service_name for task in down_until_return if task.slot}
@@ -110,6 +76,13 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
         if _is_starting(view.active_tasks(service.id)):
             result.moving.append(line)
     return result
+
+
+def _add_gap(result: Outlook, service: Service, kind: GapKind) -> None:
+    name = service.spec.name
+    text = f"{name}, {_GAP_TEXTS[kind]}"
+    result.gaps.append(Gap(name, kind, text))
+    result.interrupted.append(text)
 
 
 def _by_service(view: StoreView, tasks: Iterable[Task]) -> Iterator[tuple[Service, list[Task]]]:
@@ -154,7 +127,7 @@ def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
         result.held.setdefault(service.id, []).extend(asleep_here)
         result.staying.add(service.spec.name)
         if not awake:
-            result.add_gap(service, GapKind.CANNOT_WAKE)
+            _add_gap(result, service, GapKind.CANNOT_WAKE)
 
 
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:

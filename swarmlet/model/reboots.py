@@ -1,4 +1,4 @@
-"""A node's reboot: how it interrupts services, and the label that lets another run continue it."""
+"""A node's reboot: what it interrupts, and the label that lets another run continue it."""
 
 import enum
 from collections.abc import Iterable
@@ -21,6 +21,32 @@ class GapKind(enum.StrEnum):
     STOPPED = "stopped"
     #: It sleeps, and its data is on the node.
     CANNOT_WAKE = "cannot-wake"
+
+
+class Gap(msgspec.Struct, frozen=True, rename="pascal"):
+    """An interruption of the service with this name. ``text`` names the service too."""
+
+    service: str
+    kind: GapKind
+    text: str
+
+
+class Outlook(msgspec.Struct, kw_only=True, rename="pascal"):
+    """The effects of a node's reboot. ``held`` and ``serving`` go into its :class:`Reboot`."""
+
+    gaps: list[Gap] = []
+    #: The texts of ``gaps``, which are all that clients of 0.4 read.
+    interrupted: list[str] = []
+    waiting: list[str] = []
+    warnings: list[str] = []
+    #: The replicated services that cannot leave the node, or only without their data.
+    staying: set[str] = set()
+    held: dict[str, list[int]] = {}
+    serving: dict[str, int] = {}
+    #: The services with fewer members than before the node's drain, and those of them that can
+    #: get more without the node.
+    lacking: list[str] = []
+    moving: list[str] = []
 
 
 class Reboot(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
