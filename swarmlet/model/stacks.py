@@ -93,6 +93,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     changes: dict[str, ServiceChange] = {}
     #: A deployer began it, so the leader's writes for it must follow the stack's policy.
     by_deployer: bool = False
+    #: The name of the service that made it fail; "" if no single service did. Since format 9.
+    failed_service: str = ""
 
     @property
     def has_changes(self) -> bool:

@@ -172,6 +172,10 @@ class SetDeploymentState(Command, frozen=True, kw_only=True):
     state: DeploymentState
     message: str = ""
     expect: int | None = None
+    failed_service: str = ""
+
+
+formats.SINCE[SetDeploymentState] = {"failed_service": formats.V0_5}
 
 
 class DeleteDeployments(Command, frozen=True, kw_only=True):

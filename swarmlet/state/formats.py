@@ -30,6 +30,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.schedules.runs import JobRun
 from swarmlet.model.specs import ResourceRequirements, Role
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes import records as volumes
 
 #: The format of swarmlet 0.1, of an empty log, and of a manager that reports no format.
@@ -54,6 +55,7 @@ V0_3: Final = 7
 V0_4: Final = 8
 #: The format of swarmlet 0.5. The status of a node says whether its host shuts down.
 #: Reported problems may have the kinds network-broken and daemon-fault.
+#: A failed deployment names the service that caused it.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -63,6 +65,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     Author: {"process": V0_3},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
+    Deployment: {"failed_service": V0_5},
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2},
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4),

@@ -104,7 +104,13 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
     if last.needs_rollback:
         return STALE
     ended_at = Instant(0) if command.state.is_open else now
-    new = replace(last, state=command.state, message=command.message, ended_at=ended_at)
+    new = replace(
+        last,
+        state=command.state,
+        message=command.message,
+        failed_service=command.failed_service,
+        ended_at=ended_at,
+    )
     earlier = store.deployments[command.stack][:-1]
     is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
@@ -260,7 +266,13 @@ def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec 
         change = replace(change, after=change.before)
     last = replace(last, changes=last.changes | {name: change}, written_at=store.at)
     if last.inferred:
-        last = replace(last, state=DeploymentState.CONVERGING, message="", ended_at=Instant(0))
+        last = replace(
+            last,
+            state=DeploymentState.CONVERGING,
+            message="",
+            failed_service="",
+            ended_at=Instant(0),
+        )
     _replace_latest(store, stack, last)
 
 

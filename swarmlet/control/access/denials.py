@@ -28,10 +28,12 @@ class Denial(NamedTuple):
     path: str
     reason: str
     remedy: str = ADMIN_ONLY
+    #: The name of the object that has the field, if the request has several objects.
+    subject: str = ""
 
     def of(self, name: str) -> "Denial":
         """A copy of the denial whose path is prefixed with the object's name."""
-        return self._replace(path=f"{name}: {self.path}")
+        return self._replace(path=f"{name}: {self.path}", subject=name)
 
     def __str__(self) -> str:
         return f"{shorten(self.path)}: {self.reason} ({self.remedy})"

@@ -104,7 +104,8 @@ def judge_writes(view: StoreView, stack: str, services: Sequence[Service]) -> li
     for service in services:
         old = view.service(service.id)
         if stack_of(service.spec) != stack:
-            denials.append(Denial(service.spec.name, f"it would not belong to stack {stack}"))
+            name = service.spec.name
+            denials.append(Denial(name, f"it would not belong to stack {stack}", subject=name))
             continue
         own = dict.fromkeys(
             (*judge_write(view, service), *(judge_stored(view, old) if old else ()))

@@ -289,12 +289,24 @@ def confined(view: StoreView, steps: Sequence[Step], *, by_deployer: bool) -> li
 # --- obstacles ----------------------------------------------------------------------------------
 
 
+class Obstacle(NamedTuple):
+    """Why the service with this name cannot be rolled back."""
+
+    service: str
+    reason: str
+
+    def __str__(self) -> str:
+        return f"{self.service}: {self.reason}"
+
+
 def planned_specs(steps: Sequence[Step]) -> dict[str, ServiceSpec | None]:
     """The specs of the services that these steps change, by name; None for a removed one."""
     return {s.name: s.restored for s in steps if s.restored or s.action is Action.REMOVE}
 
 
-def obstacles(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> Iterator[str]:
+def obstacles(
+    view: StoreView, stack: str, steps: Sequence[Step], now: Instant
+) -> Iterator[Obstacle]:
     """The reasons why a rollback plan cannot be carried out as a whole."""
     planned = planned_specs(steps)
     for step in steps:
@@ -307,7 +319,7 @@ def obstacles(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) 
             reasons.append(exc.message)
         if not reasons and not port_holders(view, step) & planned.keys():
             reasons += filter(None, [allocation_problem(view, step, steps, now)])
-        yield from (f"{step.name}: {reason}" for reason in reasons)
+        yield from (Obstacle(step.name, reason) for reason in reasons)
 
 
 def denials(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> list[Denial]:

@@ -152,21 +152,21 @@ class _OpenDeployment:
 
     def _watch_client(self) -> list[AnyCommand]:
         """Fail a deployment whose client is gone, or an atomic one as soon as a service fails."""
-        if self._deployment.atomic and (
-            reason := verdict.written_failure(self._view, self._deployment)
-        ):
-            return self._set(DeploymentState.FAILED, reason)
+        if self._deployment.atomic:
+            failure = verdict.written_failure(self._view, self._deployment)
+            if failure:
+                return self._fail(failure.reason, failure.service)
         if self._now - self._timers.written > CLIENT_SILENCE:
-            return self._set(DeploymentState.FAILED, "its client left before it sent all services")
+            return self._fail("its client left before it sent all services", service="")
         return []
 
     def _watch_services(self) -> list[AnyCommand]:
         timers, now = self._timers, self._now
         if blocking := list(filter(self._holds_groups_back, self._removals() + self._obsolete())):
             return self._remove(blocking)
-        progress, reason = verdict.judge(self._view, self._stack, self._deployment)
+        progress, reason, service = verdict.judge(self._view, self._stack, self._deployment)
         if progress is verdict.Readiness.FAILED:
-            return self._set(DeploymentState.FAILED, reason)
+            return self._fail(reason, service)
         # Nobody has chosen the time limit of a rollback or an inferred deployment.
         may_be_slow = self._deployment.inferred or self._deployment.returns_to is not None
         if progress is verdict.Readiness.IN_RELEASE or (
@@ -183,8 +183,8 @@ class _OpenDeployment:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor())
         settled_for = now - (timers.settled_since or now)
         if progress is verdict.Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
-            return self._set(DeploymentState.FAILED, f"{reason}; its tasks keep ending")
-        return self._time_out(reason) or self._set(DeploymentState.CONVERGING)
+            return self._fail(f"{reason}; its tasks keep ending", service)
+        return self._time_out(reason, service) or self._set(DeploymentState.CONVERGING)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
@@ -218,18 +218,18 @@ class _OpenDeployment:
         if not self._deployment.by_deployer:
             return []
         denials = rollback.denials(self._view, self._stack, steps, self._now)
-        return self._set(DeploymentState.FAILED, describe(denials[:1])) if denials else []
+        return self._fail(describe(denials[:1]), denials[0].subject) if denials else []
 
     def _monitor(self) -> int:
         services = filter(None, map(self._view.service_by_name, self._deployment.changes))
         configs = (service.spec.update_config for service in services)
         return max([MONITOR, *(config.monitor or 0 for config in configs if config)])
 
-    def _time_out(self, reason: str) -> list[AnyCommand]:
+    def _time_out(self, reason: str, service: str) -> list[AnyCommand]:
         limit = self._deployment.timeout
         if not limit or self._now - self._timers.started <= limit:
             return []
-        return self._set(DeploymentState.FAILED, f"{reason}, after {format_duration(limit)}")
+        return self._fail(f"{reason}, after {format_duration(limit)}", service)
 
     def _roll_back(self) -> list[AnyCommand]:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
@@ -240,20 +240,22 @@ class _OpenDeployment:
             return self._set(DeploymentState.CONVERGING)
         if failure := self._refuse(steps):
             return failure
-        if not self._deployment.changes and (
-            obstacle := next(rollback.obstacles(view, self._stack, steps, self._now), "")
-        ):
-            return self._set(DeploymentState.FAILED, obstacle)
+        if not self._deployment.changes:
+            obstacle = next(rollback.obstacles(view, self._stack, steps, self._now), None)
+            if obstacle:
+                return self._fail(str(obstacle), obstacle.service)
         for step in writes:
             if not rollback.allocation_problem(view, step, steps, self._now):
-                return self._time_out(f"{step.name}: not written") or [self._command(step)]
+                return self._time_out(f"{step.name}: not written", step.name) or [
+                    self._command(step)
+                ]
         holders = set[str]().union(*(rollback.port_holders(view, step) for step in writes))
         if removals := [
             s for s in steps if s.action is rollback.Action.REMOVE and s.name in holders
         ]:
             return list(map(self._command, removals))
         problem = rollback.allocation_problem(view, writes[0], steps, self._now)
-        return self._set(DeploymentState.FAILED, f"{writes[0].name}: {problem}")
+        return self._fail(f"{writes[0].name}: {problem}", writes[0].name)
 
     def _steps(self) -> "list[Step]":
         """The steps of a rollback that have not been taken."""
@@ -270,12 +272,22 @@ class _OpenDeployment:
     def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)
 
-    def _set(self, state: DeploymentState, message: str = "") -> list[AnyCommand]:
+    def _fail(self, message: str, service: str) -> list[AnyCommand]:
+        return self._set(DeploymentState.FAILED, message, service)
+
+    def _set(
+        self, state: DeploymentState, message: str = "", failed_service: str = ""
+    ) -> list[AnyCommand]:
         last = self._deployment
         if state is last.state:
             return []
         return [
             SetDeploymentState(
-                stack=self._stack, id=last.id, expect=last.version, state=state, message=message
+                stack=self._stack,
+                id=last.id,
+                expect=last.version,
+                state=state,
+                message=message,
+                failed_service=failed_service,
             )
         ]

@@ -5,10 +5,11 @@ from typing import Final, NamedTuple
 
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
 from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.model import older_texts_problems
 from swarmlet.model.objects import Service
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.stacks import Deployment, ServiceChange, decode_spec
+from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.state.stacks import is_same_version, stack_services
 from swarmlet.state.store import StoreView
 
@@ -36,6 +37,12 @@ class Verdict(NamedTuple):
 
     progress: Readiness
     reason: str = ""
+    #: The name of the service that decides the verdict.
+    service: str = ""
+
+    def of(self, name: str) -> "Verdict":
+        """The verdict on the service with this name, as a verdict on its deployment."""
+        return Verdict(self.progress, f"{name}: {self.reason}", name)
 
 
 def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
@@ -53,20 +60,29 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
         # The other members of a group only wait for a sidecar that keeps ending.
         waits = name in looping and Readiness.CRASH_LOOP < verdict.progress < Readiness.FAILED
         if verdict.progress > worst.progress and not waits:
-            worst = Verdict(verdict.progress, f"{name}: {verdict.reason}")
+            worst = verdict.of(name)
     return worst
 
 
-def written_failure(view: StoreView, deployment: Deployment) -> str:
-    """The failure message of a service that the deployment has already changed; "" if none."""
+def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
+    """The verdict on a failed service that the deployment has already changed, if there is one."""
     for name, change in deployment.changes.items():
-        if (deployment.inferred or name in deployment.services) and (
-            service := view.service_by_name(name)
-        ):
+        must_run = deployment.inferred or name in deployment.services
+        service = view.service_by_name(name)
+        if must_run and service:
             verdict = _judge_service(view, service, change)
             if verdict.progress is Readiness.FAILED:
-                return f"{name}: {verdict.reason}"
-    return ""
+                return verdict.of(name)
+    return None
+
+
+def failed_service(deployment: Deployment) -> str:
+    """The name of the service that made a deployment fail; "" if no single service did."""
+    if deployment.failed_service or deployment.state is not DeploymentState.FAILED:
+        return deployment.failed_service
+    # Formats before 9 do not store the name, and older clients do not send it.
+    names = (*deployment.services, *deployment.changes)
+    return older_texts_problems.service_blamed_by_deployment(deployment.message, names)
 
 
 def _judge_service(view: StoreView, service: Service, change: ServiceChange | None) -> Verdict:

@@ -16,7 +16,13 @@ from swarmlet.control.https.route_notes import write_warnings
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Action, Step
 from swarmlet.control.stacks.supervisor import begin_rollback
-from swarmlet.control.stacks.verdict import Readiness, Verdict, judge, written_failure
+from swarmlet.control.stacks.verdict import (
+    Readiness,
+    Verdict,
+    failed_service,
+    judge,
+    written_failure,
+)
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
 from swarmlet.model.https.routes import route_secrets
@@ -52,6 +58,8 @@ class DeploymentBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
 class ProgressBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     state: Literal["applying", "converging", "succeeded", "failed"]
     message: str = ""
+    #: With the state failed: the name of the service that caused it.
+    failed_service: str = ""
 
 
 class RollbackBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -105,6 +113,7 @@ def _to_json(view: StoreView, deployment: Deployment) -> dict[str, Json]:
         "Version": deployment.number,
         "State": deployment.state,
         "Message": deployment.message,
+        "FailedService": failed_service(deployment),
         "Author": service_history.author_to_json(deployment.author, view),
         "StartedAt": shapes.rfc3339(started) if started else None,
         "EndedAt": shapes.rfc3339(ended) if ended else None,
@@ -192,10 +201,18 @@ async def report_progress(call: ApiCall) -> ApiResponse:
     deployment, state = _find(view, stack, ident), DeploymentState(body.state)
     if not (call.caller.is_admin or deployment.by_deployer):  # a failure may start a rollback
         raise NotAllowed(f"version {deployment.number} of stack {stack} is an admin's deployment")
-    # Prefer the leader's wording of a failure, so that the history is consistent.
-    failure = written_failure(view, deployment) if state is DeploymentState.FAILED else ""
-    message = (failure or body.message)[:_MESSAGE_CHARS]
-    command = SetDeploymentState(stack=stack, id=ident, state=state, message=message)
+    message = body.message
+    culprit = ""
+    if state is DeploymentState.FAILED:
+        # Prefer the leader's wording of a failure, so that the history is consistent.
+        if failure := written_failure(view, deployment):
+            message = failure.reason
+            culprit = failure.service
+        elif body.failed_service in deployment.services:
+            culprit = body.failed_service
+    command = SetDeploymentState(
+        stack=stack, id=ident, state=state, message=message[:_MESSAGE_CHARS], failed_service=culprit
+    )
     await call.backend.propose(command)
     return ApiResponse()
 
@@ -224,7 +241,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     denials = rollback.denials(call.unfiltered.view(), stack, steps, now) if by_deployer else []
     for spec in filter(None, (step.restored for step in steps)):
         denials += (denial.of(spec.name) for denial in policy.retention_denials(call, spec))
-    obstacles = [*rollback.obstacles(view, stack, steps, now), *map(str, denials)]
+    obstacles = [*map(str, rollback.obstacles(view, stack, steps, now)), *map(str, denials)]
     warnings = list(_warnings(view, history, target, steps))
     if not obstacles:  # admission would repeat the first of them in other words
         obstacles, notices = await _admit(call, steps)

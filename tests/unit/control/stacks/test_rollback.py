@@ -27,7 +27,7 @@ def world():
 
 def obstacles(world: StackWorld, target: int) -> list[str]:
     steps = rollback.plan(world.store, "shop", world.history, target, automatic=False)
-    return list(rollback.obstacles(world.store, "shop", steps, world.now))
+    return list(map(str, rollback.obstacles(world.store, "shop", steps, world.now)))
 
 
 def test_a_stack_rollback_restores_the_services_of_any_earlier_version(world):

@@ -120,7 +120,7 @@ def test_rollback_is_refused_as_a_whole_if_a_name_was_taken_meanwhile(world):
     world.service(routed("outside", "a.test"))
     steps = rollback.plan(world.store, "shop", world.history, 1, automatic=False)
     (obstacle,) = rollback.obstacles(world.store, "shop", steps, world.now)
-    assert "a.test: it is used by service name-outside" in obstacle
+    assert "a.test: it is used by service name-outside" in obstacle.reason
 
 
 def test_stack_rolls_back_and_forth_between_routes_and_a_proxy_that_publishes_port_80(world):

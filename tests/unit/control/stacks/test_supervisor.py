@@ -1,10 +1,11 @@
 """How the leader ends stack deployments, and rolls back atomic ones that fail."""
 
 import pytest
+from swarmlet.control.stacks.verdict import failed_service
 from swarmlet.control.updater import MANUAL_ROLLBACK, with_previous_spec
 from swarmlet.model.objects import THE_CLUSTER, TaskState
 from swarmlet.model.specs import Placement, UpdateConfig
-from swarmlet.model.stacks import DeploymentState
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import PutService
 
@@ -38,6 +39,7 @@ def test_one_failed_service_rolls_back_an_atomic_deployment(world, action):
     world.deploy(*new, atomic=True)
     assert world.states() == ["succeeded", "failed", "succeeded"]
     assert world.history[1].message.startswith("web: ")
+    assert world.history[1].failed_service == "web"
     assert (world.history[2].author, world.history[2].returns_to) == (THE_CLUSTER, 1)
     assert world.images() == {"web": "app:1", "worker": "app:1"}
     assert world.running_images("web") == world.running_images("worker") == ["app:1"] * 2
@@ -70,6 +72,7 @@ def test_a_new_service_that_keeps_crashing_fails_before_the_timeout(world):
     start = world.now
     world.deploy(member("web", "app:2"), member("worker"), member("cache", "bad"), atomic=True)
     assert "keep ending" in world.history[1].message
+    assert world.history[1].failed_service == "cache"
     assert world.now - start < 200 * SECOND
     assert world.images() == {"web": "app:1", "worker": "app:1"}
 
@@ -87,6 +90,7 @@ def test_an_unschedulable_service_fails_its_deployment_at_the_timeout(world):
     world.deploy(member("web", "app:2"), member("db", placement=NOWHERE), atomic=True, timeout=40)
     assert "db: no suitable node" in world.history[1].message
     assert world.history[1].message.endswith("after 40s")
+    assert world.history[1].failed_service == "db"
     assert world.images() == {"web": "app:1", "worker": "app:1"}
 
 
@@ -105,6 +109,7 @@ def test_an_atomic_deployment_whose_client_is_gone_is_rolled_back_and_refuses_wr
         assert world.tell(ident, DeploymentState.APPLYING) is None
     world.conclude()
     assert "client left" in world.history[1].message
+    assert world.history[1].failed_service == ""
     refusal = world.write(member("worker", "app:2"), ident)
     assert refusal is not None
     assert "version 2 of stack shop has ended" in refusal.message
@@ -122,7 +127,28 @@ def test_a_failed_dependency_ends_an_atomic_deployment_while_its_client_waits(wo
     world.write(member("worker", "bad"), ident)
     world.tick(15)
     assert world.states()[1] == "failed"
+    assert world.history[1].failed_service == "worker"
     assert world.images()["worker"] == "app:1"
+
+
+@pytest.mark.parametrize(
+    ("stored", "message", "blamed"),
+    [
+        ("db", "web: any other sentence", "db"),
+        ("", "web: non-zero exit (1)", "web"),
+        ("", "web-2 did not converge", "web-2"),
+        ("", "its client left before it sent all services", ""),
+    ],
+)
+def test_the_message_names_the_failed_service_only_if_no_name_is_stored(stored, message, blamed):
+    deployment = Deployment(
+        id="d",
+        state=DeploymentState.FAILED,
+        services=("web", "web-2", "db"),
+        message=message,
+        failed_service=stored,
+    )
+    assert failed_service(deployment) == blamed
 
 
 def test_a_failed_first_deployment_leaves_no_service():
