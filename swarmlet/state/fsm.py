@@ -29,7 +29,7 @@ from swarmlet.model.objects import (
     TaskStatus,
 )
 from swarmlet.model.sidecars import is_sidecar, main_name
-from swarmlet.model.specs import Resources, TaskSpec
+from swarmlet.model.specs import Resources, ServiceSpec, TaskSpec
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import (
     access,
@@ -177,62 +177,118 @@ def _replay_order(store: Store, objects: Iterable[_O]) -> list[_O]:
 
 @applies
 def _put_service(store: Store, command: commands.PutService, now: Instant) -> Outcome:
+    """Create or update a service: all that may refuse it, then the write, then its effects."""
     new = command.service
     old = store.service(new.id)
-    if not _has_version(old, command.expect) or access.is_outdated(store, command):
-        return STALE
-    renamed = old is None or old.spec.name != new.spec.name
-    name_taken = (
-        store.service_names.conflict(new.spec.name, store.effective_format) if renamed else ""
-    )
-    if name_taken:
-        return Refusal(
-            AlreadyExists.code,
-            "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
-            f"service {name_taken} already exists",
-        )
-    refusal = stacks.write_refusal(store, command)
-    if refusal := refusal or secrets.missing_references(store, new, old):
+    if not _has_version(old, command.expect):
+        return STALE  # it would overwrite a change that its author has not seen
+    if access.is_outdated(store, command):
+        return STALE  # it may use a grant that was withdrawn, or quota that another write took
+    if refusal := _name_refusal(store, new, old):
         return refusal
+    if refusal := stacks.write_refusal(store, command):
+        return refusal  # a slow client would change a stack that was rolled back meanwhile
+    if refusal := secrets.missing_references(store, new, old):
+        return refusal  # its tasks could never start
+
+    # The allocation changes the store, and nothing undoes that. So no refusal may come after it.
     may_displace = partial(stacks.may_displace, store, command)
     is_confined = access.is_confined(store, command, old)
     endpoint = allocator.allocate_endpoint(store, new, old, may_displace, is_confined=is_confined)
     if isinstance(endpoint, Refusal):
         return endpoint
+
     fields = _metadata(store, old, now)
-    fields["attachments"], fields["ports"] = endpoint.attachments, endpoint.ports
-    fields["spec_version"] = fields["written"] = store.index
-    needs_own = is_confined and ingress.lacks_network(new.spec)
-    is_guarded = (needs_address(new.spec) or needs_own) and not new.spec.is_job
-    needs_network = endpoint.routes or (is_guarded and store.effective_format >= formats.V0_3)
-    if old is not None and (
-        command.keeps_execution
-        or not (
-            _restarts(store, old, new)
-            or _starts_update(old, new)
-            or (needs_network and not old.attachments)  # its tasks have none
-            or ingress.leaves_own_network(store, old, new.spec)
-        )
-    ):
+    fields["attachments"] = endpoint.attachments
+    fields["ports"] = endpoint.ports
+    fields["written"] = store.index
+    if old is None or _needs_new_version(store, command, old, endpoint, is_confined=is_confined):
+        fields["spec_version"] = store.index
+    else:
+        # A mere scaling or a new label must not begin a running update anew, or run a job again.
         fields["spec_version"] = old.spec_version
     if not command.keeps_execution:
         starts_update = fields["spec_version"] == store.index
         fields["job_status"] = _execution(new, old, now, starts_update=starts_update)
     if new.update_status and new.release and not new.release.canary_version:
+        # A release begins. Only the version tells canaries from stable tasks, so it must be one
+        # that no task has yet, and the writer could not know the index of this entry.
         release = replace(new.release, canary_version=store.index)
         fields["update_status"] = replace(new.update_status, release=release)
         fields["spec_version"] = store.index
     _write_service(store, replace(new, **fields), old, now)
+
+    # A name may be on its way to a service that the deployment has yet to write. If this service
+    # gave it up now, clients would get a 404 until then.
     is_deploying = stacks.applying_deployment(store, command) is not None
     routes.assign_routes(store, new, endpoint.routes, keeps_leftovers=is_deploying)
     if old is not None:
         _stop_abandoned_canaries(store, old, new, now)
         _announce_release(store, old, new)
+    # Old logs have no authors. Their writes stay out of the history, or a manager that replays
+    # them would differ from one that has restored a snapshot of that time.
     if command.author is not None:
         history.record_revision(store, new, old, command.author, command.reason)
     stacks.record_write(store, command, old, new.spec)
     access.record_write(store, command, old, is_confined=is_confined)
     return None
+
+
+def _name_refusal(store: Store, new: Service, old: Service | None) -> Refusal | None:
+    """Refuse a name that another service has, since DNS could not tell the two apart."""
+    if old is not None and old.spec.name == new.spec.name:
+        return None  # it would conflict with itself
+    name_taken = store.service_names.conflict(new.spec.name, store.effective_format)
+    if not name_taken:
+        return None
+    return Refusal(
+        AlreadyExists.code,
+        "rpc error: code = AlreadyExists desc = name conflicts with an existing object: "
+        f"service {name_taken} already exists",
+    )
+
+
+def _needs_new_version(
+    store: Store,
+    command: commands.PutService,
+    old: Service,
+    endpoint: allocator.ServiceEndpoint,
+    *,
+    is_confined: bool,
+) -> bool:
+    """Whether a write gives a service a new ``spec_version``.
+
+    A task with the service's version counts as up to date without any comparison. So whatever must
+    reach the tasks needs a new version.
+    """
+    new = command.service
+    if command.keeps_execution:
+        return False  # stopping a job, or renewing its login, must not run it again
+    if _restarts(store, old, new):
+        return True
+    if _starts_update(old, new):
+        # An update is judged by the tasks of its version. With the old version, an update that
+        # resumes would count the failures that had paused it, and pause again at once.
+        return True
+    if not old.attachments and _needs_network(store, new.spec, endpoint, is_confined=is_confined):
+        # A label can ask for this, without a change of the template. The present tasks have no
+        # address, so no proxy would reach them and no policy would hold for them.
+        return True
+    # A confined service that moves to another stack would stay among the old stack's tasks.
+    return ingress.leaves_own_network(store, old, new.spec)
+
+
+def _needs_network(
+    store: Store, spec: ServiceSpec, endpoint: allocator.ServiceEndpoint, *, is_confined: bool
+) -> bool:
+    """Whether a service's running tasks need an overlay address, even if it names no network."""
+    if endpoint.routes:
+        return True
+    if store.effective_format < formats.V0_3:
+        return False  # the managers of that time knew no policies, and kept the version
+    if spec.is_job:
+        return False  # a new version would run it again
+    return needs_address(spec) or (is_confined and ingress.lacks_network(spec))
 
 
 def _write_service(store: Store, new: Service, old: Service | None, now: Instant) -> None:
