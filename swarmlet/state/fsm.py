@@ -553,33 +553,49 @@ def _change_tasks(store: Store, command: commands.ChangeTasks, now: Instant) -> 
 
 
 def _applicable_fields(store: Store, task: Task, change: TaskChange) -> dict[str, Any]:
-    """The fields of a task change that are not outdated."""
+    """The fields of a task change that still apply; it may have been decided on an older state."""
     fields: dict[str, Any] = {}
+    # Desired states only advance, or a late command could revive a task that was told to stop.
     if change.desired is not None and change.desired > task.desired:
         fields["desired"] = change.desired
     if change.node_id is not None and not _may_place(store, task, change.node_id):
         return fields  # the status belongs to the placement, which came too late
     if change.late_at is not None:
+        # The first deadline stays, so that a repeated command does not put it off.
         fields["late_at"] = task.late_at or change.late_at
-    status = change.status
     if change.node_id is not None:
-        claimed = task_claims.claim_resources(store, task, change.node_id)
-        refusal = "" if task.node_id else volumes.placement_refusal(store, task, change.node_id)
-        if claimed is None or refusal:
-            reason = refusal or task_claims.NONE_LEFT
-            return {**fields, "status": allocator.pending_status(store, task, reason)}
-        attachments = allocator.allocate_task_addresses(store, task)
-        if isinstance(attachments, TaskStatus):  # the task stays pending, with the reason
-            return {**fields, "status": attachments}
-        volumes.bind(store, task, change.node_id)
-        fields |= {
-            "node_id": change.node_id,
-            "attachments": attachments,
-            "generic_resources": claimed,
-        }
-    if status is not None and (status.state < TaskState.ASSIGNED or change.node_id or task.node_id):
-        fields["status"] = _advance_status(task.status, status)
+        placement = _place_task(store, task, change.node_id)
+        if isinstance(placement, TaskStatus):
+            fields["status"] = placement
+            return fields
+        fields |= placement
+    if change.status is not None:
+        # Without a node, a task from ASSIGNED on would be stuck: no agent runs it, and the
+        # scheduler takes it for placed.
+        has_node = bool(change.node_id or task.node_id)
+        if has_node or change.status.state < TaskState.ASSIGNED:
+            fields["status"] = _advance_status(task.status, change.status)
     return fields
+
+
+def _place_task(store: Store, task: Task, node_id: str) -> dict[str, Any] | TaskStatus:
+    """Give a task what it needs on a node, and return its new fields.
+
+    If that has been taken since the scheduler looked, returns a pending status with the reason.
+    """
+    resources = task_claims.claim_resources(store, task, node_id)
+    if not task.node_id:
+        # Its volumes may be on another node by now. Here it would start without its data.
+        if refusal := volumes.placement_refusal(store, task, node_id):
+            return allocator.pending_status(store, task, refusal)
+    if resources is None:  # two tasks would get the same device
+        return allocator.pending_status(store, task, task_claims.NONE_LEFT)
+    attachments = allocator.allocate_task_addresses(store, task)
+    if isinstance(attachments, TaskStatus):
+        return attachments
+    # Last, or a task that stays pending would bind its new volumes to this node.
+    volumes.bind(store, task, node_id)
+    return {"node_id": node_id, "attachments": attachments, "generic_resources": resources}
 
 
 def _may_place(store: Store, task: Task, node_id: str) -> bool:
