@@ -498,25 +498,32 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
 
 @applies
 def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> Outcome:
+    """Create tasks. The command may come late, from a former leader, so each is checked again."""
     service = store.service(command.service_id)
     if service is not None and service.spec_version != command.spec_version:
+        # During an unfinished update or a release, tasks of the earlier version are created too.
         service = service.fallback or service.stable
     if service is None or service.spec_version != command.spec_version:
-        return STALE
+        return STALE  # the tasks would get another spec than the one that they were decided for
     spec = service.spec.template  # one object for all tasks
     slots = JobSlots(store, service) if service.spec.is_job else None
     for new in command.tasks:
-        is_node_gone = new.node_id and store.node(new.node_id) is None
-        if store.task(new.id) or is_node_gone or not sidecars.accepts_task(store, command, new):
-            continue
-        task = _finalize(sidecars.in_group(store, _new_task(store, service, spec, new, now)), now)
+        if store.task(new.id) is not None:
+            continue  # it would overwrite a task that may run already
+        if new.node_id and store.node(new.node_id) is None:
+            continue  # the node was removed, and nobody would ever start the task
+        if not sidecars.accepts_task(store, command, new):
+            continue  # a sidecar would lack its main task, or run twice beside it
+        task = _new_task(store, service, spec, new, now)
+        task = sidecars.in_group(store, task)
+        task = _finalize(task, now)
         if command.run is not None:
             task = replace(task, job_iteration=command.run)
             if not schedules.run_accepts(store, task):
-                continue
+                continue  # it would outlive its scheduled run, or do the work of a slot twice
         elif slots is not None:
             if not slots.is_available(task.slot_key):
-                continue  # decided on an older state: the slot is taken, or the job is full
+                continue  # the job would do a slot's work twice, or run too many tasks at once
             slots.occupy(task.slot_key)
         store.put_task(task)
     return None
