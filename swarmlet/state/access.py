@@ -129,32 +129,72 @@ def is_bound_to_managers(view: StoreView, constraints: tuple[str, ...]) -> bool:
 def record_write(
     store: Store, command: PutService, old: Service | None, *, is_confined: bool
 ) -> None:
-    """Mark a service that a deployer wrote. Under a quota, invalidate concurrent quota checks."""
+    """Record who controls a service that has just been written.
+
+    There are two marks. ``store.confined`` confines its networks. Its name in the grants of its
+    stack says that a deployer wrote it, and keeps its tasks off the managers. Both outlast an
+    admin's update, which may leave the deployer's image and command as they are.
+    """
     spec = command.service.spec
+    by_deployer = command.grants_version is not None
+    by_admin = not by_deployer and command.author not in (None, THE_CLUSTER)
     if is_confined:
-        names = set(store.confined.get(command.service.id, ()))
-        if command.grants_version is not None:  # a rollback may bring the old spec back
-            names = {*short_names(spec), *(short_names(old.spec) if old else ())}
-        store.put(store.confined, command.service.id, tuple(sorted(names)))
+        _record_short_names(store, command, old)
     else:
         store.delete(store.confined, command.service.id)
-    by_admin = command.grants_version is None and command.author not in (None, THE_CLUSTER)
     claims.record_service(store, spec, by_admin=by_admin)
-    stack, name, rules = stack_of(spec), spec.name, spec.template.effective_placement.constraints
-    is_moved = old and stack_of(old.spec) != stack and is_by_deployer(store, old.spec)
-    keeps_mark = is_confined and is_moved and not is_bound_to_managers(store, rules)
+
+    # The mark is stored with the stack. A service that moves must take it along, or a deployer's
+    # code could run on the managers afterwards.
+    constraints = spec.template.effective_placement.constraints
+    keeps_mark = False
+    if is_confined and _has_left_marking_stack(store, old, spec):
+        keeps_mark = not is_bound_to_managers(store, constraints)
+
+    # An admin who binds a deployer's service to the managers means it. With the mark, its tasks
+    # would find no node.
     may_release = by_admin and store.effective_format >= formats.V0_4
-    if may_release and is_by_deployer(store, spec) and is_bound_to_managers(store, rules):
+    if may_release and is_by_deployer(store, spec) and is_bound_to_managers(store, constraints):
         release(store, spec)
-    if command.grants_version is None and not keeps_mark:
-        return
+
+    if by_deployer or keeps_mark:
+        _mark_as_deployers(store, spec)
+
+
+def _record_short_names(store: Store, command: PutService, old: Service | None) -> None:
+    """Confine a service's networks, and note the short names that hold only inside its stack."""
+    if command.grants_version is None:
+        # Names that an admin adds are not restricted, and those of the deployer stay so.
+        names = set(store.confined.get(command.service.id, ()))
+    else:
+        names = short_names(command.service.spec)
+        if old is not None:
+            names |= short_names(old.spec)  # a rollback would bring them back unrestricted
+    store.put(store.confined, command.service.id, tuple(sorted(names)))
+
+
+def _has_left_marking_stack(view: StoreView, old: Service | None, spec: ServiceSpec) -> bool:
+    """Whether a service moves out of a stack in which it is marked as a deployer's."""
+    if old is None or stack_of(old.spec) == stack_of(spec):
+        return False
+    return is_by_deployer(view, old.spec)
+
+
+def _mark_as_deployers(store: Store, spec: ServiceSpec) -> None:
+    """Note in the grants of its stack that a deployer controls a service."""
+    stack = stack_of(spec)
     grants = grants_of(store, stack)
-    if grants.of(CPUS) or grants.of(MEMORY):
+    has_quota = grants.of(CPUS) or grants.of(MEMORY)
+    if has_quota:
+        # This outdates writes that were checked at the same time: each could use the same rest.
         grants = replace(grants, version=store.index)
-    if name not in grants.confined:
-        # A rollback of the stack can bring a removed service back.
-        earlier = {name for entry in store.deployments.get(stack, ()) for name in entry.changes}
-        kept = (each for each in grants.confined if each in earlier or store.service_by_name(each))
-        grants = replace(grants, confined=(*kept, name))
-        store.touch_managers()
+    if spec.name not in grants.confined:
+        # The names of removed services are dropped, or the list would grow for ever. Those in the
+        # stack's history stay: a rollback would bring the service back without its mark.
+        in_history = {name for entry in store.deployments.get(stack, ()) for name in entry.changes}
+        kept = [
+            name for name in grants.confined if name in in_history or store.service_by_name(name)
+        ]
+        grants = replace(grants, confined=(*kept, spec.name))
+        store.touch_managers()  # tasks that run there already must be looked at again
     store.put(store.grants, stack, grants)
