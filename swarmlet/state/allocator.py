@@ -192,28 +192,48 @@ def _resolve_endpoint(
     routes = resolve_routes(view, new, old, may_displace)
     if isinstance(routes, Refusal):
         return routes
-    has_ports = any(port.publish_mode != "host" for port in ports)
-    is_guarded = needs_address(new.spec) and view.effective_format >= formats.V0_3
-    stays = _keeps_ingress(view, new, old)
-    may_leave = not (old and stays) or _is_replaced(old, new)
-    is_own = is_confined and ingress.lacks_network(new.spec) and may_leave
-    default = (
-        ingress.own_network(view, new, now)
-        if is_own
-        else ingress.ingress_for_service(view, old, now)
-    )
+
+    keeps_ingress = _keeps_ingress(view, new, old)
+    # In the ingress network, a deployer's tasks would meet those of all other stacks.
+    gets_own_network = is_confined and ingress.lacks_network(new.spec)
+    if keeps_ingress and old is not None and not _is_replaced(old, new):
+        gets_own_network = False  # not yet: the move would restart tasks that otherwise run on
+    default: Network | Refusal | None
+    if gets_own_network:
+        default = ingress.own_network(view, new, now)
+    else:
+        default = ingress.ingress_for_service(view, old, now)
     if isinstance(default, Refusal):
         return default
-    is_exposed = has_ports or bool(routes) or is_guarded or stays or is_own
+
+    # Published ports and routes lead to overlay addresses, and policies match only those. Without
+    # a network, nobody would reach the service, or its policy would not hold.
+    has_ports = any(port.publish_mode != "host" for port in ports)
+    is_guarded = needs_address(new.spec) and view.effective_format >= formats.V0_3
+    is_exposed = has_ports or bool(routes) or is_guarded or keeps_ingress or gets_own_network
     networks = _networks(view, new.spec, default, is_exposed=is_exposed)
     if isinstance(networks, Refusal):
         return networks
-    old_addresses = _addresses(old)
-    for network, _ in () if new.spec.is_dnsrr else networks:
-        needs_room = view.network(network.id) and not old_addresses.get(network.id)
-        if needs_room and ingress.is_full(view, network.id, now):
-            return Refusal(FailedPrecondition.code, network_full_message(view, network))
+    if refusal := _full_network_refusal(view, new, old, networks, now):
+        return refusal
     return networks, ports, routes
+
+
+def _full_network_refusal(
+    view: StoreView, new: Service, old: Service | None, networks: list[JoinedNetwork], now: Instant
+) -> Refusal | None:
+    """Refuse a service that needs a virtual address in a network that has none left."""
+    if new.spec.is_dnsrr:
+        return None  # it has no virtual addresses
+    old_addresses = _addresses(old)
+    for network, _ in networks:
+        if view.network(network.id) is None:
+            continue  # a stack's own network is created with this service, so it is empty
+        if old_addresses.get(network.id):
+            continue  # a full network must not block the updates of the services in it
+        if ingress.is_full(view, network.id, now):
+            return Refusal(FailedPrecondition.code, network_full_message(view, network))
+    return None
 
 
 def _keeps_ingress(view: StoreView, new: Service, old: Service | None) -> bool:
