@@ -58,36 +58,55 @@ def free_node_number(store: Store) -> int:
 
 
 def allocate_network(store: Store, network: Network, avoid: tuple[str, ...]) -> Network | Refusal:
-    """Give a new network its subnet, gateway and address pool, or refuse it."""
+    """Give a new network its subnet, gateway and address pool, or refuse it.
+
+    ``avoid`` has subnets that the hosts use. They do not bind a user who names a subnet.
+    """
     name = network.spec.name
     name_taken = store.network_names.conflict(name, store.effective_format)
     if store.network(network.id) is not None or name_taken:
         return Refusal(AlreadyExists.code, f"network with name {name_taken or name} already exists")
     present = store.ingress_networks()
-    if network.spec.ingress and present:
+    if network.spec.ingress and present:  # only the cluster adds further ones, when they are full
         return Refusal(AlreadyExists.code, f"ingress network ({present[0].id}) is already present")
     requested = network.spec.addresses
-    used_subnets = [other.subnet for other in store.networks()]
-    cluster = store.cluster
     if requested.subnet:
-        subnet = str(ipaddress.IPv4Network(requested.subnet))
-        if overlap := find_overlap(subnet, used_subnets) or find_overlap(subnet, [NODE_POOL]):
-            owners = (f"network {n.spec.name}" for n in store.networks() if n.subnet == overlap)
-            owner = next(owners, "the nodes' own overlay addresses")
-            return Refusal(
-                FailedPrecondition.code, f"subnet {subnet} overlaps {overlap} of {owner}"
-            )
+        subnet = _requested_subnet(store, requested.subnet)
     else:
-        pools = (cluster.address_pools if cluster else ()) or DEFAULT_POOLS
-        size = cluster.subnet_size if cluster else 24
-        subnet = first_free_subnet(pools, size, [*used_subnets, *avoid, NODE_POOL])
-        if not subnet:
-            return Refusal(
-                FailedPrecondition.code,
-                f"no free /{size} is left in {', '.join(pools)} for network {name}",
-            )
+        subnet = _subnet_from_pools(store, name, avoid)
+    if isinstance(subnet, Refusal):
+        return subnet
     gateway = requested.gateway or str(ipaddress.IPv4Network(subnet)[1])
     return replace(network, subnet=subnet, gateway=gateway, pool=requested.ip_range or subnet)
+
+
+def _requested_subnet(view: StoreView, requested: str) -> str | Refusal:
+    """The subnet that a user names, unless it overlaps another: nodes route by address alone."""
+    subnet = str(ipaddress.IPv4Network(requested))
+    used_subnets = [network.subnet for network in view.networks()]
+    overlap = find_overlap(subnet, used_subnets) or find_overlap(subnet, [NODE_POOL])
+    if not overlap:
+        return subnet
+    owners = (f"network {n.spec.name}" for n in view.networks() if n.subnet == overlap)
+    owner = next(owners, "the nodes' own overlay addresses")
+    return Refusal(FailedPrecondition.code, f"subnet {subnet} overlaps {overlap} of {owner}")
+
+
+def _subnet_from_pools(view: StoreView, name: str, avoid: tuple[str, ...]) -> str | Refusal:
+    """The first subnet of the cluster's pools that neither a network nor a host uses."""
+    pools: tuple[str, ...] = DEFAULT_POOLS
+    size = 24
+    if view.cluster is not None:
+        pools = view.cluster.address_pools or DEFAULT_POOLS
+        size = view.cluster.subnet_size
+    used_subnets = [network.subnet for network in view.networks()]
+    subnet = first_free_subnet(pools, size, [*used_subnets, *avoid, NODE_POOL])
+    if not subnet:
+        return Refusal(
+            FailedPrecondition.code,
+            f"no free /{size} is left in {', '.join(pools)} for network {name}",
+        )
+    return subnet
 
 
 def network_in_use(store: Store, network_id: str) -> Refusal | None:
