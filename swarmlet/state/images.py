@@ -11,32 +11,35 @@ from swarmlet.state.store import Store, applies
 
 @applies
 def _put_image(store: Store, command: PutImage, now: Instant) -> Outcome:
-    images, new = store.images, command.image
+    """Add an image or merge it with its earlier record, and move its tags from other images."""
+    images = store.images
+    new = command.image
     old = images.get(new.id)
-    if old is None and images.count() >= MAX_IMAGES:
+    if old is None and images.count() >= MAX_IMAGES:  # every manager holds the catalog in memory
         message = f"the store has {MAX_IMAGES} images; swarmlet system prune --all makes room"
         return Refusal(FailedPrecondition.code, message)
+
     owners = {tag: images.tags.get((new.repository, tag), new) for tag in new.tags}
+    # The cache takes no tag from a pushed image, or a registry's image would replace the user's.
     moved = {tag for tag, owner in owners.items() if owner.cached or not new.cached}
-    tags = tuple(sorted(moved.union(old.tags if old else ())))
+    earlier_tags = old.tags if old else ()
+    tags = tuple(sorted(moved.union(earlier_tags)))
     if len(tags) > MAX_TAGS:
         return Refusal(FailedPrecondition.code, f"an image has at most {MAX_TAGS} tags")
     for owner in owners.values():
         if owner.id != new.id and not moved.isdisjoint(owner.tags):
             kept = tuple(tag for tag in owner.tags if tag not in moved)
             images.put(replace(owner, tags=kept, version=store.index))
-    holders = old.holders if old and old.blobs == new.blobs else ()
-    images.put(
-        replace(
-            new,
-            version=store.index,
-            created_at=old.created_at if old else now,
-            updated_at=now,
-            tags=tags,
-            holders=tuple(dict.fromkeys(holders + new.holders)),
-            cached=new.cached and (old is None or old.cached),
-        )
-    )
+
+    merged = replace(new, version=store.index, created_at=now, updated_at=now, tags=tags)
+    holders = new.holders
+    if old is not None:
+        # A holder must have all blobs. If a platform was added, the earlier holders lack it.
+        if old.blobs == new.blobs:
+            holders = old.holders + new.holders
+        # An image that was ever pushed stays so: nodes cannot count on a registry to have it.
+        merged = replace(merged, created_at=old.created_at, cached=new.cached and old.cached)
+    images.put(replace(merged, holders=tuple(dict.fromkeys(holders))))
     return None
 
 
