@@ -9,23 +9,38 @@ from swarmlet.state.store import Store, applies
 
 @applies
 def _put_session(store: Store, command: PutWebSession, now: Instant) -> Outcome:
-    session, old = command.session, store.web_sessions.get(command.id)
+    """Store a new link, or turn a link into the session of the browser that has used it."""
     if store.effective_format < formats.V0_3 or store.cluster is None:
         return STALE
-    is_expected = old is None if session.code_digest else bool(old and old.code_digest)
-    if not is_expected or not session.has_unchanged_client(store.cluster):
-        return STALE
-    others = {ident: row for ident, row in store.web_sessions.items() if ident != command.id}
-    expired = {ident for ident, row in others.items() if row.expires_at <= now}
-    alike = sorted(
-        (row.created_at, ident)
-        for ident, row in others.items()
-        if ident not in expired and _share_limit(row, session)
-    )
-    for ident in (*sorted(expired), *(ident for _, ident in alike[: 1 - MAX_SESSIONS])):
-        store.delete(store.web_sessions, ident)
+    session = command.session
+    old = store.web_sessions.get(command.id)
+    is_link = bool(session.code_digest)
+    replaces_link = old is not None and bool(old.code_digest)
+    if is_link and old is not None:
+        return STALE  # a link that was used would work again
+    if not is_link and not replaces_link:
+        return STALE  # a second browser would log in with the link, or a deleted one would work
+    if not session.has_unchanged_client(store.cluster):
+        return STALE  # the session would keep rights that its client has lost meanwhile
+    _make_room(store, command.id, session, now)
     store.put(store.web_sessions, command.id, session)
     return None
+
+
+def _make_room(store: Store, new_id: str, new: WebSession, now: Instant) -> None:
+    """Delete expired sessions, and the client's oldest at its limit, so the table stays bounded."""
+    others = {ident: row for ident, row in store.web_sessions.items() if ident != new_id}
+    expired = {ident for ident, row in others.items() if row.expires_at <= now}
+    for ident in sorted(expired):
+        store.delete(store.web_sessions, ident)
+    oldest_first = sorted(
+        (row.created_at, ident)
+        for ident, row in others.items()
+        if ident not in expired and _share_limit(row, new)
+    )
+    kept = MAX_SESSIONS - 1
+    for _, ident in oldest_first[:-kept]:
+        store.delete(store.web_sessions, ident)
 
 
 def _share_limit(session: WebSession, other: WebSession) -> bool:
