@@ -170,16 +170,27 @@ def assign_routes(
         return
     claimed = {(host, route.path) for route in routes for host in route.names}
     tls = {host: route.tls for route in routes for host in route.names}
+
+    def without_claimed(others: Routes) -> Routes:
+        return tuple(rest for route in others for rest in _remainder(route, claimed, tls))
+
+    # The former owners lose the names in the same step, so a name never has two owners, or none.
     displaced = {owner.id: owner for owner, _, _ in _conflicts(store, service, routes)}
     for _, owner in sorted(displaced.items()):
-        old = store.routes.of(owner.id)
-        _replace_routes(store, owner, tuple(r for o in old for r in _remainder(o, claimed, tls)))
-    if keeps_leftovers and routes:  # without routes, the stack may be about to publish port 80
-        leftovers = tuple(rest for route in before for rest in _remainder(route, claimed, tls))
-        store.put_routes(service.id, routes + leftovers)
+        _replace_routes(store, owner, without_claimed(store.routes.of(owner.id)))
+
+    # The old names stay, or they would answer 404 until the deployment writes their next owner.
+    # Not if the service has no route left: the stack may be about to publish port 80 instead, and
+    # any route in the cluster would make that fail.
+    if keeps_leftovers and routes:
+        store.put_routes(service.id, routes + without_claimed(before))
         return
     store.put_routes(service.id, routes)
-    if before and (stack := stack_of(service.spec)):
+
+    # A name may be free now that another service of the stack has lost to a deployment. That
+    # service would stay without it until its next update.
+    stack = stack_of(service.spec)
+    if before and stack:
         _return_names(store, _stack_services(store, stack))
 
 
