@@ -80,40 +80,78 @@ def _is_deletable(view: StoreView, task: Task) -> bool:
 def _history(
     view: StoreView, service: Service, tasks: list[Task], limit: int, now: Instant
 ) -> tuple[list[str], Instant | None]:
-    """A slot's tasks to delete, and when the restart rate limit stops needing some others."""
-    deletable = [t.id for t in tasks if t.desired >= TaskState.REMOVE and _is_deletable(view, t)]
-    ended_tasks = sorted(
-        (t for t in tasks if t.status.state.ended and t.desired < TaskState.REMOVE),
-        key=_end_order,
-        reverse=True,
-    )
-    is_vacant = not any(t.is_active and not may_resume(view.node(t.node_id), t) for t in tasks)
+    """A slot's tasks to delete, and when the restart rate limit stops needing some others.
+
+    The leader's decisions have no memory but the ended tasks. So a task that one of them still
+    reads is kept, however low the history ``limit`` is.
+    """
+    deletable: list[str] = []
+    newest_first: list[Task] = []
+    for task in tasks:
+        if task.desired >= TaskState.REMOVE:
+            if _is_deletable(view, task):
+                deletable.append(task.id)
+        elif task.status.state.ended:
+            newest_first.append(task)
+    newest_first.sort(key=_end_order, reverse=True)
+
+    is_vacant = _is_vacant(view, tasks)
     keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
     needed_by_update = updater.tasks_to_retain(view, service, tasks, now)
-    if moving := view.open_evictions().get(service.id, {}).keys() & {task.id for task in tasks}:
-        needed_by_update |= moving | {task.id for task in ended_tasks[:_FAILED_SUCCESSORS]}
-    wake_at: Instant | None = None
+    needed_by_move = _needed_by_move(view, service, tasks, newest_first)
     schedule = view.schedule(service.id)
-    last = restart.newest_attempt(ended_tasks)
-    for index, task in enumerate(ended_tasks):
+    last_attempt = restart.newest_attempt(newest_first)
+    wake_at: Instant | None = None
+    for index, task in enumerate(newest_first):
         if schedule is not None and run_needs(schedule, task):
+            continue  # its run would do the slot again, or the history would lack the run's log
+        is_node_removed = task.node_id != "" and view.node(task.node_id) is None
+        if is_node_removed and not task.slot:
+            # A global service's slot went with its node. No later task would ever push this out.
+            deletable.append(task.id)
             continue
-        orphan = view.node(task.node_id) is None and task.node_id != ""
-        if orphan and not task.slot:
-            deletable.append(task.id)  # its slot went with its node
+        if is_vacant and task is last_attempt and restart.ended_by_itself(task):
+            continue  # the slot would look new, and be refilled whatever the restart policy says
+        if task.id in needed_by_update:
+            continue  # the update would forget that it has taken this slot, or failed in it
+        if task.id in needed_by_move:
             continue
-        if task is last and is_vacant and restart.ended_by_itself(task):
-            continue  # the restart policy needs it to decide whether to refill the slot
-        if task.id in needed_by_update or (schedule is None and is_done(service, task)):
-            continue  # it records the slot's result in an update or a job
-        if (keep is None or index < keep) and not orphan:
+        # A scheduled job is left out, or it would keep a task of every run that it has ever had.
+        if schedule is None and is_done(service, task):
+            continue  # the job would do the work of this slot again
+        if is_node_removed:
+            deletable.append(task.id)  # its container and its logs went with the node
             continue
+        if keep is None or index < keep:
+            continue
+        # The rate limit counts the latest starts. Without them, a task that crashes at once and
+        # has no restart delay would be restarted in a hot loop.
         guarded_until = Instant(task.created_at + GUARD_PERIOD)
-        if index < GUARD_STARTS and now < guarded_until and not orphan:
+        if index < GUARD_STARTS and now < guarded_until:
             wake_at = earlier(wake_at, guarded_until)
             continue
         deletable.append(task.id)
     return deletable, wake_at
+
+
+def _is_vacant(view: StoreView, tasks: list[Task]) -> bool:
+    """Whether no task fills a slot. A task that is away with its node does not fill it."""
+    for task in tasks:
+        if task.is_active and not may_resume(view.node(task.node_id), task):
+            return False
+    return True
+
+
+def _needed_by_move(
+    view: StoreView, service: Service, tasks: list[Task], newest_ended: list[Task]
+) -> set[str]:
+    """The IDs of the tasks that a slot needs while it moves to another node."""
+    # The record of a move is stored on the old task, and would be deleted with it.
+    moving = view.open_evictions().get(service.id, {}).keys() & {task.id for task in tasks}
+    if not moving:
+        return set()
+    # Without the failed successors, the scheduler would choose the same bad node again and again.
+    return moving | {task.id for task in newest_ended[:_FAILED_SUCCESSORS]}
 
 
 def _end_order(task: Task) -> tuple[int, Instant, str]:
