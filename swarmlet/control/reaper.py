@@ -96,7 +96,7 @@ def _history(
     newest_first.sort(key=_end_order, reverse=True)
 
     is_vacant = _is_vacant(view, tasks)
-    keep = _retention_limit(service, limit if is_vacant or limit <= 0 else limit - 1)
+    keep = _retention_limit(service, limit, is_vacant=is_vacant)
     needed_by_update = updater.tasks_to_retain(view, service, tasks, now)
     needed_by_move = _needed_by_move(view, service, tasks, newest_first)
     schedule = view.schedule(service.id)
@@ -159,12 +159,16 @@ def _end_order(task: Task) -> tuple[int, Instant, str]:
     return (task.version, task.created_at, task.id)
 
 
-def _retention_limit(service: Service, limit: int) -> int | None:
-    """How many ended tasks of a slot stay; None for all (a negative limit, as in Docker).
-
-    The active task counts towards the limit, as in Docker.
-    """
+def _retention_limit(service: Service, limit: int, *, is_vacant: bool) -> int | None:
+    """How many ended tasks of a slot stay; None for all (a negative limit, as in Docker)."""
     if limit < 0:
         return None
-    attempts = restart_policy(service.spec.task_template).attempts
-    return max(limit, attempts + 1 if attempts else 0)
+    if limit > 0 and not is_vacant:
+        limit -= 1  # the active task counts towards the limit, as in Docker
+    max_attempts = restart_policy(service.spec.task_template).attempts
+    if not max_attempts:
+        return limit
+    # The restart policy counts a slot's restarts by its ended tasks, and the first run is no
+    # restart. With fewer than max_attempts + 1 of them it would never reach its maximum, and
+    # restart a failing task for ever.
+    return max(limit, max_attempts + 1)
