@@ -18,32 +18,36 @@ def check_platform(
 ) -> list[str]:
     """Warnings for a spec that no node can run. Raises FailedPrecondition if tasks would stop.
 
-    A new service may wait for its nodes; it is refused only if a node is ``required`` now. An image
-    of the store whose platforms the spec leaves out may run by emulation.
+    A new service may wait for its nodes; it is refused only if a node is ``required`` now.
     """
-    image, stated = spec.template.container.image, spec.template.effective_placement.platforms
-    stored = view.images.resolve(image) if view.images and not stated else None
-    platforms = stored.platforms if stored and not stored.cached else stated
-    nodes = candidate_nodes(view, spec) if platforms else []
-    which = (
-        "its constraints allow" if spec.template.effective_placement.constraints else "take tasks"
-    )
-    if nodes and old and POLICY.read(spec.labels) != "move":
-        homes, before = volume_nodes(view, spec, old), old.spec.template.effective_placement
-        used = [n for n in nodes if n.id in homes and matches_platform(before.platforms, n)]
-        if unfit := [node for node in used if not matches_platform(platforms, node)]:
-            nodes, which = unfit, "have its volumes"
-    if not nodes or any(matches_platform(platforms, node) for node in nodes):
+    placement = spec.template.effective_placement
+    platforms = placement.platforms or _platforms_of_pushed_image(view, spec)
+    if not platforms:
+        return []  # nothing is known of the image
+    nodes = candidate_nodes(view, spec)
+    if not nodes:
+        return []  # its tasks will wait, but another image would not help
+
+    # A task stays with its volumes. If it cannot run there, it does not help that other nodes fit:
+    # the update would stop a database that could then start nowhere.
+    if unfit := _unfit_volume_nodes(view, spec, old, nodes, platforms):
+        nodes = unfit
+        which = "have its volumes"
+    elif any(matches_platform(platforms, node) for node in nodes):
         return []
+    elif placement.constraints:
+        which = "its constraints allow"
+    else:
+        which = "take tasks"
+
+    subject = f"service {spec.name}" if spec.name else "the image"
+    image = spec.template.container.image.partition("@")[0]
     node_platforms = _names(node.description.platform for node in nodes if node.description)
     message = (
-        f"no node can run {f'service {spec.name}' if spec.name else 'the image'}: "
-        f"{image.partition('@')[0]} is for {', '.join(_names(platforms))}, "
+        f"no node can run {subject}: {image} is for {', '.join(_names(platforms))}, "
         f"but the nodes that {which} are {', '.join(node_platforms)}"
     )
-    is_idle = not (spec.is_global or spec.is_job or spec.replicas or is_asleep(spec))
-    is_needed = _is_harmed(view, old, spec) if old else required and not spec.is_global
-    if stated and is_needed and not is_idle:
+    if _must_refuse(view, spec, old, required=required):
         first = node_platforms[0]
         raise FailedPrecondition(
             message,
@@ -51,6 +55,56 @@ def check_platform(
             f"build:, or run docker build --platform {first}",
         )
     return [message]
+
+
+def _platforms_of_pushed_image(view: StoreView, spec: ServiceSpec) -> tuple[Platform, ...]:
+    """The platforms of a spec's image, if it was pushed to the cluster's store."""
+    stored = view.images.resolve(spec.template.container.image) if view.images else None
+    if stored is None:
+        return ()
+    if stored.cached:
+        return ()  # the cache holds only some platforms; a node pulls others from the registry
+    return stored.platforms
+
+
+def _unfit_volume_nodes(
+    view: StoreView,
+    spec: ServiceSpec,
+    old: Service | None,
+    candidates: list[Node],
+    platforms: tuple[Platform, ...],
+) -> list[Node]:
+    """The nodes to which volumes tie a service, and which fit its old image but not the new one."""
+    if old is None or POLICY.read(spec.labels) == "move":
+        return []  # there are no volumes yet, or they follow the tasks to a node that fits
+    homes = volume_nodes(view, spec, old)
+    old_platforms = old.spec.template.effective_placement.platforms
+    unfit = []
+    for node in candidates:
+        if node.id not in homes:
+            continue
+        if not matches_platform(old_platforms, node):
+            continue  # no task is lost there, and a refusal would block every update of the service
+        if not matches_platform(platforms, node):
+            unfit.append(node)
+    return unfit
+
+
+def _must_refuse(
+    view: StoreView, spec: ServiceSpec, old: Service | None, *, required: bool
+) -> bool:
+    """Whether a spec that fits no node is refused, rather than stored with a warning."""
+    if not spec.template.effective_placement.platforms:
+        # The scheduler goes by the spec's platforms alone. Users leave them out to run an image by
+        # emulation, and a refusal would take that way from them.
+        return False
+    wants_tasks = spec.is_global or spec.is_job or spec.replicas or is_asleep(spec)
+    if not wants_tasks:
+        return False  # no task is to start, and scaling a service to 0 must stay possible
+    if old is not None:
+        return _is_harmed(view, old, spec)
+    # A global service is complete without a task, and gets one when a node that fits joins.
+    return required and not spec.is_global
 
 
 def candidate_nodes(view: StoreView, spec: ServiceSpec) -> list[Node]:
