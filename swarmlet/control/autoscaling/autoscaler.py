@@ -205,48 +205,99 @@ class ServiceScaler:
         ``manual``: see :class:`ScalingStatus`. ``held`` says why the service must not shrink.
         """
         policy = self.policy
-        if now - self._decided_at > policy.interval + _MAX_GAP or not replicas:
-            self._highest.add(replicas, now)
-            self._negated_lowest.add(-replicas, now)
-            self._started_at = self._busy_at = now
-        self._decided_at, self.load = now, load
-        usable = max(0, replicas - load.failing)
-        needs = (
-            needed_replicas(t, load.readings[t.metric], usable, policy.tolerance)
-            + replicas
-            - usable
-            for t in policy.targets
-        )
-        needed = max(needs, default=policy.maximum)
+        has_gap = now - self._decided_at > policy.interval + _MAX_GAP
+        if has_gap or not replicas:
+            # The recent load is unknown: the leader is new or was stalled, or no task has run. With
+            # empty windows, a single low figure would shrink the service or put it to sleep.
+            self._restart_windows(replicas, now)
+        self._decided_at = now
+        self.load = load
+
+        needed = self._needed_for_load(replicas, load)
         wanted, remark = self._stabilize(replicas, needed, now)
-        query = load.readings.get("query", MetricReading())
-        self._failed_queries = self._failed_queries + 1 if query.error else 0
-        own_work = (t for t in policy.targets if t.metric not in TRAFFIC_METRICS)
-        is_at_work = any(_is_at_work(t, load.readings[t.metric]) for t in own_work)
-        if query.error or is_at_work or load.busy or load.is_interrupted:
-            self._busy_at = now
         figures = [_describe(target, load, replicas) for target in policy.targets]
+
+        query = load.readings.get("query", MetricReading())
+        if query.error:
+            self._failed_queries += 1
+        else:
+            self._failed_queries = 0
+        # A worker has no clients, so traffic alone would put it to sleep in the middle of its work.
+        if query.error or self._is_working(load):
+            self._busy_at = now
+
         if not replicas:
-            # While the query fails, work may be waiting.
-            wakes = query.total > 0 or self._failed_queries >= PROBLEM_DECISIONS
-            wanted, remark = wanted if policy.sleeps and wakes else 0, ""
-        elif load.needed_for and self._is_idle(load, now):
-            remark = f"stays awake, because {load.needed_for}"
+            remark = ""
+            # A query that keeps failing may hide waiting work, which would then never be done.
+            may_have_work = query.total > 0 or self._failed_queries >= PROBLEM_DECISIONS
+            # A service that does not sleep is at 0 because a user stopped it, and must stay so.
+            if not (policy.sleeps and may_have_work):
+                wanted = 0
         elif self._is_idle(load, now):
-            wanted, figures, remark = 0, [], f"idle for {_duration(policy.idle)}"
-        if replicas and (wanted - replicas) * manual < 0:
-            wanted, remark = replicas, "held, because it was scaled by hand"
-        elif wanted < replicas and held:
-            wanted, remark = replicas, held
+            if load.needed_for:
+                remark = f"stays awake, because {load.needed_for}"
+            else:
+                wanted = 0
+                figures = []
+                remark = f"idle for {_duration(policy.idle)}"
+
+        # Without this hold, a user's change would be undone as soon as the windows allow. It never
+        # keeps a service at 0, where clients or work would wait for its end.
+        undoes_manual = (manual > 0 and wanted < replicas) or (manual < 0 and wanted > replicas)
+        if replicas and undoes_manual:
+            wanted = replicas
+            remark = "held, because it was scaled by hand"
+        elif held and wanted < replicas:
+            wanted = replicas
+            remark = held
         if wanted != replicas:
-            self._changes.append((now, replicas))
-        problems = [f"{metric}: {r.error}" for metric, r in load.readings.items() if r.error]
-        problems += filter(None, [load.sleep_problem])
-        if needed > policy.maximum == replicas:
-            problems.append(f"the load needs more than the maximum of {replicas} replicas")
+            self._changes.append((now, replicas))  # the rate limits count from here
+
         reason = "; ".join(filter(None, (*figures, remark)))
-        self.latest = Recommendation(wanted, reason, "; ".join(problems))
+        problem = "; ".join(self._hindrances(replicas, needed, load))
+        self.latest = Recommendation(wanted, reason, problem)
         return self.latest
+
+    def _restart_windows(self, replicas: int, now: float) -> None:
+        """Begin all windows anew, as if the service had needed its present replicas until now."""
+        self._highest.add(replicas, now)
+        self._negated_lowest.add(-replicas, now)
+        self._started_at = now
+        self._busy_at = now
+
+    def _needed_for_load(self, replicas: int, load: ServiceLoad) -> int:
+        """The replicas that meet all targets; without a target, the maximum."""
+        policy = self.policy
+        if not policy.targets:
+            return policy.maximum
+        # Replicas that keep failing carry no load, so they come on top. Otherwise the service
+        # would seem large enough while the others are overloaded.
+        usable = max(0, replicas - load.failing)
+        failing = replicas - usable
+        needs = (
+            needed_replicas(target, load.readings[target.metric], usable, policy.tolerance)
+            for target in policy.targets
+        )
+        return max(needs) + failing
+
+    def _is_working(self, load: ServiceLoad) -> bool:
+        """Whether a service has work to do, whether or not it has clients."""
+        if load.busy:
+            return True  # among many idle tasks, the average would hide a busy one
+        if load.is_interrupted:
+            return True  # a task's work goes on after the reboot of its host
+        own_work = (t for t in self.policy.targets if t.metric not in TRAFFIC_METRICS)
+        return any(_is_at_work(target, load.readings[target.metric]) for target in own_work)
+
+    def _hindrances(self, replicas: int, needed: int, load: ServiceLoad) -> Iterator[str]:
+        """What keeps the service from following its load."""
+        for metric, reading in load.readings.items():
+            if reading.error:
+                yield f"{metric}: {reading.error}"
+        if load.sleep_problem:
+            yield load.sleep_problem
+        if replicas == self.policy.maximum and needed > replicas:
+            yield f"the load needs more than the maximum of {replicas} replicas"
 
     def _is_idle(self, load: ServiceLoad, now: float) -> bool:
         """Whether the service has had no clients and no load. Missing metrics mean not idle."""
