@@ -1,9 +1,7 @@
-"""Our JSON against recordings of a real Swarm (``SWARMLET_TRACES`` names their directory)."""
+"""Our JSON against recordings of a real Swarm."""
 
 import base64
-import os
 from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
 import pytest
@@ -47,22 +45,18 @@ from swarmlet.model.specs import (
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import Store
 
-#: Recordings are not part of the repository; they may lie beside it.
-TRACES = Path(os.environ.get("SWARMLET_TRACES", "../shared/docker-api/traces"))
-
-pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="needs recordings in $SWARMLET_TRACES")
+from tests.golden.swarm import NAMES, conversation
 
 
 def recorded(kind: str) -> Iterator[Json]:
     """Every recorded object of ``services``, ``tasks``, ``nodes``, ``swarm`` or ``info``."""
-    for path in sorted(TRACES.glob("*.jsonl")):
-        for line in path.read_bytes().splitlines():
-            call = msgspec.json.decode(line)
-            segments = call["p"].partition("?")[0].split("/")
-            if call["m"] != "GET" or call["st"] != 200 or kind not in segments[2:3]:
+    for name in NAMES:
+        for call in conversation(name):
+            segments = call.path.partition("?")[0].split("/")
+            if call.method != "GET" or call.status != 200 or kind not in segments[2:3]:
                 continue
-            if len(segments) <= 4 and segments[-1] not in {"logs", "unlockkey"}:
-                answer = call["resp"]
+            if len(segments) <= 4 and segments[-1] != "unlockkey":
+                answer = call.response
                 yield from answer if isinstance(answer, list) else [answer]
 
 
@@ -275,9 +269,8 @@ def test_update_status_has_the_recorded_form_and_message_in_every_state():
 
 
 def test_service_inspect_with_insert_defaults_adds_the_same_defaults_as_docker():
-    path = TRACES / "21-service-inspect-pretty.jsonl"
-    calls = [msgspec.json.decode(line) for line in path.read_bytes().splitlines()]
-    real = next(c["resp"]["Spec"] for c in calls if "insertDefaults=true" in c["p"])
+    calls = conversation("21-service-inspect-pretty")
+    real = next(c.response["Spec"] for c in calls if "insertDefaults=true" in c.path)
     given = wire(real)
     del given["UpdateConfig"], given["RollbackConfig"]
     del given["TaskTemplate"]["RestartPolicy"]

@@ -12,7 +12,6 @@ from typing import Final
 from urllib.parse import parse_qsl, urlencode
 
 import msgspec
-import pytest
 import trio
 from swarmlet.api.server import Api
 from swarmlet.engine.connection import unix_connector
@@ -22,18 +21,8 @@ from swarmlet.model.json_types import Json
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import FakeEngine, Visit, fake_engine
-from tests.golden.test_api_shapes import TRACES
+from tests.golden.swarm import NAMES, RecordedCall, conversation
 from tests.unit.api.http_client import ask
-
-pytestmark = pytest.mark.skipif(not TRACES.is_dir(), reason="needs recordings in $SWARMLET_TRACES")
-
-#: Paths that are not compared, and why.
-ELSEWHERE: Final = {
-    "/events": "a stream, with tests of its own",
-    "/logs": "streams have tests of their own (test_logs, tests/e2e)",
-    "/distribution/": "the engine's, passed on",
-    "/_ping": "headers, not a body (test_system_routes)",
-}
 
 #: Where our answers differ, and why they may.
 DEVIATIONS: Final = {
@@ -77,25 +66,23 @@ class Replay:
         """Create the service that a recording expects to exist."""
         if name in MADE_BEFORE:
             path = "/v1.41" + MADE_BEFORE[name]
-            shown = next(c["resp"] for c in conversation(name) if c["p"].partition("?")[0] == path)
+            shown = next(c.response for c in conversation(name) if c.path.partition("?")[0] == path)
             assert (await ask(self._api, "POST", "/services/create", shown["Spec"])).status == 201
 
-    async def send(self, call: Json) -> list[str]:
+    async def send(self, call: RecordedCall) -> list[str]:
         """Send one recorded request, and return how the response differs from the recorded one."""
-        path, _, query = call["p"].partition("?")
+        path, _, query = call.path.partition("?")
         target = self._ours(path)
         pairs = {key: self._ours(value) for key, value in parse_qsl(query)}
         if "version" in pairs:
             seen: Json = (await ask(self._api, "GET", target.removesuffix("/update"))).json
             pairs["version"] = str(seen["Version"]["Index"])
-        body = call["req"] and self._ours(msgspec.json.encode(call["req"]).decode()).encode()
-        reply = await ask(self._api, call["m"], f"{target}?{urlencode(pairs)}", body)
-        where = f"{call['m']} {_ID.sub('ID', path.removeprefix('/v1.41'))}"
-        if any(part in path for part in ELSEWHERE):
-            return []
-        if reply.status != call["st"]:
-            return [f"{where}: {reply.status} not {call['st']}: {reply.body!r}"]
-        return list(self._differences(where, call["resp"], reply.json if reply.body else None))
+        body = call.request and self._ours(msgspec.json.encode(call.request).decode()).encode()
+        reply = await ask(self._api, call.method, f"{target}?{urlencode(pairs)}", body)
+        where = f"{call.method} {_ID.sub('ID', path.removeprefix('/v1.41'))}"
+        if reply.status != call.status:
+            return [f"{where}: {reply.status} not {call.status}: {reply.body!r}"]
+        return list(self._differences(where, call.response, reply.json if reply.body else None))
 
     def _differences(self, where: str, theirs: Json, ours: Json) -> Iterator[str]:
         if isinstance(theirs, dict) and isinstance(ours, dict):
@@ -138,31 +125,25 @@ class Replay:
         return self._ours(str((name, item.get("ServiceID"), item.get("Slot"))))
 
 
-def without_polls(calls: list[Json]) -> list[Json]:
+def without_polls(calls: list[RecordedCall]) -> list[RecordedCall]:
     """Reduce repeated GET requests between two writes to their first and last occurrence."""
-    kept: list[Json] = []
-    polls: dict[str, Json] = {}
+    kept: list[RecordedCall] = []
+    polls: dict[str, RecordedCall] = {}
     for call in calls:
-        if call["m"] != "GET":
+        if call.method != "GET":
             kept += [*polls.values(), call]
             polls.clear()
-        elif call["p"] in polls:
-            polls[call["p"]] = call
+        elif call.path in polls:
+            polls[call.path] = call
         else:
             kept.append(call)
-            polls[call["p"]] = call
+            polls[call.path] = call
     return kept + list(polls.values())
 
 
 def _kind(value: Json) -> type:
     """The type of a value; a whole number may be written as 0 or 0.0."""
     return float if type(value) is int else type(value)
-
-
-def conversation(name: str) -> list[Json]:
-    return [
-        msgspec.json.decode(line) for line in (TRACES / f"{name}.jsonl").read_bytes().splitlines()
-    ]
 
 
 def script_engine(engine: FakeEngine) -> None:
@@ -174,11 +155,11 @@ def script_engine(engine: FakeEngine) -> None:
 
     version, info = conversation("00-version")[-1], conversation("01-info-inactive")[-1]
     networks = next(
-        c["resp"] for c in conversation("15-network-inspect-ls") if c["p"].endswith("/networks")
+        c.response for c in conversation("15-network-inspect-ls") if c.path.endswith("/networks")
     )
     local = [network for network in networks if network["Scope"] == "local"]
-    engine.scripts["/version"] = partial(answer, version["resp"])
-    engine.scripts["/v1.41/info"] = partial(answer, info["resp"])
+    engine.scripts["/version"] = partial(answer, version.response)
+    engine.scripts["/v1.41/info"] = partial(answer, info.response)
     engine.scripts["/v1.41/networks"] = partial(answer, local)
 
 
@@ -194,7 +175,7 @@ async def replay(folder: Path) -> dict[str, list[str]]:
                 FEATURE_ROUTES,
             )
         )
-        for name in sorted(path.stem for path in TRACES.glob("*.jsonl")):
+        for name in NAMES:
             await client.prepare(name)
             differences_by_name[name] = [
                 d for call in without_polls(conversation(name)) for d in await client.send(call)
@@ -210,4 +191,5 @@ def test_answers_have_the_shape_of_a_real_swarms(tmp_path):
         for difference in differences
         if not any(re.search(known, difference) for known in DEVIATIONS)
     }
+    assert "50-leave" in differences_by_name
     assert sorted(unexplained) == []
