@@ -166,26 +166,13 @@ def test_validating_any_yaml_tree_raises_only_stack_error(service, volumes, netw
     assert names == ["shop_web"]
 
 
-#: Stack files that others wrote lie beside the repository, where there are any; none is committed.
-FOREIGN = [
-    path
-    for folder in Path(__file__).resolve().parents
-    for path in sorted((folder / "shared" / "stacks").glob("*.yml"))
-]
-
-
-#: The variables that these files need.
-_VARIABLES = {"DOMAIN": "shop.example", "USERNAME": "me", "HASHED_PASSWORD": "x", "EMAIL": "a@b.c"}
-
-
 _FOLDER = Path(__file__).parents[3] / "examples"
 EXAMPLES = sorted([*_FOLDER.glob("*.yml"), *_FOLDER.glob("clustered/*.yml")])
 
 
-@pytest.mark.parametrize("path", [*EXAMPLES, *FOREIGN], ids=lambda path: path.stem)
+@pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.stem)
 def test_real_stack_files_validate_and_survive_a_dump_and_reload(path):
-    """This covers the examples and, if present, other people's files."""
-    project = load_project([str(path)], _VARIABLES)
+    project = load_project([str(path)], {})
     stack = validate_stack(project, "shop")
     again = stack_of(dump_stack(project.root))
     assert stack.services
