@@ -1,6 +1,6 @@
 """Any bytes on a connection are answered or refused: no crash, no hang, nothing left behind.
 
-A longer campaign: ``HYPOTHESIS_PROFILE=nightly pytest tests/unit/api/http/test_fuzz_http.py``.
+A longer campaign: ``HYPOTHESIS_PROFILE=explore pytest tests/unit/api/http/test_fuzz_http.py``.
 """
 
 import re

@@ -1,6 +1,6 @@
 """Fuzzes every route with nearly valid bodies: each is accepted or refused, never a crash.
 
-A longer campaign: ``HYPOTHESIS_PROFILE=nightly pytest tests/unit/api/routes/test_fuzz_routes.py``.
+A longer campaign: ``HYPOTHESIS_PROFILE=explore pytest tests/unit/api/routes/test_fuzz_routes.py``.
 """
 
 import copy
