@@ -128,7 +128,11 @@ def write_client_config(layout: PlaygroundLayout, record: PlaygroundRecord) -> N
 def boot(
     layout: PlaygroundLayout, record: PlaygroundRecord, host: HostRecord, system: str = "/"
 ) -> None:
-    """Start a host's systemd, and wait for its sshd. Only this machine's system has an engine."""
+    """Start a host's systemd in namespaces of its own, and wait until its sshd answers.
+
+    ``system`` is the root folder that the host's files begin as. With this machine's own, ``/``,
+    the host comes with an engine, and this also waits for that. Any other system has none yet.
+    """
     paths = layout.host(host.name)
     if not (paths.data_dir / "files").exists():
         _write_files(layout, record, paths)
