@@ -2,13 +2,12 @@
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model.cron import NEVER
-from swarmlet.model.naming import NO_VOLUME_TARGET
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
@@ -43,6 +42,14 @@ _PREPARATIONS: Final = {
     OperationKind.FAILOVER: "pulling images",
     OperationKind.VERIFY: "restoring the backup",
 }
+
+
+class DrainWait(NamedTuple):
+    """What the drain of a node waits for, for one volume group."""
+
+    message: str
+    #: The volumes must move, but no node can take them, so waiting alone does not help.
+    lacks_target: bool = False
 
 
 def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
@@ -147,21 +154,32 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
 
 def progress(view: StoreView, group: VolumeGroup) -> list[str]:
     """Lines about a volume group's current operations, those that users requested first."""
+    shown = _shown_operations(group)
+    if not shown and volumes.moves_with_drain(view, group):
+        return [_why_move_waits(view, group).message]
+    return [operation_line(view, group, op) for op in shown]
+
+
+def _shown_operations(group: VolumeGroup) -> list[VolumeOperation]:
     silent = {OperationKind.PROTECT, OperationKind.CLEANUP}
     shown = [op for op in group.operations if op.kind not in silent]
     if group.requested and all(op.request_id != group.requested.request_id for op in shown):
         shown.append(group.requested)
-    if shown or not volumes.moves_with_drain(view, group):
-        shown.sort(key=lambda op: not op.request_id)
-        return [operation_line(view, group, op) for op in shown]
+    return sorted(shown, key=lambda op: not op.request_id)
+
+
+def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
+    """Why volumes that must leave a drained node are not on their way."""
     if held := _budget_line(view, group):
-        return [held]
+        return DrainWait(held)
     last = group.result(OperationKind.MOVE)
     if last and last.failures:
-        return [last.message]
+        return DrainWait(last.message)
+    message = "waiting for a node that suits its tasks"
     primary = view.node(group.primary)
-    limit = " and is not behind NAT too" if primary and primary.behind_nat else ""
-    return [f"{NO_VOLUME_TARGET} that suits its tasks{limit}"]
+    if primary and primary.behind_nat:
+        message += " and is not behind NAT too"
+    return DrainWait(message, lacks_target=True)
 
 
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:
@@ -170,16 +188,20 @@ def _budget_line(view: StoreView, group: VolumeGroup) -> str:
     return reason and f"waiting for {reason}; swarmlet service override lets it go on"
 
 
-def drain_lines(view: StoreView, node_id: str) -> Iterator[str]:
+def drain_waits(view: StoreView, node_id: str) -> Iterator[DrainWait]:
     """The volume groups that have yet to leave a drained node, or to get their last copy."""
     for group in volumes.related_groups(view, node_id):
         if group.primary != node_id:
             continue
         is_copying = protection.awaits_last_copy(view, group)
         if volumes.moves_with_drain(view, group):
-            yield f"{group.title}: {progress(view, group)[0]}"
+            if shown := _shown_operations(group):
+                wait = DrainWait(operation_line(view, group, shown[0]))
+            else:
+                wait = _why_move_waits(view, group)
+            yield wait._replace(message=f"{group.title}: {wait.message}")
         elif is_copying and not protection.last_copy_failure(view, group):
-            yield f"{group.title}: making a last copy"
+            yield DrainWait(f"{group.title}: making a last copy")
 
 
 def _waiting_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:

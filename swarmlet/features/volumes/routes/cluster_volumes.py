@@ -312,9 +312,15 @@ async def list_losses(call: ApiCall) -> ApiResponse:
 
 
 async def list_moving(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/moving-volumes``: the volumes that a drain has yet to move."""
+    """``GET /swarmlet/nodes/{id}/moving-volumes``: the volumes that a drain has yet to move.
+
+    Each is a line of text; with ``details``, an object that also says whether no node can take it.
+    """
     view = await fresh_view(call)
-    return ApiResponse(list(notes.drain_lines(view, find_node(view, call.params["id"]).id)))
+    waits = notes.drain_waits(view, find_node(view, call.params["id"]).id)
+    if call.flag("details"):
+        return ApiResponse([{"Message": w.message, "LacksTarget": w.lacks_target} for w in waits])
+    return ApiResponse([wait.message for wait in waits])
 
 
 # --- removal ------------------------------------------------------------------------------------

@@ -174,9 +174,10 @@ def test_a_drain_makes_a_last_copy_so_that_the_node_can_be_removed():
     with pytest.raises(FailedPrecondition, match="only node host-n1 has the writes to volume data"):
         protection.require_dispensable(world.store, "n1")
     world.availability("n1", Availability.DRAIN)
-    assert list(volume_notes.drain_lines(world.store, "n1")) == ["volume data: making a last copy"]
+    (wait,) = volume_notes.drain_waits(world.store, "n1")
+    assert (wait.message, wait.lacks_target) == ("volume data: making a last copy", False)
     world.rest()
-    assert list(volume_notes.drain_lines(world.store, "n1")) == []
+    assert list(volume_notes.drain_waits(world.store, "n1")) == []
     protection.require_dispensable(world.store, "n1")
     lose(world)
     assert (places(world), world.disks["n2"].volumes["data"]) == (["n2"], ("first", 0))
@@ -188,7 +189,7 @@ def test_a_failed_final_volume_copy_in_a_drain_is_reported_and_prevents_failover
     world.availability("n1", Availability.DRAIN)
     wait(world, 2)
     assert "failed: refused" in protection.last_copy_failure(world.store, world.group())
-    assert list(volume_notes.drain_lines(world.store, "n1")) == []
+    assert list(volume_notes.drain_waits(world.store, "n1")) == []
     lose(world)
     assert world.group().primary == "n1"
     assert "was drained, and the copy lacks its last writes" in problems(world)
@@ -222,10 +223,10 @@ def test_a_drain_copies_what_a_plain_container_wrote_while_no_task_ran():
     world.rest()
     world.disks["n1"].volumes["data"] += ("by hand",)
     world.availability("n1", Availability.DRAIN)
-    assert list(volume_notes.drain_lines(world.store, "n1"))
+    assert list(volume_notes.drain_waits(world.store, "n1"))
     world.rest()
     assert list(world.disks["n2"].snapshots.values()) == [("first", "by hand")]
-    assert not list(volume_notes.drain_lines(world.store, "n1"))
+    assert not list(volume_notes.drain_waits(world.store, "n1"))
 
 
 def test_a_volume_copy_stops_counting_as_up_to_date_once_a_task_is_placed():

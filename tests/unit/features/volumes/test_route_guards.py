@@ -15,8 +15,8 @@ from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.objects import NodeState
-from swarmlet.model.specs import Role
-from swarmlet.model.volumes.records import StaleData, VolumeGroup
+from swarmlet.model.specs import Availability, Role
+from swarmlet.model.volumes.records import OperationKind, StaleData, VolumeGroup
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 from swarmlet.rpc.channel import ConnectionLost
 
@@ -95,6 +95,28 @@ async def test_a_volumes_status_names_the_plain_containers_that_would_block_it(
     (for_doctor,) = (await ask(cluster.api, "GET", "/swarmlet/volume-protection")).json
     for texts in (answer["Status"], map(str, problems), map(str, for_doctor["Problems"])):
         assert [said in text for text in texts if "look" in text] == [True] * bool(said)
+
+
+@pytest.mark.parametrize(
+    ("drained", "move_is", "lacks_target"),
+    [
+        (("n2", "n3", "n1"), "hanging", True),
+        (("n1",), "hanging", False),
+        (("n1",), "failing", False),
+    ],
+)
+async def test_a_drain_says_by_a_field_whether_no_node_can_take_a_volume(
+    cluster, drained, move_is, lacks_target
+):
+    world, path = cluster.world, "/swarmlet/nodes/n1/moving-volumes"
+    world.service(with_volumes("web", "data", volumes_policy="move"))
+    setattr(world, move_is, {OperationKind.MOVE})
+    for node_id in drained:
+        world.availability(node_id, Availability.DRAIN)
+    world.rest()
+    (line,) = (await ask(cluster.api, "GET", path)).json
+    details = (await ask(cluster.api, "GET", f"{path}?details=true")).json
+    assert details == [{"Message": line, "LacksTarget": lacks_target}]
 
 
 async def test_an_empty_volume_of_the_same_name_is_not_offered_for_a_restore(cluster):
