@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import operations, settings
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
+from swarmlet.model import older_texts_volumes
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.naming import STACK_LABEL
@@ -199,11 +200,17 @@ def _lost_at(view: StoreView, group: VolumeGroup, now: Instant) -> Instant:
 def _backups_of_format_6(
     group: VolumeGroup, group_labels: Mapping[str, str]
 ) -> tuple[BackupRecord, ...]:
-    """The backup record of a group from format 6, which has the repository only in a message."""
-    repository, last = labels.REPOSITORY.get(group_labels, ""), group.result(Kind.BACKUP)
-    message = last.message if last and not last.failures else ""
-    is_known = repository and any(f" to {repository}{end}" in message for end in (" ", ", "))
-    return (BackupRecord(repository=repository),) if is_known else ()
+    """The backup record of a group from format 6, which has the repository only in a message.
+
+    Without it, the group's own backups would count as those of another volume, and never expire.
+    """
+    repository = labels.REPOSITORY.get(group_labels, "")
+    last = group.result(Kind.BACKUP)
+    if not repository or last is None or last.failures:
+        return ()
+    if not older_texts_volumes.is_backup_to(last.message, repository):
+        return ()
+    return (BackupRecord(repository=repository),)
 
 
 # --- merging and splitting ------------------------------------------------------------------------

@@ -410,6 +410,36 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     }
 
 
+@pytest.mark.parametrize(
+    ("message", "failures", "repositories"),
+    [
+        ("backed up as 4f2a91c7 to /b on node host-n1", 0, ["/b"]),
+        (
+            "backed up as 4f2a91c7 to /b, without the command: no task runs on node host-n1",
+            0,
+            ["/b"],
+        ),
+        ("backed up as 4f2a91c7 to /b/other on node host-n1", 0, []),
+        ("backup on node host-n1 failed: no access to /b for root", 1, []),
+    ],
+)
+def test_the_repository_of_a_backup_in_format_6_is_read_from_its_result(
+    message, failures, repositories
+):
+    world = backed_up()
+    result = replace(world.group().result(Kind.BACKUP), message=message, failures=failures)
+    group = replace(world.group(), backups=(), results=(result,))
+    refreshed = grouping.refresh(world.store, group, world.now)
+    assert [record.repository for record in refreshed.backups] == repositories
+
+
+def test_the_record_of_a_backup_does_not_depend_on_the_text_of_its_result():
+    world = backed_up()
+    result = replace(world.group().result(Kind.BACKUP), message="saved")
+    refreshed = grouping.refresh(world.store, replace(world.group(), results=(result,)), world.now)
+    assert [record.repository for record in refreshed.backups] == ["/b"]
+
+
 def test_a_blocked_failover_is_named_before_the_older_backup():
     world = backed_up(**COPIES)
     world.failing = {Phase.INSTALL}
