@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
@@ -18,6 +18,7 @@ from swarmlet.model.volumes.records import (
     VolumeGroup,
     VolumeOperation,
 )
+from swarmlet.model.volumes.reports import DrainWait
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
@@ -42,14 +43,6 @@ _PREPARATIONS: Final = {
     OperationKind.FAILOVER: "pulling images",
     OperationKind.VERIFY: "restoring the backup",
 }
-
-
-class DrainWait(NamedTuple):
-    """What the drain of a node waits for, for one volume group."""
-
-    message: str
-    #: The volumes must move, but no node can take them, so waiting alone does not help.
-    lacks_target: bool = False
 
 
 def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
@@ -199,7 +192,7 @@ def drain_waits(view: StoreView, node_id: str) -> Iterator[DrainWait]:
                 wait = DrainWait(operation_line(view, group, shown[0]))
             else:
                 wait = _why_move_waits(view, group)
-            yield wait._replace(message=f"{group.title}: {wait.message}")
+            yield DrainWait(f"{group.title}: {wait.message}", wait.lacks_target)
         elif is_copying and not protection.last_copy_failure(view, group):
             yield DrainWait(f"{group.title}: making a last copy")
 

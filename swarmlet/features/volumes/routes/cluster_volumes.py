@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.access import ownership
@@ -19,6 +20,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.model.volumes.reports import VolumeLoss
 from swarmlet.model.volumes.requests import (
     ASIDE_LABEL,
     UNKNOWN_STAMP,
@@ -305,10 +307,10 @@ async def list_losses(call: ApiCall) -> ApiResponse:
     """
     view = await fresh_view(call)
     losses = [
-        {"Message": text, "LastCopyFailed": protection.last_copy_failure(view, group)}
+        VolumeLoss(text, protection.last_copy_failure(view, group))
         for group, text in protection.losses(view, find_node(view, call.params["id"]).id)
     ]
-    return ApiResponse(losses)
+    return ApiResponse(msgspec.to_builtins(losses))
 
 
 async def list_moving(call: ApiCall) -> ApiResponse:
@@ -319,7 +321,7 @@ async def list_moving(call: ApiCall) -> ApiResponse:
     view = await fresh_view(call)
     waits = notes.drain_waits(view, find_node(view, call.params["id"]).id)
     if call.flag("details"):
-        return ApiResponse([{"Message": w.message, "LacksTarget": w.lacks_target} for w in waits])
+        return ApiResponse(msgspec.to_builtins(list(waits)))
     return ApiResponse([wait.message for wait in waits])
 
 

@@ -28,6 +28,7 @@ from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.ids import ENGINE_ID, is_service_name
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Node, NodeState
+from swarmlet.model.volumes.reports import VolumeRemoval
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 from swarmlet.rpc.nodes import for_each_node
 from swarmlet.runtime.clock import Seconds
@@ -123,14 +124,6 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
 
 #: Timeout in seconds for an engine to list or remove volumes. Disks can be slow.
 _ENGINE_TIMEOUT: Final = Seconds(30.0)
-
-
-class VolumeRemoval(msgspec.Struct, rename="pascal"):
-    """The result of removing a volume on a node. An empty ``name`` means an error of the node."""
-
-    node: str
-    name: str
-    error: str = ""
 
 
 async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
