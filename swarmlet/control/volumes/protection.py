@@ -20,8 +20,6 @@ from swarmlet.state.store import StoreView
 #: A scheduled backup is overdue after this time, or when the next one is due too.
 BACKUP_GRACE: Final = 3600 * SECOND
 
-_NO_ROOM: Final = "no other node has room for the tasks, or their host ports free"
-
 #: The largest difference between the clocks of two leaders that does not count as a wrong clock.
 _MAX_AHEAD: Final = 900 * SECOND
 
@@ -35,6 +33,14 @@ class Problem(NamedTuple):
 
     def __str__(self) -> str:
         return "; ".join(filter(None, self))
+
+
+class _Obstacle(NamedTuple):
+    """Why a failover to a copy would not work, or would not be automatic."""
+
+    reason: str
+    #: Only room for the tasks is missing. The copy still takes over: preemption may make room.
+    only_lacks_room: bool = False
 
 
 def is_misdated(at: Instant, now: Instant) -> bool:
@@ -303,31 +309,37 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
             f"{len(copies) + 1} of {wanted + 1} copies; each needs a node that suits the service"
         )
     for copy in copies:
-        if reason := _obstacle(view, group, copy):
-            yield _cannot_take_over(view, copy, reason)
+        if obstacle := _obstacle(view, group, copy):
+            yield _cannot_take_over(view, copy, obstacle)
 
 
-def _cannot_take_over(view: StoreView, copy: VolumeCopy, reason: str) -> Problem:
-    verb = "be enough" if reason == _NO_ROOM else "take over"  # preemption may make room
-    return Problem(f"the copy on {node_name(view, copy.node_id)} would not {verb}: {reason}")
+def _cannot_take_over(view: StoreView, copy: VolumeCopy, obstacle: _Obstacle) -> Problem:
+    node = node_name(view, copy.node_id)
+    verb = "be enough" if obstacle.only_lacks_room else "take over"
+    return Problem(f"the copy on {node} would not {verb}: {obstacle.reason}")
 
 
-def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> str:
-    """Why a failover to this volume copy would not work or not be automatic; "" if it would."""
+def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> _Obstacle | None:
+    """What would hinder a failover to this volume copy, if anything."""
     node = view.node(copy.node_id)
     if node is None:
-        return "its node was removed"
+        return _Obstacle("its node was removed")
     if reason := settings.unsuitable_reason(view, group, node):
-        return f"its node {reason}"
+        return _Obstacle(f"its node {reason}")
     if copy.obstacle:
-        return copy.obstacle
-    if not settings.can_start_on(view, group, node.id) and not settings.choose_target(
-        view, group, Kind.MOVE, lambda _: True
-    ):
+        return _Obstacle(copy.obstacle)
+    # If the tasks do not fit beside the copy, the volumes move on after the failover.
+    fits_there = settings.can_start_on(view, group, node.id)
+    if not fits_there and not settings.choose_target(view, group, Kind.MOVE, lambda _: True):
         if not settings.has_partners(view, group, node.id):
-            return "the failover waits for a node that meets the affinities of the service"
-        return _NO_ROOM
-    return needs_decision(view, group, copy, group.lost_at) if group.lost_at else ""
+            reason = "the failover waits for a node that meets the affinities of the service"
+            return _Obstacle(reason)
+        reason = "no other node has room for the tasks, or their host ports free"
+        return _Obstacle(reason, only_lacks_room=True)
+    if not group.lost_at:
+        return None  # while the primary is up, overdue() reports a copy that is too old
+    reason = needs_decision(view, group, copy, group.lost_at)
+    return _Obstacle(reason) if reason else None
 
 
 def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Problem]:
@@ -337,7 +349,7 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
         return
     for copy in complete_copies(group) if labels.COPIES.get(group_labels, 1) > 1 else ():
         if reason := needs_decision(view, group, copy, now):
-            yield _cannot_take_over(view, copy, reason)
+            yield _cannot_take_over(view, copy, _Obstacle(reason))
     if (schedule := labels.SCHEDULE.read(group_labels)) and group.scheduled_at:
         due = schedule.next_after(group.scheduled_at)
         if due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
