@@ -154,12 +154,16 @@ def _still_writes(view: StoreView, other: Task, task: Task) -> bool:
     return is_checked and service is not None and must_stop_first(view, service, other)
 
 
-def unavailable_reason(view: StoreView, group: VolumeGroup) -> str:
-    """Why no task can start with a group's volumes now; "" if one can."""
+def unavailable_reason(view: StoreView, group: VolumeGroup, *, has_subject: bool = True) -> str:
+    """Why no task can start with a group's volumes now; "" if one can.
+
+    Without ``has_subject`` the text does not begin with the volumes: its line names them already.
+    """
+    subject = f"{group.title} " if has_subject else ""
     if group.candidates:
         nodes = ", ".join(sorted(node_name(view, ident) for ident in group.candidates))
         return (
-            f"{group.title} exists on several nodes ({nodes}); choose the data that counts: "
+            f"{subject}exists on several nodes ({nodes}); choose the data that counts: "
             f"swarmlet volume move {group.id} NODE --from NODE"
         )
     if (operation := group.operation) and operation.blocks_tasks:
@@ -176,7 +180,7 @@ def unavailable_reason(view: StoreView, group: VolumeGroup) -> str:
         state = f"has availability {node.spec.availability}"
     else:
         state = f"is {node.status.state}"
-    return f"{group.title} is on node {node_name(view, group.primary)}, which {state}"
+    return f"{subject}is on node {node_name(view, group.primary)}, which {state}"
 
 
 def placement_refusal(view: StoreView, task: Task, node_id: str) -> str:

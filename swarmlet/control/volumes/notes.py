@@ -117,7 +117,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         yield "has a driver, mount options or another owner: it is not moved, copied or backed up"
     elif not (group.candidates or group.incomplete):  # these are problems
         place = f"on node {node_name(view, group.primary)}" if group.primary else "no data yet"
-        yield protection.unavailable_note(view, group) or place
+        yield volumes.unavailable_reason(view, group, has_subject=False) or place
     yield from progress(view, group)
     yield from _waiting_lines(view, group)
     yield from _copy_lines(view, group)

@@ -194,7 +194,7 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if missing := missing_secret(view, group_labels):
         yield Problem(missing)
     if group.candidates or group.incomplete:
-        yield Problem(unavailable_note(view, group))
+        yield Problem(volumes.unavailable_reason(view, group, has_subject=False))
     if group.empty and group.primary and settings.is_lost(view, group.primary):
         yield from _primary_problems(view, group)
     if not group.primary or group.empty:
@@ -234,11 +234,6 @@ def writing_services(view: StoreView, names: Collection[str], *node_ids: str) ->
     users = (user for node_id in node_ids for user in settings.other_users(view, names, node_id))
     writers = {(task.service_name, mount.source) for task, mount in users if not mount.read_only}
     return [writer_problem(f"service {service}", name) for service, name in sorted(writers)]
-
-
-def unavailable_note(view: StoreView, group: VolumeGroup) -> str:
-    """Why no task can use a volume group now, without the group's name at the start."""
-    return volumes.unavailable_reason(view, group).removeprefix(f"{group.title} ")
 
 
 def missing_secret(view: StoreView, group_labels: Mapping[str, str]) -> str:
