@@ -25,6 +25,12 @@ class _Storage(NamedTuple):
     #: Never shown: its options may hold a password.
     driver: Driver | None = None
 
+    @property
+    def place(self) -> tuple[str, str, PurePosixPath | None]:
+        """What tells this storage from another, apart from its driver."""
+        has_subpath = self.source and self.subpath.name
+        return self.type, self.source, self.subpath if has_subpath else None
+
     def __str__(self) -> str:
         if not self.type:
             return "no volume"
@@ -42,7 +48,7 @@ def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]
         is_replaced_bind = before.type == "bind" and path in old_mounts and path in new_mounts
         if before == after or not (before.type in _VOLUME_TYPES or is_replaced_bind):
             continue
-        if str(before) == str(after):
+        if before.place == after.place:
             yield (
                 f"service {new.name}: {before} at {path} gets another driver or other options, "
                 "but nodes that have the volume keep the old ones; give it another name"
