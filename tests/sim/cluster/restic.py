@@ -51,7 +51,7 @@ class Restic:
         if command == "init":
             return await self._init()
         if self.snapshots is None:
-            raise ProgramFailed("restic ended with status 1: unable to open config file", 1)
+            raise ProgramFailed("restic ended with status 1", 1, "unable to open config file")
         if command in {"tag", "forget"} and self.is_locked:
             raise ProgramFailed("restic ended with status 1: repository is already locked", 1)
         words = [argument for argument in arguments if not argument.startswith("--")]

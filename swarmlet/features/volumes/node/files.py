@@ -150,9 +150,12 @@ def require_program(name: str) -> None:
 
 
 class ProgramFailed(FailedPrecondition):
-    def __init__(self, message: str, status: int) -> None:
+    """A program has failed. ``stderr`` is the start of its own error text, on one line."""
+
+    def __init__(self, message: str, status: int, stderr: str = "") -> None:
         super().__init__(message)
         self.status = status
+        self.stderr = stderr
 
 
 class _Watchdog:
@@ -219,7 +222,10 @@ async def run(
             end = f"made no progress for {silence:g} s"
         elif process.returncode == -signal.SIGKILL:
             end = "was killed, probably because the machine ran out of memory"
-        raise ProgramFailed(f"{argv[0]} {end}{detail and ': '}{detail}", process.returncode)
+        message = f"{argv[0]} {end}"
+        if detail:
+            message += f": {detail}"
+        raise ProgramFailed(message, process.returncode, detail)
     return process.stdout
 
 

@@ -131,8 +131,8 @@ class Repository:
         """Open or create the repository for writing, and return its ID."""
         try:
             config = await self._run("cat", "config", "--no-lock", silence=FIRST_TIMEOUT)
-        except FailedPrecondition as exc:
-            if not _NO_REPOSITORY.search(exc.message):
+        except files.ProgramFailed as exc:
+            if not _NO_REPOSITORY.search(exc.stderr):
                 raise
             if not create:
                 raise RepositoryMissing(exc.message) from exc
