@@ -341,6 +341,14 @@ def test_marking_a_node_for_cleanup_keeps_the_outdated_volumes_already_recorded(
     assert group.stale == (moved, StaleData("n3", ("wal",)))
 
 
+def test_an_outdated_volume_is_cleaned_up_only_after_its_task_has_stopped():
+    world = deployed()
+    change_group(world, primary="n2", stale=(StaleData("n1", ("data",)),))
+    assert runnable(world) == ()
+    world.obey()
+    assert [(op.kind, op.target) for op in runnable(world)] == [(Kind.CLEANUP, "n1")]
+
+
 def test_a_cleanup_waits_for_a_restore_that_fetches_to_the_same_node():
     world = deployed()
     world.hanging = {Kind.RESTORE}
