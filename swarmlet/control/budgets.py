@@ -15,9 +15,9 @@ from swarmlet.control.access.confinement import bars
 from swarmlet.control.decision import shut_down
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.filters import is_eligible
+from swarmlet.model import causes, older_texts_causes
 from swarmlet.model.budgets import MIN_AVAILABLE, NAME
-from swarmlet.model.objects import Service, Task, TaskState
-from swarmlet.model.serving import TIMED_OUT
+from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.specs import Labels
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
@@ -83,9 +83,21 @@ def member_count(view: StoreView, service: Service) -> int:
 
 def preemption_note(view: StoreView, spared: Service, pending: Task) -> str:
     """The suffix of a pending task's error while the budget of ``spared`` blocks preemption."""
-    is_hidden = is_hidden_from(view, view.service(pending.service_id), spared)
-    name = FOREIGN_SERVICE if is_hidden else spared.spec.name
-    return f"; preemption waits for the budget of {name}"
+    return f"; preemption waits for the budget of {_name_for(view, spared, pending)}"
+
+
+def blocks_preemption(view: StoreView, service: Service, pending: Task) -> bool:
+    """Whether the budget of a service keeps a pending task from preempting one of its tasks."""
+    if pending.status.cause:
+        return pending.status.spared_service == service.id
+    name = older_texts_causes.spared_service_name(pending.status.err)
+    return name == _name_for(view, service, pending)
+
+
+def _name_for(view: StoreView, service: Service, pending: Task) -> str:
+    """A service's name, or a placeholder if the deployer of a pending task may not see it."""
+    is_hidden = is_hidden_from(view, view.service(pending.service_id), service)
+    return FOREIGN_SERVICE if is_hidden else service.spec.name
 
 
 class Gate:
@@ -136,7 +148,8 @@ class Gate:
     def _is_protected(self, task: Task) -> bool:
         """Whether a budget covers a task: it is up, not long unready, and not overridden."""
         is_lost = task.node_id in self._view.down_nodes() or not self._view.node(task.node_id)
-        patience = HUNG_AFTER if TIMED_OUT in task.status.unready else BROKEN_AFTER
+        is_hung = causes.of_task(task.status) is TaskCause.CHECK_TIMED_OUT
+        patience = HUNG_AFTER if is_hung else BROKEN_AFTER
         is_broken = 0 < task.unready_since <= self._now - patience
         is_let_go = task.overridden_at and abs(self._now - task.overridden_at) < OVERRIDE_LASTS
         return task.is_active and task.is_up and not (is_lost or is_broken or is_let_go)

@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.naming import without_task_prefix
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, ChangeTasks, TaskChange
@@ -101,7 +102,7 @@ def without_rpc_prefix(message: str) -> str:
 
 def short_reason(task: Task) -> str:
     """A task's stored error without Docker's prefix "task: "."""
-    return task.status.reason.removeprefix("task: ")
+    return without_task_prefix(task.status.reason)
 
 
 def shut_down(task_id: str) -> TaskChange:

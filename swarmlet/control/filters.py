@@ -43,6 +43,16 @@ class FilterReason(enum.IntEnum):
     RUNTIME = 12
 
 
+#: The filters that reject a node because of the tasks that run there.
+ROOM_FILTERS: Final = frozenset(
+    {
+        FilterReason.RESOURCES,
+        FilterReason.HOST_PORT,
+        FilterReason.MAX_REPLICAS,
+        FilterReason.ANTI_AFFINITY,
+    }
+)
+
 _NO_NODE: Final = "no suitable node"
 
 #: Docker's message for each filter. {} is "1 node" or "N nodes", and {on} is " on " with that.
@@ -194,11 +204,6 @@ def explain_briefly(reasons: Iterable[FilterReason], affinities: Affinities = NO
     kinds = set(reasons)
     shown = sorted(kinds - {FilterReason.NOT_READY} or kinds)
     return _explanation([(reason, "") for reason in shown], affinities)
-
-
-def is_explanation(text: str) -> bool:
-    """Whether a task's stored error is the filters' "no suitable node" message and nothing else."""
-    return text == _NO_NODE or (text.startswith(_NO_NODE) and text.endswith(")"))
 
 
 def _explanation(reasons: list[tuple[FilterReason, str]], affinities: Affinities) -> str:

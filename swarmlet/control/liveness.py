@@ -29,9 +29,10 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model import causes
 from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
 from swarmlet.model.naming import NODE_SHUT_DOWN
-from swarmlet.model.objects import HEARD_BY_OTHERS, NodeState, NodeStatus
+from swarmlet.model.objects import HEARD_BY_OTHERS, NodeCause, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import SECOND, Instant, Seconds, next_tick
 
@@ -67,9 +68,12 @@ PROBE_RESULT_TTL: Final = 3.0
 #: The tolerance for a former leader's clock being ahead.
 _CLOCK_DIFFERENCE: Final = 3600 * SECOND
 
-#: The status message of a node that was silent from the start of a leadership. How long it was
-#: silent before is unknown: all managers may have been off.
-UNHEARD: Final = "not heard since this manager began to lead"
+_MESSAGES: Final = {
+    NodeCause.SILENT: "heartbeat failure",
+    NodeCause.UNHEARD: "not heard since this manager began to lead",
+    NodeCause.HEARD_BY_OTHERS: HEARD_BY_OTHERS,
+    NodeCause.SHUT_DOWN: NODE_SHUT_DOWN,
+}
 
 
 class LivenessTimeouts(msgspec.Struct, frozen=True):
@@ -99,11 +103,18 @@ class SessionState(enum.Enum):
 
 
 class NodeTransition(msgspec.Struct, frozen=True):
-    """A node's state changed, and why (for its status message)."""
+    """A node's state changed, and why; a node that is ready again has no cause."""
 
     node_id: str
     state: NodeState
-    message: str
+    cause: NodeCause | None
+
+    @property
+    def message(self) -> str:
+        """The node's status message."""
+        if self.cause is NodeCause.SILENT and self.state is NodeState.DISCONNECTED:
+            return "heartbeat late: other nodes are asked whether they hear it"
+        return _MESSAGES[self.cause] if self.cause else ""
 
 
 class LivenessResult(msgspec.Struct, frozen=True):
@@ -242,7 +253,7 @@ class FailureDetector:
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
             if _needs_transition(record, nodes[node_id], state):
-                transitions.append(NodeTransition(node_id, state, _message(record, state, now)))
+                transitions.append(NodeTransition(node_id, state, _cause(record, state, now)))
         self._expected = wake_at
         return LivenessResult(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
 
@@ -421,16 +432,16 @@ def _needs_transition(record: _NodeLiveness, stored_state: NodeState, new_state:
     return new_state is NodeState.READY and stored_state is not NodeState.READY and responsive
 
 
-def _message(record: _NodeLiveness, state: NodeState, now: float) -> str:
+def _cause(record: _NodeLiveness, state: NodeState, now: float) -> NodeCause | None:
     if record.session is SessionState.GONE:
-        return NODE_SHUT_DOWN
-    if state is not NodeState.READY and record.session is SessionState.NONE:
-        return UNHEARD
-    if state is NodeState.DISCONNECTED:
-        return "heartbeat late: other nodes are asked whether they hear it"
-    if state is NodeState.DOWN:
-        return HEARD_BY_OTHERS if _is_reachable_by_peer(record, now) else "heartbeat failure"
-    return ""
+        return NodeCause.SHUT_DOWN
+    if state is NodeState.READY:
+        return None
+    if record.session is SessionState.NONE:
+        return NodeCause.UNHEARD
+    if state is NodeState.DOWN and _is_reachable_by_peer(record, now):
+        return NodeCause.HEARD_BY_OTHERS
+    return NodeCause.SILENT
 
 
 def has_newer_certificate(
@@ -444,4 +455,6 @@ def has_newer_certificate(
     """
     if status.state is NodeState.READY and responsive:
         return True
-    return expired < status.since <= now + _CLOCK_DIFFERENCE and status.message != UNHEARD
+    if causes.of_node(status) is NodeCause.UNHEARD:
+        return False  # ``since`` is when a leader missed the node, which may have been off for long
+    return expired < status.since <= now + _CLOCK_DIFFERENCE

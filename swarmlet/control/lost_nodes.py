@@ -169,7 +169,7 @@ def displayed_task(view: StoreView, task: Task) -> Task:
     if node is not None and may_resume(node, task):
         status = replace(task.status, err=task.status.err or MAY_RUN)
         if is_stopped_with_host(node, task):
-            status = replace(task.status, unready="", err=STOPPED_WITH_HOST)
+            status = replace(task.status, cause=None, unready="", err=STOPPED_WITH_HOST)
         return replace(task, desired=TaskState.SHUTDOWN, status=status)
     if is_withdrawn(view, task):
         return replace(task, desired=TaskState.SHUTDOWN)

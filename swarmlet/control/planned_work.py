@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from swarmlet.control.budgets import Gate, budget_of, member_count, preemption_note
+from swarmlet.control.budgets import Gate, blocks_preemption, budget_of, member_count
 from swarmlet.control.evictions import is_drained, slot_name
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
@@ -31,8 +31,7 @@ def due_tasks(view: StoreView, service: Service) -> list[Task]:
     outdated = {task.id for task in _outdated(view, service)}
     for sidecar in sidecars_of(view, service):
         outdated.update(task.main_task for task in _outdated(view, sidecar))
-    pending = view.unassigned()
-    is_in_way = any(t.status.err.endswith(preemption_note(view, service, t)) for t in pending)
+    is_in_way = any(blocks_preemption(view, service, pending) for pending in view.unassigned())
     return [
         task
         for task in sorted(view.active_tasks(service.id), key=lambda task: task.slot_key)

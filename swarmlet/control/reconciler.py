@@ -22,7 +22,7 @@ from swarmlet.control.slot_status import (
     SlotStatus,
 )
 from swarmlet.control.updater import fits_instead
-from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.objects import Service, Task, TaskState, WaitCause
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, PutService
 from swarmlet.state.store import SlotKey, StoreView
@@ -164,7 +164,7 @@ class ServiceReconciler(BaseReconciler):
                 skipped, self._count(SlotCondition.SKIPPED)
             )
         elif self._waits_for:
-            self._update_command = step.report_reason(self._waits_for)
+            self._update_command = step.report_reason(WaitCause.BUDGET, self._waits_for)
         else:
             waiting = SlotCondition.SKIPPED if self._is_untried else SlotCondition.WAITING
             slot = next(self.index.slots(waiting), None)

@@ -22,7 +22,13 @@ from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_fro
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import RECHECK, Gate, preemption_note
 from swarmlet.control.decision import Decision, change_commands, earlier
-from swarmlet.control.filters import FilterReason, TaskRequirements, explain, explain_briefly
+from swarmlet.control.filters import (
+    ROOM_FILTERS,
+    FilterReason,
+    TaskRequirements,
+    explain,
+    explain_briefly,
+)
 from swarmlet.control.forwarding import cluster_encryption
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.network_policies.records import is_guarded
@@ -41,7 +47,9 @@ from swarmlet.model.objects import (
     Eviction,
     EvictionReason,
     EvictionState,
+    Service,
     Task,
+    TaskCause,
     TaskState,
     TaskStatus,
 )
@@ -290,9 +298,11 @@ class _SchedulingPass:
             return
         if load is None or reason is not None:
             text = explain([] if reason is None else [reason], needs.affinities)
+            cause = TaskCause.NO_NODE
             if not task.node_id:
+                cause = TaskCause.PINNED
                 text += f": its volumes are on node {node_name(self._view, node_id)}"
-            self._refuse(task, text + self._spared_note(task))
+            self._refuse(task, text, cause, lacks_room=reason in ROOM_FILTERS, spared=self._spared)
             return
         load.add_task(task)
         self._assign(task, load)
@@ -311,7 +321,8 @@ class _SchedulingPass:
         else:
             outcome = room.stay_reason(self._view, main, task)
             outcome = f"cannot move: {outcome}" if outcome else self._move_group(main, task)
-            self._refuse(task, f"{explain([reason])}: {evictions.slot_name(main)} {outcome}")
+            text = f"{explain([reason])}: {evictions.slot_name(main)} {outcome}"
+            self._refuse(task, text, TaskCause.PINNED, lacks_room=reason in ROOM_FILTERS)
 
     def _move_group(self, main: Task, task: Task) -> str:
         """Queue the move of a group to a node that fits all members. Returns the outcome."""
@@ -355,12 +366,17 @@ class _SchedulingPass:
             text = explain(reasons, needs.affinities)
             brief = explain_briefly(reasons, needs.affinities)
             first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
-            for task in unplaced[self._preempt(unplaced, needs, self._nodes.loads.values()) :]:
-                self._refuse(task, (text if task.id in first else brief) + self._spared_note(task))
+            lacks_room = not ROOM_FILTERS.isdisjoint(reasons)
+            given_room = self._preempt(unplaced, needs, self._nodes.loads.values())
+            spared = self._spared
+            for task in unplaced[given_room:]:
+                err = text if task.id in first else brief
+                self._refuse(task, err, TaskCause.NO_NODE, lacks_room=lacks_room, spared=spared)
 
-    def _spared_note(self, task: Task) -> str:
-        spared = self._view.service(self._preemptor.spared) if self._preemptor else None
-        return preemption_note(self._view, spared, task) if spared else ""
+    @property
+    def _spared(self) -> Service | None:
+        """A service whose budget keeps the present group from preempting one of its tasks."""
+        return self._view.service(self._preemptor.spared) if self._preemptor else None
 
     def _may_preempt(self, needs: TaskRequirements) -> bool:
         return may_preempt(self._view, self._nodes.policies, needs.service_id)
@@ -461,14 +477,27 @@ class _SchedulingPass:
             self.annotations.append(TaskAnnotation(id=task.id, usage=task.usage))
         self.changes.append(TaskChange(id=task.id, node_id=load.node.id, status=self._assigned))
 
-    def _refuse(self, task: Task, text: str) -> None:
-        """Record why a task stays pending, unless it has this error already."""
-        if (task.status.err, task.status.message) == (text, PENDING_MESSAGE):
-            return
+    def _refuse(
+        self,
+        task: Task,
+        text: str,
+        cause: TaskCause = TaskCause.WAITING,
+        *,
+        lacks_room: bool = False,
+        spared: Service | None = None,
+    ) -> None:
+        """Record why a task stays pending, unless its status says so already."""
+        if spared:
+            text += preemption_note(self._view, spared, task)
         status = TaskStatus(
-            state=TaskState.PENDING, at=self._now, message=PENDING_MESSAGE, err=text
+            state=TaskState.PENDING, at=task.status.at, message=PENDING_MESSAGE, err=text
         )
-        self.changes.append(TaskChange(id=task.id, status=status))
+        # An older format drops the cause, so the stored status would never be the same as this one.
+        if self._view.format >= formats.V0_5:
+            spared_id = spared.id if spared else ""
+            status = replace(status, cause=cause, lacks_room=lacks_room, spared_service=spared_id)
+        if status != task.status:
+            self.changes.append(TaskChange(id=task.id, status=replace(status, at=self._now)))
 
     def undo(self) -> None:
         """Restore the nodes' loads. Committed placements return to them as changes."""

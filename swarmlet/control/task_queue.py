@@ -12,8 +12,8 @@ from typing import Final
 
 from swarmlet.control import dirty, scheduler
 from swarmlet.control.decision import Decision, earlier
-from swarmlet.control.filters import is_explanation
 from swarmlet.control.nodeset import NodeSet
+from swarmlet.model import causes
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import ChangeSet, StoreView
@@ -37,20 +37,25 @@ class _Group:
         self.examined_nodes: set[str] = set()
         #: Tasks that the present pass has yet to read, the first one last.
         self.unread: list[str] = []
+        #: The IDs of the tasks that wait for more than a suitable node.
+        self._waiting_for_more: set[str] = set()
 
     @property
     def lacks_node(self) -> bool:
         """Whether all its tasks wait only for a suitable node, not for a volume or an address."""
-        return all(is_explanation(error) for error in self.by_error if error)
+        return not self._waiting_for_more
 
     def add(self, task: Task, priority: scheduler.Priority) -> None:
         insort(self.order, priority)
         self.by_error.setdefault(task.status.err, {})[task.id] = None
         self.examined_nodes.discard(task.node_id)
+        if task.status.err and not causes.lacks_only_node(task.status):
+            self._waiting_for_more.add(task.id)
 
     def remove(self, task: Task, priority: scheduler.Priority) -> None:
         """Remove a task, given as it was added."""
         del self.order[bisect_left(self.order, priority)]
+        self._waiting_for_more.discard(task.id)
         del self.by_error[task.status.err][task.id]
         if not self.by_error[task.status.err]:
             del self.by_error[task.status.err]
@@ -258,5 +263,7 @@ def _waits_in(view: StoreView, task_id: str) -> bool:
 
 
 def _is_reworded(old: Task, new: Task) -> bool:
-    before, after = old.status.err, new.status.err
-    return before != after and is_explanation(before) and is_explanation(after)
+    """Whether a task still lacks only a node, and its error has other reasons or counts."""
+    if old.status.err == new.status.err:
+        return False
+    return causes.lacks_only_node(old.status) and causes.lacks_only_node(new.status)

@@ -9,7 +9,7 @@ is in the store (docs/design/control.md).
 
 from collections.abc import Iterable, Sequence
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,7 +22,7 @@ from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model import serving
+from swarmlet.model import causes, serving
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import (
@@ -34,7 +34,18 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.https.routes import has_routes, with_guards_of, with_routes_of
-from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.naming import without_task_prefix
+from swarmlet.model.objects import (
+    THE_CLUSTER,
+    Service,
+    Task,
+    TaskState,
+    UpdateCause,
+    UpdateState,
+    UpdateStatus,
+    UpdateWait,
+    WaitCause,
+)
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
@@ -46,8 +57,6 @@ from swarmlet.state.store import StoreView
 
 # --- updater ------------------------------------------------------------------------------------
 
-#: Separates Docker's message of an update from what the update waits for.
-_WAITING: Final = "; waiting for "
 #: How many unplaced tasks an update's final message names; the others are counted.
 _MAX_NAMES: Final = 3
 
@@ -68,6 +77,34 @@ _PAUSES: Final = {
     UpdateState.UPDATING: (UpdateState.PAUSED, "update paused"),
     UpdateState.ROLLBACK_STARTED: (UpdateState.ROLLBACK_PAUSED, "rollback paused"),
 }
+
+
+class UpdateFailure(NamedTuple):
+    """Why an update pauses or rolls back, as in :class:`UpdateStatus`.
+
+    ``docker_reason`` ends Docker's message, after "update paused" or "update rolled back".
+    """
+
+    cause: UpdateCause
+    docker_reason: str
+    reason: str
+    task_id: str = ""
+
+    def with_note(self, note: str) -> "UpdateFailure":
+        return self._replace(
+            docker_reason=f"{self.docker_reason}; {note}", reason=f"{self.reason}; {note}"
+        )
+
+    def recorded_in(self, status: UpdateStatus, headline: str) -> UpdateStatus:
+        """The status with this failure, and with a message that begins with ``headline``."""
+        return replace(
+            status,
+            cause=self.cause,
+            failed_task=self.task_id,
+            reason=self.reason,
+            wait=None,
+            message=f"{headline} {self.docker_reason}",
+        )
 
 
 def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Instant) -> Service:
@@ -109,7 +146,7 @@ def _status_of_update(
     is_woken = is_asleep(main.spec) if main else is_asleep(old) and spec.replicas
     wakes = is_woken and not is_same_version(old, spec)
     if wakes or (outdated and (changed or running is None)):
-        return UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=release.IN_PROGRESS)
+        return release.started_status(now)
     return running
 
 
@@ -139,6 +176,7 @@ def with_previous_spec(
     status = UpdateStatus(
         state=UpdateState.ROLLBACK_STARTED,
         started_at=now,
+        cause=UpdateCause.REQUESTED,
         message=message,
         aborted=aborted,
         budget=budget_labels(service.spec.labels),
@@ -165,16 +203,17 @@ def is_automatic_rollback(service: Service) -> bool:
 def final_status(status: UpdateStatus, now: Instant) -> UpdateStatus:
     """The status of a running update or rollback after it has succeeded."""
     state, message = _ENDS[status.state]
-    if status.aborted and status.message.startswith(_ROLLED_BACK):
+    if status.aborted and causes.of_update(status) is not UpdateCause.REQUESTED:
         message = _without_waiting(status)  # it ends too soon for clients to see the reason
     if warning := release.evidence_warning(status):
         message += f"; {warning}"
-    return replace(status, state=state, completed_at=now, message=message, fallback=None)
+    return replace(status, state=state, completed_at=now, message=message, fallback=None, wait=None)
 
 
 def _without_waiting(status: UpdateStatus) -> str:
-    """An update's message without the task that it waits for, which is stored only as text."""
-    return status.message.partition(_WAITING)[0]
+    """An update's message without what it waits for."""
+    wait = causes.update_wait(status)
+    return wait.earlier_message if wait else status.message
 
 
 def active_policy(service: Service) -> UpdatePolicy:
@@ -255,6 +294,14 @@ def late_reason(task: Task) -> str:
     return ": ".join(filter(None, ("it did not start in time", task.status.failed_check)))
 
 
+def _errors_of(task: Task, now: Instant) -> tuple[str, str]:
+    """How a task has failed an update: in Docker's words, and in plain ones."""
+    if missed_deadline(task, now):
+        return late_reason(task), late_reason(task)
+    plain = replace(task.status, err=without_task_prefix(task.status.err))
+    return task.status.reason, plain.reason
+
+
 def has_failed(service: Service, task: Task, now: Instant) -> bool:
     """Whether a slot's deciding attempt counts as a failure of the update."""
     if missed_deadline(task, now):
@@ -284,24 +331,25 @@ class UpdateStep:
     def check_failures(self, last: Task) -> AnyCommand:
         """The command that pauses or rolls back the update after the task ``last`` has failed."""
         action = self.policy.failure_action
-        reason = f"due to failure or early termination of task {last.id}{self._error_suffix(last)}"
+        failure = self._failure_of(last)
         status = self._status
         if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
-            rollback = _rollback_command(self._view, self.service, f"{_ROLLED_BACK} {reason}")
+            rollback = _rollback_command(self._view, self.service, failure)
             refusal = allocator.allocation_refusal(
                 self._view, rollback.service, self.service, self._now
             )
             if refusal is None:
                 return rollback
             detail = without_rpc_prefix(refusal.message)
-            reason += f"; it cannot be rolled back: {detail}"
-        state, prefix = _PAUSES[status.state]
-        return self._status_command(replace(status, state=state, message=f"{prefix} {reason}"))
+            failure = failure.with_note(f"it cannot be rolled back: {detail}")
+        state, headline = _PAUSES[status.state]
+        return self._status_command(failure.recorded_in(replace(status, state=state), headline))
 
     def roll_back_with(self, other: Service) -> AnyCommand | None:
         """The command that rolls this service back along with ``other`` of its group, or None."""
-        message = f"{_ROLLED_BACK} together with that of {other.spec.name}"
-        rollback = self._can_roll_back() and _rollback_command(self._view, self.service, message)
+        reason = f"together with that of {other.spec.name}"
+        failure = UpdateFailure(UpdateCause.WITH_GROUP, reason, reason)
+        rollback = self._can_roll_back() and _rollback_command(self._view, self.service, failure)
         if not rollback or allocator.allocation_refusal(
             self._view, rollback.service, self.service, self._now
         ):
@@ -330,27 +378,36 @@ class UpdateStep:
 
     def report_waiting(self, task: Task | None) -> AnyCommand | None:
         """The command that names a task that holds up the update; None if unchanged."""
-        reason = task and (task.status.unready or task.status.err)
-        return self.report_reason(f"task {task.id}: {reason}" if task else "")
+        if task is None:
+            return self._wait_command(None, _without_waiting(self._status))
+        reason = task.status.unready or task.status.err
+        return self.report_reason(WaitCause.TASK, f"task {task.id}: {reason}")
 
-    def report_reason(self, reason: str) -> AnyCommand | None:
-        """The command that names what the update waits for in its message; None if unchanged."""
-        base_message = _without_waiting(self._status) + (reason and f"{_WAITING}{reason}")
-        return (
-            None
-            if base_message == self._status.message
-            else self._status_command(replace(self._status, message=base_message))
-        )
+    def report_reason(self, cause: WaitCause, subject: str) -> AnyCommand | None:
+        """The command that records what the update waits for; None if unchanged."""
+        earlier_message = _without_waiting(self._status)
+        wait = UpdateWait(cause=cause, subject=subject, earlier_message=earlier_message)
+        return self._wait_command(wait, causes.with_wait(earlier_message, subject))
+
+    def _wait_command(self, wait: UpdateWait | None, message: str) -> AnyCommand | None:
+        # An older format drops ``wait``: compared by that, the write would repeat for ever.
+        if message == self._status.message:
+            return None
+        return self._status_command(replace(self._status, wait=wait, message=message))
 
     @property
     def _status(self) -> UpdateStatus:
         assert self.service.update_status is not None
         return self.service.update_status
 
-    def _error_suffix(self, task: Task) -> str:
-        if missed_deadline(task, self._now):
-            return f": {late_reason(task)}"
-        return f": {task.status.reason}" if task.status.reason else ""
+    def _failure_of(self, task: Task) -> UpdateFailure:
+        docker_reason = f"due to failure or early termination of task {task.id}"
+        reason = "has failed"
+        docker_error, error = _errors_of(task, self._now)
+        if error:
+            docker_reason += f": {docker_error}"
+            reason += f": {error}"
+        return UpdateFailure(UpdateCause.TASK_FAILED, docker_reason, reason, task.id)
 
     def _can_roll_back(self) -> bool:
         """Whether the previous spec has another template or other ports than the failed one."""
@@ -367,25 +424,42 @@ class UpdateStep:
         return SetUpdateStatus(id=self.service.id, expect=version, update_status=status)
 
 
-def abort_release(view: StoreView, service: Service, reason: str) -> PutService:
+def abort_release(view: StoreView, service: Service, detail: str) -> PutService:
     """The command that rolls back a canary release whose current step has failed."""
-    message = f"{_ROLLED_BACK} in {release.step_name(service)}: {reason}"
-    return _rollback_command(view, service, message)
+    reason = f"in {release.step_name(service)}: {detail}"
+    return _rollback_command(view, service, UpdateFailure(UpdateCause.STEP_FAILED, reason, reason))
 
 
-def _rollback_command(view: StoreView, service: Service, message: str) -> PutService:
+def abort_for_canary(view: StoreView, service: Service, canary: Task, now: Instant) -> PutService:
+    """The command that rolls back a canary release because this task has failed."""
+    docker_error, error = _errors_of(canary, now)
+    if not error:
+        docker_error = error = "it ended with exit code 0"
+    head = f"in {release.step_name(service)}: task {canary.id} failed"
+    failure = UpdateFailure(
+        UpdateCause.STEP_FAILED, f"{head}: {docker_error}", f"{head}: {error}", canary.id
+    )
+    return _rollback_command(view, service, failure)
+
+
+def _rollback_command(view: StoreView, service: Service, failure: UpdateFailure) -> PutService:
     """The command that restores the previous spec and discards the failed one."""
     assert service.update_status is not None
     began = service.update_status.started_at
-    spec = with_guards_of(with_previous_spec(service, began).spec, service.spec)
+    previous = with_previous_spec(service, began)
+    spec = with_guards_of(previous.spec, service.spec)
     if refusal := _route_refusal(view, service, replace(service, spec=spec)):
         # The failed version must not stay because another service has taken an old name.
         spec = replace(spec, labels=with_routes_of(spec.labels, service.spec.labels))
-        message += f"; its routes were not rolled back: {refusal}"
-    restored = replace(with_previous_spec(service, began, message=message), spec=spec)
+        failure = failure.with_note(f"its routes were not rolled back: {refusal}")
+    assert previous.update_status is not None
+    status = failure.recorded_in(previous.update_status, _ROLLED_BACK)
+    restored = replace(previous, spec=spec, update_status=status)
     restored = fallback.with_fallback(view, service, restored, began, has_failed=True)
     after = replace(restored, previous_spec=None, previous_registry_auth="")
-    return PutService(service=after, expect=service.version, author=THE_CLUSTER, reason=message)
+    return PutService(
+        service=after, expect=service.version, author=THE_CLUSTER, reason=status.message
+    )
 
 
 def _route_refusal(view: StoreView, service: Service, restored: Service) -> str:

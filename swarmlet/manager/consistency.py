@@ -15,7 +15,8 @@ from swarmlet.errors import SwarmletError
 from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
-from swarmlet.model.objects import STATE_DIFFERS, NodeState
+from swarmlet.model import causes
+from swarmlet.model.objects import STATE_DIFFERS, NodeCause, NodeState
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.state import formats
@@ -130,9 +131,11 @@ class ConsistencyChecker:
         node = self._replica.view.node(member)
         if node is None or node.status.state is not NodeState.READY:
             return
-        if differs is (node.status.message == STATE_DIFFERS):
+        if differs is (causes.of_node(node.status) is NodeCause.STATE_DIFFERS):
             return
         if differs:
             log.error("manager-state-differs", node=member, hostname=node.hostname)
-        status = replace(node.status, message=STATE_DIFFERS if differs else "")
+            status = replace(node.status, cause=NodeCause.STATE_DIFFERS, message=STATE_DIFFERS)
+        else:
+            status = replace(node.status, cause=None, message="")
         await self._proposer.propose(ChangeNodes(changes=(NodeChange(id=member, status=status),)))

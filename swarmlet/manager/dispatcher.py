@@ -26,7 +26,14 @@ from swarmlet.manager.replica import Replica
 from swarmlet.manager.session import DispatcherSession
 from swarmlet.manager.usage import UsagePoller
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT
-from swarmlet.model.objects import Credentials, HostShutdown, NodeDescription, NodeState, NodeStatus
+from swarmlet.model.objects import (
+    Credentials,
+    HostShutdown,
+    NodeCause,
+    NodeDescription,
+    NodeState,
+    NodeStatus,
+)
 from swarmlet.model.specs import Role
 from swarmlet.rpc.channel import SEND_TIMEOUT, Channel, ConnectionLost
 from swarmlet.rpc.core.frames import RemoteProtocolError
@@ -285,7 +292,8 @@ class Dispatcher:
         log.error("cloned-node-refused", node=clone.node_id, host=clone.host)
         node = self._replica.view.node(clone.node_id)
         if node is not None and node.status.state is NodeState.READY:
-            change = NodeChange(id=node.id, status=replace(node.status, message=warning))
+            status = replace(node.status, cause=NodeCause.COPIED, message=warning)
+            change = NodeChange(id=node.id, status=status)
             await self._committer.submit(ChangeNodes(changes=(change,))).wait()
 
     async def _serve_session(self, session: DispatcherSession, hello: Hello, host: str) -> None:
@@ -370,6 +378,8 @@ class Dispatcher:
             return
         warnings = "; ".join(self._clone_warnings.get(node_id, {}).values())
         status = NodeStatus(state=NodeState.READY, addr=host, since=self._now(), message=warnings)
+        if warnings and self._replica.view.format >= formats.V0_5:
+            status = replace(status, cause=NodeCause.COPIED)
         status = self._with_shutdown(status, session)
         same_status = replace(node.status, since=status.since) == status
         description = self._validate_description(session, hello.description)

@@ -11,6 +11,7 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from swarmlet.control import dirty, enforcer, host_shutdown, orchestrator, reaper
 from swarmlet.control.decision import Decision
@@ -38,8 +39,7 @@ from swarmlet.manager.proposer import Committer, Proposer
 from swarmlet.manager.reachability import ReachabilityMonitor
 from swarmlet.manager.replica import Replica
 from swarmlet.model import defaults, ids
-from swarmlet.model.naming import NODE_SHUT_DOWN
-from swarmlet.model.objects import HostShutdown, Node, NodeState, NodeStatus
+from swarmlet.model.objects import HostShutdown, Node, NodeCause, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.rpc.core.messages import GoodbyeReason
 from swarmlet.runtime.clock import Instant, Rng, SteadyClock, WallClock
@@ -261,12 +261,13 @@ class Leader:
             recorded = self._transition_recorded.get(transition.node_id)
             if node is None or (recorded is not None and not recorded.is_set()):
                 continue  # removed, or its last transition is not committed yet
-            message = transition.message
+            found = transition
             if transition.state is NodeState.DOWN and self.dispatcher.shutdowns.get(node.id):
-                message = NODE_SHUT_DOWN  # even if its goodbye was lost
+                found = replace(transition, cause=NodeCause.SHUT_DOWN)  # its goodbye may be lost
             status = NodeStatus(
                 state=transition.state,
-                message=message,
+                cause=found.cause,
+                message=found.message,
                 addr=self.dispatcher.hosts.get(node.id, node.status.addr),
                 since=self._now(),
                 shutdown=self._shutdown_of(node),

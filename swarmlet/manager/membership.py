@@ -33,7 +33,7 @@ from swarmlet.manager.proposer import Proposer
 from swarmlet.manager.replica import Replica
 from swarmlet.manager.role_changes import ROLE_CHANGE_TIMEOUT, RoleChanger
 from swarmlet.model import defaults, encryption, ids
-from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeState, NodeStatus
+from swarmlet.model.objects import Cluster, JoinTokens, Node, NodeCause, NodeState, NodeStatus
 from swarmlet.model.specs import NodeSpec, Role
 from swarmlet.obs.audit_entry import AuditEntry, AuditResult
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
@@ -225,6 +225,7 @@ class MembershipServer:
             status=NodeStatus(
                 addr=_advertised_ip(request.addr) or caller.host,
                 since=self._now(),
+                cause=NodeCause.JOINING,
                 message="joining",
             ),
         )

@@ -59,6 +59,11 @@ def familiar_image_name(image: str) -> str:
     return image if ":" in image.rpartition("/")[2] else f"{image}:latest"
 
 
+def without_task_prefix(error: str) -> str:
+    """A task's error without the word "task: ", with which Docker begins that of an exit."""
+    return error.removeprefix("task: ")
+
+
 def docker_name(field: str) -> str:
     """Docker's spelling of a field: ``nano_cpus`` is ``NanoCPUs``, ``service_id`` ``ServiceID``."""
     return "".join(_WORDS.get(word, word.capitalize()) for word in field.strip("_").split("_"))

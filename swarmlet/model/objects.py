@@ -93,6 +93,25 @@ class ContainerStatus(msgspec.Struct, frozen=True, gc=False, omit_defaults=True)
     oom_killed: bool = False
 
 
+class TaskCause(enum.StrEnum):
+    """Why a task is pending, takes no clients, or has failed."""
+
+    #: The scheduler's filters have rejected every node that the task may have.
+    NO_NODE = "no-node"
+    #: They have rejected the node that has the task's volumes, or its main task.
+    PINNED = "pinned"
+    #: The task is pending for something else: a volume, an address, or tasks that it preempts.
+    WAITING = "waiting"
+    #: Its readiness check gives no answer in time.
+    CHECK_TIMED_OUT = "check-timed-out"
+    #: It takes no clients for another reason, such as a check that fails or a closed port.
+    UNREADY = "unready"
+    #: Its process has exited with a code other than 0, and the engine tells no more.
+    EXIT_CODE = "exit-code"
+    #: It has failed in another way, such as by its health check or for lack of memory.
+    FAILED = "failed"
+
+
 class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The last observed status of a task. ``err`` is the error message for users.
 
@@ -101,6 +120,9 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     the output of its health check, while that fails or if it ended the task. ``unready`` says why
     a healthy container takes no clients: it does not listen, or its readiness check fails.
     ``listens`` has the declared ports of a task that has run; None if its node does not see them.
+
+    ``cause`` and the fields after it are the facts that the texts describe. Read them through
+    :mod:`.causes`: a status of an older release has only the texts.
     """
 
     state: TaskState
@@ -112,6 +134,11 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     failed_check: str = ""
     unready: str = ""
     listens: tuple[int, ...] | None = None
+    cause: TaskCause | None = None
+    #: For a pending task: a node was rejected because of the tasks that run there.
+    lacks_room: bool = False
+    #: For a pending task: the ID of the service whose budget keeps it from preempting a task.
+    spared_service: str = ""
 
     @property
     def reason(self) -> str:
@@ -323,6 +350,44 @@ class UpdateState(enum.StrEnum):
         return self in {UpdateState.PAUSED, UpdateState.ROLLBACK_PAUSED}
 
 
+class UpdateCause(enum.StrEnum):
+    """Why an update has begun, paused or turned into a rollback."""
+
+    #: The spec was changed or restored, and no failure has stopped the update.
+    REQUESTED = "requested"
+    TASK_FAILED = "task-failed"
+    #: A step of a canary release has failed.
+    STEP_FAILED = "step-failed"
+    #: The service rolls back because its main service or one of its sidecars does.
+    WITH_GROUP = "with-group"
+
+
+class WaitCause(enum.StrEnum):
+    """What an update, or the step of a release, waits for."""
+
+    #: A new task that has no node, or does not serve.
+    TASK = "task"
+    #: A budget, which forbids the next stop.
+    BUDGET = "budget"
+    #: The main service, or another of its sidecars.
+    GROUP = "group"
+    #: The canaries of a step, which are starting.
+    STARTING = "starting"
+    #: A slot that can have a canary.
+    REPLICA = "replica"
+    #: A running task of the stable version.
+    OLD_VERSION = "old-version"
+
+
+class UpdateWait(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """What holds up an update. ``subject`` names it for users, after "waiting for"."""
+
+    cause: WaitCause
+    subject: str
+    #: The update's message without the wait; it has this message again afterwards.
+    earlier_message: str
+
+
 class Release(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A canary release in progress. The service's previous spec is the stable version."""
 
@@ -340,6 +405,8 @@ class Release(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults
     #: The latest figures of the analysis, and why it cannot pass the step.
     figures: str = ""
     inconclusive: str = ""
+    #: The fact that ``waiting`` describes; see :func:`.causes.is_blocked`.
+    wait_cause: WaitCause | None = None
 
 
 class Fallback(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -351,6 +418,12 @@ class Fallback(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The progress of an update or a rollback. ``message`` is in Docker's words.
+
+    ``cause`` and the fields after it are the facts that the message describes. Read them through
+    :mod:`.causes`: a status of an older release has only the message.
+    """
+
     state: UpdateState
     started_at: Instant
     completed_at: Instant = Instant(0)
@@ -368,6 +441,12 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     budget: Labels = {}
     #: This update of a sidecar, or the one that it undoes, is part of one of its main service.
     with_main: bool = False
+    cause: UpdateCause | None = None
+    #: The ID of the task whose failure paused the update, or rolled it back.
+    failed_task: str = ""
+    #: The failure in plain words. For TASK_FAILED, they follow the name of the task.
+    reason: str = ""
+    wait: UpdateWait | None = None
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -556,11 +635,31 @@ class HostShutdown(enum.StrEnum):
     POWER_OFF = "power-off"
 
 
+class NodeCause(enum.StrEnum):
+    """Why a node is not ready, or what is wrong with a ready one."""
+
+    JOINING = "joining"
+    #: Its heartbeats are late, or have ended.
+    SILENT = "silent"
+    #: It has been silent from the start of a leadership. How long it was silent before is unknown:
+    #: all managers may have been off.
+    UNHEARD = "unheard"
+    #: It is down for the leader, but its peers still reach it.
+    HEARD_BY_OTHERS = "heard-by-others"
+    #: It has signed off: it left the cluster, or its host shut down.
+    SHUT_DOWN = "shut-down"
+    #: A ready manager whose replicated state differs from that of the others.
+    STATE_DIFFERS = "state-differs"
+    #: A ready node; the leader has refused another machine with its identity.
+    COPIED = "copied"
+
+
 class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A node's liveness as the leader determines it. ``addr`` is an IP address without a port.
 
     ``shutdown`` is set from the moment that the node announces one until it has booted. The node
-    stays READY while it stops its tasks.
+    stays READY while it stops its tasks. ``cause`` is the fact that ``message`` describes. Read it
+    through :mod:`.causes`: a status of an older release has only the message.
     """
 
     state: NodeState = NodeState.UNKNOWN
@@ -568,6 +667,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     addr: str = ""
     since: Instant = Instant(0)
     shutdown: HostShutdown | None = None
+    cause: NodeCause | None = None
 
 
 class Node(StoreObject, frozen=True, kw_only=True, gc=False):

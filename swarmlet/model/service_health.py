@@ -66,6 +66,8 @@ class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):
     times: int
     #: The constraints and resources that no node offers; only for ``health=why``.
     lacking: tuple[str, ...] = ()
+    #: Whether a node was refused because of the tasks that run there; None up to swarmlet 0.4.
+    lacks_room: bool | None = None
 
 
 class ReleaseReport(msgspec.Struct, frozen=True, rename="pascal"):

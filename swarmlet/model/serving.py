@@ -21,9 +21,6 @@ from swarmlet.model.specs import ServiceSpec
 DEFAULT_TIMEOUT: Final = 5 * 60 * NANOS
 DEFAULT_INTERVAL: Final = 5 * NANOS
 
-#: Part of the reason of a readiness check that has neither passed nor failed in its time.
-TIMED_OUT: Final = "no answer within"
-
 #: The most ports that are recorded for one task.
 MAX_PORTS: Final = 64
 

@@ -20,6 +20,7 @@ from swarmlet.model.objects import (
     Node,
     NodeDescription,
     NodeStatus,
+    Release,
     Revision,
     ScalingStatus,
     Service,
@@ -56,6 +57,7 @@ V0_4: Final = 8
 #: The format of swarmlet 0.5. The status of a node says whether its host shuts down.
 #: Reported problems may have the kinds network-broken and daemon-fault.
 #: A failed deployment names the service that caused it.
+#: The statuses of tasks, nodes and updates have their cause as a value.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -78,7 +80,12 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "untested_steps": V0_3,
         "budget": V0_4,
         "with_main": V0_4,
+        "cause": V0_5,
+        "failed_task": V0_5,
+        "reason": V0_5,
+        "wait": V0_5,
     },
+    Release: {"wait_cause": V0_5},
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},
     NodeDescription: {
         "network_version": V0_3,
@@ -87,7 +94,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "behind_nat": V0_3,
         "checks_readiness": V0_4,
     },
-    NodeStatus: {"shutdown": V0_5},
+    NodeStatus: {"shutdown": V0_5, "cause": V0_5},
     JobRun: {"timed_out": V0_3},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {
@@ -99,7 +106,14 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "unready_since": V0_4,
         "overridden_at": V0_4,
     },
-    TaskStatus: {"failed_check": V0_3, "unready": V0_4, "listens": V0_4},
+    TaskStatus: {
+        "failed_check": V0_3,
+        "unready": V0_4,
+        "listens": V0_4,
+        "cause": V0_5,
+        "lacks_room": V0_5,
+        "spared_service": V0_5,
+    },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
     volumes.OperationResult: {"output": V0_4},
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},

@@ -31,6 +31,7 @@ from swarmlet.model.objects import (
     RootCa,
     ScalingStatus,
     StoredImage,
+    TaskCause,
     TaskState,
     TaskStatus,
     UpdateState,
@@ -132,7 +133,12 @@ states = st.sampled_from(TaskState)
 DESIRED = (TaskState.READY, TaskState.RUNNING, TaskState.SHUTDOWN, TaskState.REMOVE)
 desired = st.sampled_from([None, *DESIRED])
 statuses = st.builds(
-    TaskStatus, state=states, at=instants, message=st.sampled_from(["", "m"]), err=st.just("")
+    TaskStatus,
+    state=states,
+    at=instants,
+    message=st.sampled_from(["", "m"]),
+    err=st.just(""),
+    cause=st.none() | st.sampled_from(TaskCause),
 )
 labels = st.dictionaries(st.sampled_from(["zone", "disk"]), st.sampled_from(["a", "b"]))
 

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core.serving import Serving
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.defaults import restart_policy
-from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.quantities import format_bytes
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant
@@ -155,6 +155,7 @@ def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> Life
             "preparing",
             TaskAction.WAIT,
             err=observed.failure.message,
+            cause=TaskCause.FAILED,
         )
     if observed.hold:
         return LifecycleStep(TaskAction.WAIT)
@@ -165,7 +166,15 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     state = observed.state(task)
     if observed.failure is not None:
         err = f"starting container failed: {observed.failure.message}"
-        return _report(observed, now, TaskState.FAILED, "starting", TaskAction.WAIT, err=err)
+        return _report(
+            observed,
+            now,
+            TaskState.FAILED,
+            "starting",
+            TaskAction.WAIT,
+            err=err,
+            cause=TaskCause.FAILED,
+        )
     if state < TaskState.READY:
         return _report(observed, now, TaskState.READY, "prepared", TaskAction.WAIT)
     if task.desired <= TaskState.READY or observed.hold or observed.slot_busy:
@@ -190,8 +199,8 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     is_undecided = health == "starting" or serving.is_pending
     if observed.state(task) <= TaskState.STARTING and (is_undecided or serving.unready):
         step = _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
-        unready = "" if health == "starting" else serving.unready
-        return _with_serving(step, observed, Serving(unready=unready))
+        readiness = Serving(unready=serving.unready, timed_out=serving.timed_out)
+        return _with_serving(step, observed, Serving() if health == "starting" else readiness)
     if is_undecided:
         return _report_check(observed, TaskAction.WAIT)  # it was started again in place
     step = _report(
@@ -203,9 +212,10 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
 def _with_serving(step: LifecycleStep, observed: ObservedTask, serving: Serving) -> LifecycleStep:
     """The step, with a new status if the task's ports or its readiness have changed."""
     status = step.status or observed.status
-    if status is None or Serving(status.listens, status.unready) == serving:
+    if status is None or Serving.reported_in(status) == serving:
         return step
-    return replace(step, status=replace(status, listens=serving.listens, unready=serving.unready))
+    status = replace(status, listens=serving.listens, unready=serving.unready, cause=serving.cause)
+    return replace(step, status=status)
 
 
 def _step_exited(
@@ -223,7 +233,9 @@ def _step_exited(
         return _fail(observed, now, exit_status + UNHEALTHY)
     if succeeded:
         return _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
-    return _fail(observed, now, _cause(container))
+    is_plain_exit = not (container.error or container.oom_killed)
+    cause = TaskCause.EXIT_CODE if is_plain_exit else TaskCause.FAILED
+    return _fail(observed, now, _exit_message(container), cause)
 
 
 def _starts_again(
@@ -241,7 +253,7 @@ def _starts_again(
     return observed.host_ended and container.health != "unhealthy"
 
 
-def _cause(container: Container) -> str:
+def _exit_message(container: Container) -> str:
     """The error message of a failed container: Docker's wording, plus any out-of-memory kill."""
     message = f"task: non-zero exit ({container.exit_code})"
     if container.error:
@@ -252,11 +264,15 @@ def _cause(container: Container) -> str:
     return message
 
 
-def _fail(observed: ObservedTask, now: Instant, err: str) -> LifecycleStep:
-    return _report(observed, now, TaskState.FAILED, "started", TaskAction.WAIT, err=err)
+def _fail(
+    observed: ObservedTask, now: Instant, err: str, cause: TaskCause = TaskCause.FAILED
+) -> LifecycleStep:
+    return _report(
+        observed, now, TaskState.FAILED, "started", TaskAction.WAIT, err=err, cause=cause
+    )
 
 
-def _report(
+def _report(  # noqa: PLR0913 - the fields of a status
     observed: ObservedTask,
     now: Instant,
     state: TaskState,
@@ -264,6 +280,7 @@ def _report(
     action: TaskAction,
     *,
     err: str = "",
+    cause: TaskCause | None = None,
 ) -> LifecycleStep:
     """Build a step that runs ``action``, with a new task status if there is a change to report."""
     last_status = observed.status
@@ -282,6 +299,7 @@ def _report(
         at=now,
         message=message,
         err=err,
+        cause=cause,
         container=container_status,
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
     )

@@ -3,7 +3,8 @@
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.convert import Container
-from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.model import causes
+from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.serving import MAX_PORTS, ServingRule
 from swarmlet.runtime.clock import Seconds
 
@@ -23,11 +24,26 @@ _REWORD_AFTER: Final = Seconds(10.0)
 
 
 class Serving(NamedTuple):
-    """A task's ports and readiness, as in :class:`TaskStatus`. ``is_pending``: not yet known."""
+    """A task's ports and readiness, as in :class:`TaskStatus`.
+
+    ``is_pending``: they are not yet known. ``timed_out``: its check gives no answer in time.
+    """
 
     listens: tuple[int, ...] | None = None
     unready: str = ""
     is_pending: bool = False
+    timed_out: bool = False
+
+    @classmethod
+    def reported_in(cls, status: TaskStatus) -> "Serving":
+        timed_out = causes.of_task(status) is TaskCause.CHECK_TIMED_OUT
+        return cls(status.listens, status.unready, timed_out=timed_out)
+
+    @property
+    def cause(self) -> TaskCause | None:
+        if not self.unready:
+            return None
+        return TaskCause.CHECK_TIMED_OUT if self.timed_out else TaskCause.UNREADY
 
 
 class OpenPorts(NamedTuple):
@@ -61,7 +77,9 @@ class ServingJudge:
         self._local = frozenset[int]()
         self._is_in_doubt = self._is_blind = False
         self._failure = "it has not been checked yet" if has_check and not self._has_served else ""
-        self._has_failed_once = False
+        self._failure_is_timeout = False
+        self._last_check_failed = False
+        self._last_check_timed_out = False
         self._reword_at, self._reword_after = 0.0, _REWORD_AFTER
 
     @property
@@ -89,26 +107,50 @@ class ServingJudge:
         self._closed = sorted(required - present)
         self._listens = tuple(sorted(present.union(self._closed))[:MAX_PORTS])
 
-    def see_check(self, failure: str, now: float) -> None:
+    def see_check(self, failure: str, now: float, *, timed_out: bool = False) -> None:
         """Take in the result of a readiness check; "" if it has passed."""
         if not failure:
-            self._failure, self._reword_at, self._reword_after = "", 0.0, _REWORD_AFTER
-        elif (self._failure or self._has_failed_once) and now >= self._reword_at:
-            self._failure, self._reword_at = failure, now + self._reword_after
-            self._reword_after = Seconds(self._reword_after * 2)
-        self._has_failed_once = bool(failure)
+            self._failure = ""
+            self._failure_is_timeout = False
+            self._reword_at = 0.0
+            self._reword_after = _REWORD_AFTER
+        elif self._is_news(now, timed_out=timed_out):
+            self._failure = failure
+            self._failure_is_timeout = timed_out
+            if now >= self._reword_at:
+                self._reword_at = now + self._reword_after
+                self._reword_after = Seconds(self._reword_after * 2)
+        self._last_check_failed = bool(failure)
+        self._last_check_timed_out = timed_out
+
+    def _is_news(self, now: float, *, timed_out: bool) -> bool:
+        """Whether a check that has just failed is to be reported."""
+        if not self._failure:
+            # One failure alone must not take a task out of the load balancers.
+            return self._last_check_failed
+        if self._failure_is_timeout and self._last_check_timed_out and not timed_out:
+            # On a busy machine, timeouts and failures take turns. Each turn would be a write to
+            # the cluster's log, and would end the protection of the task's budget for a moment.
+            return False
+        # A budget waits longer for a task whose check times out, so the cause cannot come late.
+        has_other_cause = timed_out != self._failure_is_timeout
+        return has_other_cause or now >= self._reword_at
 
     def verdict(self, now: float) -> Serving | None:
         """What to report; None while a process that has just started does not serve yet."""
         unready = self._failure
+        timed_out = self._failure_is_timeout
         if self._closed:
+            timed_out = False
             ports = ", ".join(map(str, self._closed))
             unready = f"it does not listen at port{'s' * (len(self._closed) > 1)} {ports}"
             if self._local.issuperset(self._closed):
                 unready += ", except at a loopback address; let it listen at 0.0.0.0"
         # Its ports may be unknown because it has ended at once.
         self._has_served |= not (unready or self._is_blind)
-        return Serving(self._listens, unready) if self._has_served or now >= QUIET_START else None
+        if not self._has_served and now < QUIET_START:
+            return None
+        return Serving(self._listens, unready, timed_out=timed_out)
 
     def pause(self, rule: ServingRule, now: float) -> Seconds:
         """Seconds until the ports are read again."""

@@ -10,7 +10,7 @@ from contextlib import suppress
 from ipaddress import ip_address
 from itertools import islice, takewhile
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -29,7 +29,7 @@ from swarmlet.engine.core.convert import Container, HealthCheckResult
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.listeners import OPEN_STATES, parse_sockets
 from swarmlet.model.objects import TaskState
-from swarmlet.model.serving import TIMED_OUT, ReadinessCheck, readiness_check
+from swarmlet.model.serving import ReadinessCheck, readiness_check
 from swarmlet.net.plan.constants import CHECK_PACKET
 from swarmlet.runtime.clock import SECOND, WallClock
 from swarmlet.runtime.polling import coarse_deadline
@@ -39,6 +39,13 @@ CHECK_TIMEOUT: Final = 5.0
 
 #: Bytes of an answer that are read, so that a server seldom writes to a closed connection.
 _MAX_ANSWER: Final = 64 << 10
+
+
+class _CheckResult(NamedTuple):
+    """``failure`` says why a readiness check has failed; "" if it has passed."""
+
+    failure: str = ""
+    timed_out: bool = False
 
 
 class ServingWatcher:
@@ -71,7 +78,7 @@ class ServingWatcher:
             handle.observe(serving=Serving())
         elif (container.id, container.pid) not in self._watched:
             self._watched.add((container.id, container.pid))
-            last = Serving(status.listens, status.unready) if status else Serving()
+            last = Serving.reported_in(status) if status else Serving()
             handle.observe(serving=last._replace(is_pending=True))
             nursery.start_soon(self._follow, handle, container)
 
@@ -88,9 +95,10 @@ class ServingWatcher:
             if check and judge.listens_as_required and trio.current_time() >= check_at:
                 if not (runs and port):  # a later change of a route must not fail all tasks at once
                     port = check.port or rule.http_port
-                failure = await self._check(handle, container, check._replace(port=port))
-                if failure is not None:
-                    judge.see_check(failure, trio.current_time() - began)
+                result = await self._check(handle, container, check._replace(port=port))
+                if result is not None:
+                    age = trio.current_time() - began
+                    judge.see_check(result.failure, age, timed_out=result.timed_out)
                 pause = check.interval / SECOND if runs else WAITING_PAUSE
                 check_at = trio.current_time() + pause
             verdict = judge.verdict(trio.current_time() - began)
@@ -107,29 +115,48 @@ class ServingWatcher:
 
     async def _check(
         self, handle: TaskHandle, container: Container, check: ReadinessCheck
-    ) -> str | None:
-        """Run one check. Returns why it failed, "" if it passed, None if it does not count."""
-        timeout, began = max(CHECK_TIMEOUT, check.interval / SECOND), self._clock()
+    ) -> _CheckResult | None:
+        """Run one check. Returns None if it does not count."""
+        timeout = max(CHECK_TIMEOUT, check.interval / SECOND)
+        began = self._clock()
         if check.command:
-            command, running = ("/bin/sh", "-c", check.command), self._unfinished.get(container.id)
             try:
-                code, output, self._unfinished[container.id] = await run_check(
-                    self._engine, container.id, command, timeout, running
-                )
+                result = await self._run_command(handle, container, check.command, timeout)
             except (EngineError, EngineUnavailable, NotFound):
                 return None  # it is paused, or about to end, or the engine is slow
-            output = f"{TIMED_OUT} {timeout:g}s" if output is None else output
-            result = HealthCheckResult(
-                exit_code=code, output=output, started_at=began, ended_at=self._clock()
-            )
-            failure = "" if result.passed else self._describe(handle, result, "readiness")
         else:
             main = self._handles.main_of(handle)
             address = ((main and main.observed.container) or container).address
-            problem = await http_problem(address, check.port, check.path, timeout)
-            path = check.path.partition("?")[0]
-            failure = problem and f"readiness check failed: {path} at port {check.port} {problem}"
-        return None if failure and self._was_paused(container.id, began, self._clock()) else failure
+            result = await _run_request(address, check, timeout)
+        if result.failure and self._was_paused(container.id, began, self._clock()):
+            return None  # a paused process cannot answer
+        return result
+
+    async def _run_command(
+        self, handle: TaskHandle, container: Container, command: str, seconds: float
+    ) -> _CheckResult:
+        began = self._clock()
+        running = self._unfinished.get(container.id)
+        code, output, self._unfinished[container.id] = await run_check(
+            self._engine, container.id, ("/bin/sh", "-c", command), seconds, running
+        )
+        if output is None:
+            failure = f"readiness check failed: no answer within {seconds:g}s"
+            return _CheckResult(failure, timed_out=True)
+        result = HealthCheckResult(
+            exit_code=code, output=output, started_at=began, ended_at=self._clock()
+        )
+        return _CheckResult("" if result.passed else self._describe(handle, result, "readiness"))
+
+
+async def _run_request(address: str, check: ReadinessCheck, seconds: float) -> _CheckResult:
+    path = check.path.partition("?")[0]
+    head = f"readiness check failed: {path} at port {check.port}"
+    try:
+        problem = await http_problem(address, check.port, check.path, seconds)
+    except trio.TooSlowError:
+        return _CheckResult(f"{head} gave no answer within {seconds:g}s", timed_out=True)
+    return _CheckResult(f"{head} {problem}" if problem else "")
 
 
 def _needs_watching(handle: TaskHandle, container: Container) -> bool:
@@ -183,7 +210,10 @@ async def _connect(address: str, port: int) -> trio.SocketStream:
 
 
 async def http_problem(address: str, port: int, path: str, seconds: float) -> str:
-    """Why a GET request got no status from 200 to 399 in time; "" if it got one."""
+    """Why a GET request got no status from 200 to 399; "" if it got one.
+
+    Raises trio.TooSlowError if no status came in time.
+    """
     if not address:
         return "cannot be asked: the task has no address"
     head = f"GET {path} HTTP/1.1\r\nHost: {address}:{port}\r\nUser-Agent: swarmlet\r\n"
@@ -201,4 +231,6 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
                     scope.deadline = min(scope.deadline, trio.current_time() + 0.1)
     if match := re.match(rb"HTTP/1\.[01] ([0-9]{3})", answer):
         return "" if match[1][:1] in b"23" else f"answered {match[1].decode()}"
-    return f"gave {TIMED_OUT} {seconds:g}s" if scope.cancelled_caught else "gave no HTTP answer"
+    if scope.cancelled_caught:
+        raise trio.TooSlowError
+    return "gave no HTTP answer"

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.api.backend import LocalState, ManagerHealth
 from swarmlet.control import lost_nodes
 from swarmlet.control.autoscaling import edits as scaling_edits
-from swarmlet.model import defaults
+from swarmlet.model import causes, defaults
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.routes import RouteRecord
@@ -31,6 +31,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
     TaskStatus,
+    UpdateCause,
     UpdateStatus,
 )
 from swarmlet.model.specs import (
@@ -141,6 +142,8 @@ def node_to_json(
 ) -> JsonObject:
     status = {"State": node.status.state.value}
     status |= {"Message": node.status.message} if node.status.message else {}
+    if cause := causes.of_node(node.status):
+        status["Cause"] = cause.value
     status |= {"Addr": node.status.addr} if node.status.addr else {}
     document = {
         **_head(node),
@@ -351,7 +354,17 @@ def _with_length(attachment: Attachment, view: StoreView) -> str:
 def _update_status(status: UpdateStatus) -> JsonObject:
     document = {"State": status.state.value, "StartedAt": rfc3339(status.started_at)}
     document |= {"CompletedAt": rfc3339(status.completed_at)} if status.completed_at else {}
-    return {**document, "Message": status.message}
+    document["Message"] = status.message
+    cause = causes.of_update(status)
+    document["Cause"] = cause.value
+    if cause is not UpdateCause.REQUESTED:
+        document["Reason"] = causes.update_reason(status)
+    if task_id := causes.failed_task(status):
+        document["FailedTask"] = task_id
+    if wait := causes.update_wait(status):
+        document["WaitCause"] = wait.cause.value
+        document["WaitsFor"] = wait.subject
+    return document
 
 
 # --- task ---------------------------------------------------------------------------------------
@@ -448,6 +461,8 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> JsonObjec
     document |= {"Err": status.err} if status.err else {}
     document |= {"FailedCheck": status.failed_check} if status.failed_check else {}
     document |= {"Unready": status.unready} if status.unready else {}
+    if cause := causes.of_task(status):
+        document["Cause"] = cause.value
     if status.container is not None:
         document["ContainerStatus"] = {
             "ContainerID": status.container.container_id,

@@ -15,7 +15,7 @@ from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.releases import status as release
 from swarmlet.control.slot_index import SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotStatus
-from swarmlet.model.objects import Task
+from swarmlet.model.objects import Task, WaitCause
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.task_claims import may_run
 
@@ -28,11 +28,7 @@ def check_failures(plan: BaseReconciler) -> AnyCommand | None:
     slot = next(plan.index.slots(SlotCondition.CANARY_FAILED), None)
     if slot is None:
         return None
-    task = _canary(slot)
-    reason = task.status.reason or "it ended with exit code 0"
-    if updater.missed_deadline(task, plan.now):
-        reason = updater.late_reason(task)
-    return updater.abort_release(plan.view, plan.service, f"task {task.id} failed: {reason}")
+    return updater.abort_for_canary(plan.view, plan.service, _canary(slot), plan.now)
 
 
 def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> AnyCommand | None:
@@ -55,9 +51,11 @@ def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> Any
         return None
     # Healthy canaries are better than refused connections, unless the step gives them no traffic.
     target = 100 if step.share and _old_version_fails(plan) else step.share
-    waiting = _waiting_for(plan, wanted, target)
-    share = min(state.share, target) if waiting else target
-    return release.status_command(service, replace(state, waiting=waiting, share=share))
+    cause, waiting = _waiting_for(plan, wanted, target)
+    share = min(state.share, target) if cause else target
+    return release.status_command(
+        service, replace(state, wait_cause=cause, waiting=waiting, share=share)
+    )
 
 
 def _old_version_fails(plan: BaseReconciler) -> bool:
@@ -92,17 +90,21 @@ def _make_room(plan: BaseReconciler) -> bool:
     return False
 
 
-def _waiting_for(plan: BaseReconciler, wanted: int, share: int) -> str:
+def _waiting_for(plan: BaseReconciler, wanted: int, share: int) -> tuple[WaitCause | None, str]:
+    """What the step of a release waits for, and its name for users; None if the step runs."""
     index = plan.index
+    if not wanted and plan.service.spec.is_global:
+        return WaitCause.REPLICA, "a node that fits both versions"
     if not wanted:
-        return "a node that fits both versions" if plan.service.spec.is_global else "a replica"
+        return WaitCause.REPLICA, "a replica"
     if slot := next(index.slots(SlotCondition.CANARY_PENDING), None):
-        return f"room for an extra task: {_canary(slot).status.err}"
+        return WaitCause.TASK, f"room for an extra task: {_canary(slot).status.err}"
     if index.count(SlotCondition.CANARY_SERVING) < wanted:
-        return release.STARTING
+        return WaitCause.STARTING, release.STARTING
     if share < 100 and not index.count(SlotCondition.RUNNING):
-        return "a task of the old version to run"  # until then the canaries get no connections
-    return ""
+        # Until then the canaries get no connections.
+        return WaitCause.OLD_VERSION, "a task of the old version to run"
+    return None, ""
 
 
 def _canary(slot: SlotStatus) -> Task:

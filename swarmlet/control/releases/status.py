@@ -13,7 +13,14 @@ from swarmlet.control.task_template import has_same_endpoint, is_same_version
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.https.routes import changed_ports
-from swarmlet.model.objects import Release, Service, UpdateState, UpdateStatus
+from swarmlet.model.objects import (
+    Release,
+    Service,
+    UpdateCause,
+    UpdateState,
+    UpdateStatus,
+    WaitCause,
+)
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.releases import MAX_STEPS, PROMOTE, STEPS, ReleaseStep
 from swarmlet.model.specs import ServiceSpec
@@ -27,6 +34,13 @@ from swarmlet.state.store import StoreView
 STARTING: Final = "the new tasks to start"
 #: Docker's message of an update.
 IN_PROGRESS: Final = "update in progress"
+
+
+def started_status(now: Instant) -> UpdateStatus:
+    """The status with which an update begins."""
+    return UpdateStatus(
+        state=UpdateState.UPDATING, started_at=now, cause=UpdateCause.REQUESTED, message=IN_PROGRESS
+    )
 
 
 def steps_of(spec: ServiceSpec) -> tuple[ReleaseStep, ...]:
@@ -55,15 +69,21 @@ def awaits_promotion(service: Service) -> bool:
 
 def at_step(release: Release, step: int) -> Release:
     """The canary release reset to the start of a step, with its traffic share unchanged."""
-    return replace(release, step=step, elapsed=0, waiting=STARTING, inconclusive="")
+    starting = replace(release, wait_cause=WaitCause.STARTING, waiting=STARTING)
+    return replace(starting, step=step, elapsed=0, inconclusive="")
 
 
 def status_command(service: Service, release: Release | None) -> SetUpdateStatus | None:
     """The command that stores a release's state, if changed. None starts the rolling update."""
-    if release == service.release:
+    # Older formats drop the cause of a wait: if it counted, the write would repeat for ever.
+    if _without_cause(release) == _without_cause(service.release):
         return None
     status = _status(service, release)
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
+
+
+def _without_cause(release: Release | None) -> Release | None:
+    return replace(release, wait_cause=None) if release else None
 
 
 def pass_step(service: Service, release: Release, *, is_tested: bool) -> SetUpdateStatus:
@@ -85,7 +105,7 @@ def evidence_warning(status: UpdateStatus | None) -> str:
 
 def _status(service: Service, release: Release | None) -> UpdateStatus:
     assert service.update_status is not None
-    status = replace(service.update_status, release=release)
+    status = replace(service.update_status, release=release, wait=None)
     return replace(status, message=_message(replace(service, update_status=status)))
 
 
@@ -148,13 +168,13 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
         stable = replace(old.previous_spec, mode=new.spec.mode)
         stable = keep_range(old.spec, new.spec, stable) if same else stable
         new = replace(new, previous_spec=stable, previous_registry_auth=old.previous_registry_auth)
-    started = UpdateStatus(state=UpdateState.UPDATING, started_at=now, message=IN_PROGRESS)
+    started = started_status(now)
     if old.release and same:
         new = replace(new, update_status=old.update_status)
         release = _continued(old.release, old.spec, new.spec, promotion)
     elif promotion is None and _needs_release(old, new.spec, view):
         new = replace(new, update_status=started)
-        release = Release(stable_version=old.stable.spec_version, waiting=STARTING)
+        release = at_step(Release(stable_version=old.stable.spec_version), 0)
     else:
         return replace(new, update_status=started) if old.release else new
     if release.step < len(steps_of(new.spec)):

@@ -20,7 +20,7 @@ from swarmlet.control.sidecars.status import awaits_update
 from swarmlet.control.slot_status import is_running
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.defaults import restart_policy
-from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.objects import Service, Task, TaskState, WaitCause
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, PutService, TaskChange
@@ -84,7 +84,7 @@ class _SidecarReconciler:
         self._fallback = fallback.available(view, service)
         #: The IDs of the main tasks that keep the old version until they are replaced.
         self._old_groups = set[str]()
-        self._waits_for = ""
+        self._waits_for: tuple[WaitCause, str] | None = None
         self._changes: list[TaskChange] = []
         #: By spec version.
         self._new = defaultdict[int, list[NewTask]](list)
@@ -254,7 +254,8 @@ class _SidecarReconciler:
         if main.has_open_update and (is_due or versions.is_with_main(service)):
             template = TaskTemplate(view, main)
             self._old_groups = {p.main.id for p in pairs if not template.is_up_to_date(p.main)}
-            self._waits_for = f"the {'release' if main.release else 'update'} of {main.spec.name}"
+            change = "release" if main.release else "update"
+            self._waits_for = (WaitCause.GROUP, f"the {change} of {main.spec.name}")
         elif is_due:
             self._old_groups = {pair.main.id for pair in pairs}
             return command if is_early else versions.replace_groups(view, service, main, self._now)
@@ -319,7 +320,7 @@ class _SidecarReconciler:
             self._change(change)
         else:
             self._is_due(self._now + RECHECK)
-            self._waits_for = self._gate.waits_for
+            self._waits_for = (WaitCause.BUDGET, self._gate.waits_for)
         return change is not None
 
     @staticmethod
@@ -351,10 +352,12 @@ class _SidecarReconciler:
         if status is None or not status.state.in_progress:
             return None
         step = updater.UpdateStep(service, self._now, view=self._view)
-        if reason := f"the update of {leader.spec.name}" if leader else self._waits_for:
-            return step.report_reason(reason)
+        if leader:
+            return step.report_reason(WaitCause.GROUP, f"the update of {leader.spec.name}")
+        if self._waits_for:
+            return step.report_reason(*self._waits_for)
         if not pairs and self._main and may_sleep(self._main.spec):  # the new version must run once
-            return step.report_reason(f"{self._main.spec.name} to wake")
+            return step.report_reason(WaitCause.GROUP, f"{self._main.spec.name} to wake")
         if any(
             pair.decided_at is None
             and (pair.starting or not pair.running or self._is_outdated(pair))

@@ -22,6 +22,7 @@ from swarmlet.display.table import (
 )
 from swarmlet.model.dashboard import ResourceUsage, TaskRow, image_version, task_label
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.naming import without_task_prefix
 from swarmlet.model.problems import ClusterProblem, Severity
 
 #: States on the way to running.
@@ -86,7 +87,7 @@ def task_error(cluster: ClusterModel, task: TaskRow) -> str:
     message = first_error(
         t for t in service_tasks if _slot_key(t) == _slot_key(task) and t.created < task.created
     )
-    return f"previous task: {message.removeprefix('task: ')}" if message else ""
+    return f"previous task: {without_task_prefix(message)}" if message else ""
 
 
 def _slot_key(task: TaskRow) -> tuple[int, str]:

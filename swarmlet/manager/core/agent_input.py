@@ -151,6 +151,7 @@ def _truncate_status(status: TaskStatus) -> TaskStatus:
         failed_check=_truncate(status.failed_check),
         unready=_truncate(status.unready),
         listens=status.listens and status.listens[:MAX_PORTS],
+        spared_service="",  # only the scheduler names one
     )
 
 

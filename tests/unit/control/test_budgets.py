@@ -10,7 +10,6 @@ from swarmlet.control.budgets import budget_of
 from swarmlet.model.budgets import GROUP, MIN_AVAILABLE, NAME, Minimum
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
-from swarmlet.model.serving import TIMED_OUT
 from swarmlet.model.specs import Placement, PortConfig, UpdateConfig
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state.commands import ChangeTasks, TaskAnnotation
@@ -275,7 +274,7 @@ def test_a_budget_does_not_block_an_update_that_replaces_unready_members(broken)
 def test_a_drain_waits_minutes_before_it_stops_a_member_whose_check_times_out():
     world = with_one_member_down()
     slow = next(task for task in world.wanted() if task.node_id == "n0")
-    world.set_unready(slow, f"readiness check failed: {TIMED_OUT} 5s")
+    world.set_unready(slow, "readiness check failed: no answer within 5s")
     world.drain("n0")
     world.go_on(seconds=240)
     assert world.task(slow.id).is_active

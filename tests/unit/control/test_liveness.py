@@ -10,12 +10,11 @@ from swarmlet.control.liveness import (
     RESTART_GRACE,
     STALL_THRESHOLD,
     TICK,
-    UNHEARD,
     FailureDetector,
     LivenessTimeouts,
     has_newer_certificate,
 )
-from swarmlet.model.objects import NodeState, NodeStatus
+from swarmlet.model.objects import NodeCause, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import Instant
 
@@ -367,7 +366,8 @@ def test_the_down_timeout_exceeds_the_longest_uncompensated_stall():
     [
         (DOWN, 50, "heartbeat failure", True, False),  # off since before the certificate ended
         (DOWN, 150, "heartbeat failure", True, True),
-        (DOWN, 150, UNHEARD, False, False),  # all were off: nobody knows since when
+        # All were off: nobody knows since when.
+        (DOWN, 150, "not heard since this manager began to lead", False, False),
         (READY, 50, "", False, False),  # the same, a moment after the managers' start
         (READY, 50, "", True, True),
         (READY, 150, "", False, True),
@@ -382,12 +382,12 @@ def test_a_certificate_counts_as_replaced_if_its_node_was_connected_after_its_ex
     assert has_newer_certificate(status, Instant(100), responsive=heard, now=Instant(200)) is newer
 
 
-def test_a_node_that_never_contacted_the_new_leader_gets_a_distinct_status_message():
+def test_a_node_that_never_contacted_the_new_leader_gets_a_cause_of_its_own():
     detector, known = FailureDetector(SETTINGS, 0.0), {"heard": READY, "silent": READY}
     detector.on_heartbeat("heard", 0.0)
     results = [detector.tick(tick * TICK, known) for tick in range(20)]
-    is_unheard = {change.node_id: change.message == UNHEARD for change in results[-1].transitions}
-    assert is_unheard == {"heard": False, "silent": True}
+    found = {change.node_id: change.cause for change in results[-1].transitions}
+    assert found == {"heard": NodeCause.SILENT, "silent": NodeCause.UNHEARD}
 
 
 def test_nodes_queued_to_connect_to_a_new_leader_do_not_become_suspect():

@@ -14,7 +14,7 @@ from swarmlet.agent.tasks import serving
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
-from swarmlet.model.objects import TaskState
+from swarmlet.model.objects import TaskCause, TaskState
 from swarmlet.model.serving import COMMAND, HTTP, ServingRule
 
 from tests.rig import task
@@ -109,7 +109,7 @@ async def test_a_command_that_hangs_is_not_started_again(nursery, autojump_clock
     handle = TaskHandle(assignment, ObservedTask(container=OWN))
     watcher(engine).watch(handle, nursery)
     await trio.sleep(100)
-    assert (engine.started, handle.observed.serving.unready) == (1, "no answer within 5s")
+    assert (engine.started, handle.observed.serving.cause) == (1, TaskCause.CHECK_TIMED_OUT)
     engine.code = 0
     await trio.sleep(10)
     assert not handle.observed.serving.unready
