@@ -7,9 +7,10 @@ from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control import connectivity, health
 from swarmlet.control.health import SlotProblem, unmet_requirements
-from swarmlet.control.releases.status import STARTING, awaits_promotion, evidence_warning
+from swarmlet.control.releases.status import awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
 from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.model import causes
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
@@ -60,9 +61,8 @@ def health_to_json(
         fields["FailingChecks"] = json_array(_reason(c, view) for c in status.failing_checks)
     owner = release_owner(view, service)
     if release := owner.release:
-        is_blocked = release.waiting not in {"", STARTING} or bool(release.inconclusive)
         fields["Release"] = ReleaseReport(
-            release.step + 1, release.share, is_blocked, awaits_promotion(owner)
+            release.step + 1, release.share, causes.is_blocked(release), awaits_promotion(owner)
         )
     if detailed and (notes := service_notes(view, service) + live_notes):
         topics = [topic for topic, _ in notes]
@@ -102,7 +102,15 @@ def _reason(reason: SlotProblem, view: StoreView, lacking: tuple[str, ...] = ())
     name = f"{task.service_name}.{task.number if task.slot else task.node_id}"
     state, host = task.status.state.api_name, _host(task, view)
     return SlotReport(
-        reason.cause, name, task.id, state, host, reason.message, reason.times, lacking
+        reason.cause,
+        name,
+        task.id,
+        state,
+        host,
+        reason.message,
+        reason.times,
+        lacking,
+        causes.lacks_room(task.status),
     )
 
 

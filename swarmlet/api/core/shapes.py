@@ -142,8 +142,8 @@ def node_to_json(
 ) -> JsonObject:
     status = {"State": node.status.state.value}
     status |= {"Message": node.status.message} if node.status.message else {}
-    if cause := causes.of_node(node.status):
-        status["Cause"] = cause.value
+    if node.status.cause:
+        status["Cause"] = node.status.cause.value
     status |= {"Addr": node.status.addr} if node.status.addr else {}
     document = {
         **_head(node),
@@ -355,15 +355,16 @@ def _update_status(status: UpdateStatus) -> JsonObject:
     document = {"State": status.state.value, "StartedAt": rfc3339(status.started_at)}
     document |= {"CompletedAt": rfc3339(status.completed_at)} if status.completed_at else {}
     document["Message"] = status.message
-    cause = causes.of_update(status)
-    document["Cause"] = cause.value
-    if cause is not UpdateCause.REQUESTED:
+    if status.cause is None:  # an older release has stored only the message
+        return document
+    document["Cause"] = status.cause.value
+    if status.cause is not UpdateCause.REQUESTED:
         document["Reason"] = causes.update_reason(status)
-    if task_id := causes.failed_task(status):
-        document["FailedTask"] = task_id
-    if wait := causes.update_wait(status):
-        document["WaitCause"] = wait.cause.value
-        document["WaitsFor"] = wait.subject
+    if status.failed_task:
+        document["FailedTask"] = status.failed_task
+    if status.wait:
+        document["WaitCause"] = status.wait.cause.value
+        document["WaitsFor"] = status.wait.subject
     return document
 
 
@@ -461,8 +462,8 @@ def _task_status(status: TaskStatus, ports: tuple[PortConfig, ...]) -> JsonObjec
     document |= {"Err": status.err} if status.err else {}
     document |= {"FailedCheck": status.failed_check} if status.failed_check else {}
     document |= {"Unready": status.unready} if status.unready else {}
-    if cause := causes.of_task(status):
-        document["Cause"] = cause.value
+    if status.cause:
+        document["Cause"] = status.cause.value
     if status.container is not None:
         document["ContainerStatus"] = {
             "ContainerID": status.container.container_id,
