@@ -423,27 +423,46 @@ class SlotEvaluator:
     def _filled_slot_conditions(
         self, slot: SlotStatus, task: Task, attempts: list[Task], *, feasible: bool
     ) -> Iterator[SlotCondition]:
+        """How a slot with an active task counts in an update. ``attempts``: the update's tasks."""
+        # A paused node gets no new task, so an update that covered its task would never end.
         updatable = self._is_updatable(task)
         outdated = updatable and self._is_outdated(task)
         down = updatable and not is_running(task)
-        lossless = down and was_already_unschedulable(self._view, task)
-        skipped = feasible if lossless is None else lossless
+
+        # A replica that had no place before the update is skipped: the update would wait for it
+        # for ever. One that lost its place through the update is not skipped, or a version that
+        # fits nowhere would stop one replica after the other.
+        had_no_place = down and was_already_unschedulable(self._view, task)
+        is_cause_unknown = had_no_place is None
+        skipped = feasible if is_cause_unknown else bool(had_no_place)
         if skipped:
             yield SlotCondition.SKIPPED
-        elif lossless is None:
+        elif is_cause_unknown:
             yield SlotCondition.SKIPPED_IF_FEASIBLE
+
+        # An outdated task that does not run is about to be replaced, so nothing waits for it.
         starting = task if down and not outdated else slot.beside
         if starting is not None and self._may_keep_waiting(slot, starting):
-            if (is_unschedulable(starting) and not skipped) or starting.status.unready:
+            waits_for_room = is_unschedulable(starting) and not skipped
+            if waits_for_room or starting.status.unready:
                 yield SlotCondition.WAITING
-            if self._updating and self._fallback and not (skipped or self._is_fallback(starting)):
+            # Until a task of the new version runs, other slots are filled with the old version.
+            # Otherwise a crash elsewhere would spread a version that may never work.
+            can_fall_back = self._updating and self._fallback is not None
+            if can_fall_back and not skipped and not self._is_fallback(starting):
                 yield SlotCondition.TRYING
+            # A task that an earlier update left starting stands for this update too. Otherwise
+            # this one would complete without knowing whether the task comes up.
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
+
         if down and self._is_premature(task):
             yield SlotCondition.PREMATURE
-        if not outdated and not down:
+
+        needs_no_attempt = not outdated and not down
+        if needs_no_attempt:
             # An attempt that was stopped before it ran proves nothing, and no other will follow.
+            # If it counted, the slot would stay unfinished for ever.
             attempts = [t for t in attempts if t.is_active or updater.decided_at(t, self._now)]
         yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
         if outdated:
