@@ -530,31 +530,47 @@ class SlotEvaluator:
     ) -> Iterator[SlotCondition]:
         """Classify a slot's progress in a rolling update: in scope, unfinished, failed or busy.
 
-        A failed slot does not count as busy, or it would hold up the others for ever.
+        ``required``: the update must give the slot a task. ``down``: the slot's task does not run.
+        ``skipped``: that task has no place, and the update does not wait for one.
         """
-        attempt = slot.attempt = updater.deciding_attempt(attempts, self._now)
+        attempt = updater.deciding_attempt(attempts, self._now)
+        slot.attempt = attempt
         slot.decided_at = updater.decided_at(attempt, self._now) if attempt else None
+
         delay = self._update_policy.delay
         longest = max(delay, self._update_policy.monitor)
         if slot.decided_at and is_far_ahead(slot.decided_at + longest, longest, self._now):
-            slot.decided_at = Instant(0)  # neither the delay nor the monitor waits for it
+            # The clock was set back. The delay and the monitor would wait until it has caught up.
+            slot.decided_at = Instant(0)
+
         if attempt or required:
             yield SlotCondition.IN_SCOPE
-            if slot.decided_at is None and not (attempt and skipped):
+            # A skipped slot is done once it has the new version, since its task may never run.
+            is_done_unplaced = attempt is not None and skipped
+            if slot.decided_at is None and not is_done_unplaced:
                 yield SlotCondition.UNFINISHED
-        failed = (
-            self._updating and attempt and updater.has_failed(self._service, attempt, self._now)
-        )
-        if failed:
-            yield SlotCondition.FAILED
-        elif self._updating and attempt and attempt is slot.task and _has_lapsed(attempt):
-            self._watch_progress(slot, self._service, attempt)
-            yield from (SlotCondition.UNFINISHED, SlotCondition.BUSY, SlotCondition.WAITING)
-        rests = slot.decided_at is not None and not self._is_over(
-            slot, slot.decided_at + delay, delay
-        )
-        is_interrupted = slot.task and slot.task.group and awaits_update(self._view, slot.task)
-        if rests or slot.beside or is_interrupted or (down and not failed and not skipped):
+
+        failed = False
+        if self._updating and attempt:
+            failed = updater.has_failed(self._service, attempt, self._now)
+            if failed:
+                yield SlotCondition.FAILED
+            elif attempt is slot.task and _has_lapsed(attempt):
+                # It came up, and then stopped serving. If that counted as a success, the update
+                # would go on to replace the tasks that still serve.
+                self._watch_progress(slot, self._service, attempt)
+                yield from (SlotCondition.UNFINISHED, SlotCondition.BUSY, SlotCondition.WAITING)
+
+        # Busy slots use up the parallelism, which bounds the missing and the extra tasks.
+        waits_out_delay = False
+        if slot.decided_at is not None:
+            waits_out_delay = not self._is_over(slot, slot.decided_at + delay, delay)
+        has_two_tasks = slot.beside is not None
+        # Its task runs, but gets no connections: for the clients, the slot is down.
+        awaits_sidecar = slot.task and slot.task.group and awaits_update(self._view, slot.task)
+        # A failed or skipped slot may stay down, and would hold up the others for ever.
+        is_coming_up = down and not failed and not skipped
+        if waits_out_delay or has_two_tasks or awaits_sidecar or is_coming_up:
             yield SlotCondition.BUSY
 
     def _update_conditions(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
