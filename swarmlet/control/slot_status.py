@@ -322,34 +322,53 @@ class SlotEvaluator:
     def _choose(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
         """Keep the best task, and its replacement while that starts; stop the others.
 
-        A slot has more tasks when a lost node returns after its tasks were replaced, or after two
-        leaders overlapped.
+        A slot has several tasks in a start-first update or a move, when a lost node returns after
+        its tasks were replaced, or after two leaders overlapped.
         """
-        slot.task = next(iter(wanted_tasks), None)
-        if len(wanted_tasks) > 1:
-            groups: tuple[list[Task], list[Task]] = ([], [])
-            successors = {t.eviction.successor for t in wanted_tasks if t.eviction and t.is_leaving}
-            for task in wanted_tasks:
-                is_next = self._template.is_up_to_date(task) or (
-                    self._is_fallback(task) and task.id in successors
-                )
-                groups[is_next and not task.is_leaving].append(task)
-            old, new = (max(group, key=lost_nodes.survivor_rank, default=None) for group in groups)
-            slot.task = new or old
-            if (
-                old
-                and new
-                and not is_running(new)
-                and (is_running(old) or self._stands_in(old, new))
-            ):
-                slot.task = old  # its turn in the update comes
-                slot.beside = new if old.is_leaving or self._starts_beside(old) else None
+        has_several = len(wanted_tasks) > 1
+        if has_several:
+            self._choose_among_several(slot, wanted_tasks)
+        elif wanted_tasks:
+            slot.task = wanted_tasks[0]
+
+        # The slot of a global service is its node, and ends when that node no longer suits it.
         if self._global and slot.task is not None and not self._is_node_eligible(slot.task.node_id):
-            slot.task = slot.beside = None
-        if len(wanted_tasks) > 1 or slot.task is None:
-            slot.stops = tuple(
-                shut_down(t.id) for t in wanted_tasks if t not in (slot.task, slot.beside)
-            )
+            slot.task = None
+            slot.beside = None
+
+        if has_several or slot.task is None:
+            kept = (slot.task, slot.beside)
+            slot.stops = tuple(shut_down(task.id) for task in wanted_tasks if task not in kept)
+
+    def _choose_among_several(self, slot: SlotStatus, tasks: list[Task]) -> None:
+        """Set the task that fills a slot, and the one that may start beside it."""
+        successors = {t.eviction.successor for t in tasks if t.eviction and t.is_leaving}
+        incoming: list[Task] = []
+        outgoing: list[Task] = []
+        for task in tasks:
+            # While an update is paused or untried, a move's successor gets the old version. If it
+            # counted as outgoing, it would be stopped as a duplicate of the task that it replaces.
+            is_old_successor = task.id in successors and self._is_fallback(task)
+            is_next = self._template.is_up_to_date(task) or is_old_successor
+            # A task that moves away is up to date too. As the older one, it would keep the slot.
+            if is_next and not task.is_leaving:
+                incoming.append(task)
+            else:
+                outgoing.append(task)
+        old = max(outgoing, key=lost_nodes.survivor_rank, default=None)
+        new = max(incoming, key=lost_nodes.survivor_rank, default=None)
+
+        if old is None or new is None or is_running(new):
+            slot.task = new or old
+        elif is_running(old) or self._stands_in(old, new):
+            # The new task may never come up. Stopping the old one now would leave the slot down.
+            slot.task = old
+            # In a stop-first update the two must not run together, for they may share data. So the
+            # new task is stopped, and the slot waits for its turn in the update.
+            if old.is_leaving or self._starts_beside(old):
+                slot.beside = new
+        else:
+            slot.task = new
 
     def _starts_beside(self, old: Task) -> bool:
         """Whether the update may start a task's replacement while the task still runs."""
