@@ -280,28 +280,41 @@ class SlotEvaluator:
     def _service_conditions(
         self, slot: SlotStatus, tasks: list[Task], *, feasible: bool
     ) -> Iterator[SlotCondition]:
+        """Classify the slot of a service that is no job, and decide which of its tasks stay."""
         wanted_tasks: list[Task] = []
         lost: list[Task] = []
         for task in tasks:
             if task.late_at:
+                # Called for the expiry that it sets. No write marks the moment at which the task
+                # becomes late, so nothing else would evaluate the slot again.
                 self._is_late(slot, task)
-            if task.is_active:
-                (lost if self._is_lost(slot, task) else wanted_tasks).append(task)
-        if len(wanted_tasks) > 1:  # the enforcer stops those whose node will not come back
-            wanted_tasks = [t for t in wanted_tasks if t.node_id not in self._down] or wanted_tasks
+            if not task.is_active:
+                continue
+            if self._is_lost(slot, task):
+                lost.append(task)
+            else:
+                wanted_tasks.append(task)
+
+        if len(wanted_tasks) > 1:
+            # A task whose down node was drained or removed still looks as if it ran. As the older
+            # one, it would drive out its healthy successor. The enforcer stops it.
+            on_live_nodes = [task for task in wanted_tasks if task.node_id not in self._down]
+            wanted_tasks = on_live_nodes or wanted_tasks
         self._choose(slot, wanted_tasks)
+
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
         if slot.task is None:
             yield from self._empty_slot_conditions(slot, restart.newest_attempt(tasks), attempts)
             if lost:
                 yield SlotCondition.LOST
-        else:
-            slot.runs_on = slot.task.node_id if is_running(slot.task) else ""
-            yield SlotCondition.RUNNING if slot.runs_on else SlotCondition.STARTING
-            if slot.runs_on and not slot.task.serves:
-                yield SlotCondition.UNREADY
-            yield from self._filled_slot_conditions(slot, slot.task, attempts, feasible=feasible)
-            slot.followups = tuple(self._followups(slot, slot.task, lost))
+            return
+
+        slot.runs_on = slot.task.node_id if is_running(slot.task) else ""
+        yield SlotCondition.RUNNING if slot.runs_on else SlotCondition.STARTING
+        if slot.runs_on and not slot.task.serves:
+            yield SlotCondition.UNREADY
+        yield from self._filled_slot_conditions(slot, slot.task, attempts, feasible=feasible)
+        slot.followups = tuple(self._followups(slot, slot.task, lost))
 
     def _is_lost(self, slot: SlotStatus, task: Task) -> bool:
         """Whether an active task gets a successor, because its node is down or shuts down."""
