@@ -401,21 +401,25 @@ class SlotEvaluator:
         self, slot: SlotStatus, task: Task, lost: Iterable[Task]
     ) -> Iterator[TaskChange]:
         """Start tasks that are held at READY, and stop lost ones whose successor has settled."""
-        # A move follows the update settings, also after a rollback.
-        policy = (
-            update_policy(self._service.spec.update_config)
-            if task.is_leaving
-            else self._update_policy
-        )
-        for candidate in filter(None, (task, slot.beside if policy.start_first else None)):
-            if (
-                candidate.desired is TaskState.READY
-                and self._is_over(
-                    slot, candidate.not_before, max(self._restart_policy.delay, GUARD_PERIOD)
-                )
-                and not self.is_occupied(slot.key, task, slot.beside)
-            ):
+        policy = self._update_policy
+        if task.is_leaving:
+            # A move follows the update settings, also after a rollback.
+            policy = update_policy(self._service.spec.update_config)
+        candidates = [task]
+        if slot.beside and policy.start_first:
+            candidates.append(slot.beside)
+
+        for candidate in candidates:
+            if candidate.desired is not TaskState.READY:
+                continue
+            longest_delay = max(self._restart_policy.delay, GUARD_PERIOD)
+            if not self._is_over(slot, candidate.not_before, longest_delay):
+                continue
+            # A predecessor that is still stopping may hold the slot's ports and write its data.
+            if not self.is_occupied(slot.key, task, slot.beside):
                 yield TaskChange(id=candidate.id, desired=TaskState.RUNNING)
+
+        # A lost task stays wanted for a while, so that it keeps its slot if its node returns soon.
         for predecessor in lost:
             final_at = lost_nodes.replacement_final_at(
                 predecessor, task, self._now, self._steady_since
