@@ -1,6 +1,6 @@
 """Finds pairs of nodes that cannot reach each other, from their probes and NAT status."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -30,28 +30,53 @@ def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
     With ``encrypted``, also pairs that fail only in encrypted networks.
     """
     encryption = forwarding.cluster_encryption(view)
+    # A node that is down answers no probe. It has a problem of its own, and is no gap.
     ready = [node for node in view.nodes() if node.status.state is NodeState.READY]
-    reports = {n.id: n.description.unreached for n in ready if n.description}
-    tunnels = [
-        (node.id, other)
-        for node in ready
-        if encrypted and node.description
-        for other in node.description.unreached_tunnels
-    ]
-    if not (encryption or tunnels or any(reports.values()) or any(n.behind_nat for n in ready)):
+    silent_paths: list[tuple[str, str]] = []
+    silent_tunnels: list[tuple[str, str]] = []
+    for node in ready:
+        if node.description is None:
+            continue
+        for other in node.description.unreached:
+            silent_paths.append((node.id, other))
+        if encrypted:
+            for other in node.description.unreached_tunnels:
+                silent_tunnels.append((node.id, other))
+
+    # Each list of problems asks, so the usual cluster must not pay for a record of every node.
+    may_need_tunnels = encryption or any(node.behind_nat for node in ready)
+    if not (silent_paths or silent_tunnels or may_need_tunnels):
         return {}
-    peers = {n.id: peer for n in ready if (peer := forwarding.peer_record(n, encryption))}
-    pairs = [(peers[n], peers[o]) for n in peers for o in reports.get(n, ()) if o in peers]
+
+    peers: dict[str, PeerRecord] = {}
+    for node in ready:
+        if peer := forwarding.peer_record(node, encryption):
+            peers[node.id] = peer
     port = view.cluster.data_port if view.cluster else DEFAULT_DATA_PORT
     gaps: Gaps = {}
-    for node_id, other in tunnels:
-        if node_id in peers and other in peers:
-            reason = f"in encrypted networks, {_unanswered(lane_ports(port))}"
-            gaps.setdefault(node_id, {})[other] = gaps.setdefault(other, {})[node_id] = reason
-    for first, second in (*pairs, *_without_path(list(peers.values()), encryption)):
-        reason = paths.obstacle(first, second) or _silence(first, second, port)
-        gaps.setdefault(first.id, {})[second.id] = gaps.setdefault(second.id, {})[first.id] = reason
+
+    def add(first: PeerRecord, second: PeerRecord, reason: str) -> None:
+        # A probe needs both directions, so one node's report is a gap for both.
+        gaps.setdefault(first.id, {})[second.id] = reason
+        gaps.setdefault(second.id, {})[first.id] = reason
+
+    # These come first, so that the reason of a pair that fails in all networks replaces theirs.
+    for first, second in _among(peers, silent_tunnels):
+        add(first, second, f"in encrypted networks, {_unanswered(lane_ports(port))}")
+    without_path = _without_path(list(peers.values()), encryption)
+    for first, second in (*_among(peers, silent_paths), *without_path):
+        # A known obstacle explains the silence. Naming ports would send the user to a firewall.
+        add(first, second, paths.obstacle(first, second) or _silence(first, second, port))
     return gaps
+
+
+def _among(
+    peers: Mapping[str, PeerRecord], pairs: Iterable[tuple[str, str]]
+) -> Iterator[tuple[PeerRecord, PeerRecord]]:
+    """The records of these pairs of node IDs. A report may name a node that has gone since."""
+    for first, second in pairs:
+        if first in peers and second in peers:
+            yield peers[first], peers[second]
 
 
 def isolated_nodes(view: StoreView) -> set[str]:
