@@ -354,36 +354,45 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
 
 def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
     """The reason why a slot's task, or its replacement, does not run."""
+    is_job = service.spec.is_job
     starting = _starting_task(tasks)
-    if starting is None and any(task.serves for task in tasks) and not service.spec.is_job:
+    # The failures of a slot that serves again are history. A job is different: its task serves
+    # during each attempt, so its failures would show only between two attempts.
+    if starting is None and any(task.serves for task in tasks) and not is_job:
         return
-    last = restart.newest_attempt(tasks)
-    # During a release or a paused update, a slot may keep an earlier version.
-    version = (
-        starting.spec_version if starting and not service.spec.is_job else service.spec_version
-    )
-    attempts = [task for task in tasks if task.spec_version in {version, service.spec_version}]
+
+    # What holds up the present attempt says more than how the earlier ones ended.
+    if starting is not None and starting.status.err:
+        if is_unschedulable(starting):
+            yield SlotProblem(SlotProblemCause.NO_PLACE, starting)
+        else:
+            yield SlotProblem(SlotProblemCause.STARTING, starting)
+        return
+
+    # Failures of other versions do not count, or a correction would be blamed for them. But during
+    # a release or a paused update, a slot may keep an earlier version, and fail with that.
+    versions = {service.spec_version}
+    if starting is not None and not is_job:
+        versions.add(starting.spec_version)
+    attempts = [task for task in tasks if task.spec_version in versions]
     failures = [task for task in attempts if _is_failure(task)]
     exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
-    if starting is not None and starting.status.err:
-        placeless = is_unschedulable(starting)
-        yield SlotProblem(
-            SlotProblemCause.NO_PLACE if placeless else SlotProblemCause.STARTING, starting
-        )
-    elif starting is None and last is not None and _is_finished(service, tasks):
-        failed = last.status.state is not TaskState.COMPLETE
-        yield SlotProblem(
-            SlotProblemCause.FAILED if failed else SlotProblemCause.ENDED,
-            last,
-            max(1, len(failures)),
-        )
-    elif last := restart.newest_attempt(failures + exits):
-        cause, similar = (
-            (SlotProblemCause.FAILING, failures)
-            if _is_failure(last)
-            else (SlotProblemCause.RESTARTING, exits)
-        )
-        yield SlotProblem(cause, last, len(similar))
+
+    last = restart.newest_attempt(tasks)
+    if starting is None and last is not None and _is_finished(service, tasks):
+        # No attempt will follow, so whoever waits for the service must learn that this is final.
+        has_succeeded = last.status.state is TaskState.COMPLETE
+        cause = SlotProblemCause.ENDED if has_succeeded else SlotProblemCause.FAILED
+        yield SlotProblem(cause, last, max(1, len(failures)))
+        return
+
+    last_ended = restart.newest_attempt(failures + exits)
+    if last_ended is None:
+        return
+    if _is_failure(last_ended):
+        yield SlotProblem(SlotProblemCause.FAILING, last_ended, len(failures))
+    else:
+        yield SlotProblem(SlotProblemCause.RESTARTING, last_ended, len(exits))
 
 
 def _is_failure(task: Task) -> bool:
