@@ -503,25 +503,35 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
         return ()  # the task's own message says it, and no other node would help
     if not any(node.schedulable for node in view.nodes()):
         return ("no node takes new tasks: see swarmlet node ls",)
-    nodes = [node for node in view.nodes() if task.node_id in {"", node.id}]
-    loads = [NodeInfo(node) for node in nodes if node.schedulable]
-    suited = [node for node in nodes if node_matches(needs.constraints, node)]
-    fit, rules = [NodeInfo(n) for n in suited if n.schedulable], " and ".join(needs.constraints)
-    if not fit:
-        names = name_some(sorted(node.display_name for node in suited)) if rules else ""
-        absent = f"each node that meets {rules} is down, drained or paused: {names}"
-        return (absent,) if names else tuple(_unmet(needs.constraints, loads))
-    limited = (
-        (f"only {len(fit)} of {len(loads)} nodes meet {rules}",) if len(fit) < len(loads) else ()
-    )
+
+    # The task of a global service has its node already, so room elsewhere is of no use to it.
+    candidates = [node for node in view.nodes() if task.node_id in {"", node.id}]
+    available = [NodeInfo(node) for node in candidates if node.schedulable]
+    matching = [node for node in candidates if node_matches(needs.constraints, node)]
+    usable = [node for node in matching if node.schedulable]
+    rules = " and ".join(needs.constraints)
+
+    if not usable:
+        # "No node meets" would make the user change a constraint that is right.
+        if rules and matching:
+            names = name_some(sorted(node.display_name for node in matching))
+            return (f"each node that meets {rules} is down, drained or paused: {names}",)
+        return tuple(_unmet(needs.constraints, available))
+
+    lines: list[str] = []
+    if len(usable) < len(available):
+        lines.append(f"only {len(usable)} of {len(available)} nodes meet {rules}")
     if needs.reservations == Resources():
-        return limited
-    for index, load in enumerate(fit):
-        fit[index] = load_of(view, load.node)
+        return tuple(lines)
+
+    loads: list[NodeInfo] = []
+    for node in usable:
+        loads.append(load_of(view, node))
         yield None
-    if all(needs.failed_filter(load) is FilterReason.RESOURCES for load in fit):
-        return (*limited, *_missing_resources(needs.reservations, fit))
-    return limited
+    # If a node has room and refuses the task for another reason, resources are not what it lacks.
+    if all(needs.failed_filter(load) is FilterReason.RESOURCES for load in loads):
+        lines += _missing_resources(needs.reservations, loads)
+    return tuple(lines)
 
 
 def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:
