@@ -144,33 +144,45 @@ def _main_tasks(view: StoreView, sidecar: Service) -> dict[SlotKey, Task]:
 
 
 def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
+    """The verdict on a service: its state, its counts, and why tasks are missing."""
     if is_scheduled_job(view, service):
         return _schedule_health(view, service)
     if service.job_status is not None:
         return (yield from _job_health(view, service))
+
     steady, slots = yield from _slots(view, service)
     counts = yield from _count(view, service, len(steady), slots)
     slots = yield from _counted_slots(view, service, slots, counts.wanted - len(steady))
     others, reasons = yield from _explain(service, slots)
     del others["running"]
+
     if is_sidecar(service.spec):
+        # A sidecar gets a task only beside a placed main task, so no task of its own says why.
         unplaced = filter(is_unschedulable, _main_tasks(view, service).values())
         reasons += (SlotProblem(SlotProblemCause.NO_PLACE, task) for task in unplaced)
-    if not service.spec.is_global and counts.wanted > len(steady) + len(slots):
-        others["waiting"] += counts.wanted - len(steady) - len(slots)
+    without_slot = counts.wanted - len(steady) - len(slots)
+    if not service.spec.is_global and without_slot > 0:
+        others["waiting"] += without_slot
+
+    # After a failed update all slots may serve, and nothing would say what went wrong.
     automatic = updater.is_automatic_rollback(service)
     if automatic and not reasons:
         reasons = list(_last_failure(view.tasks_of_service(service.id)))
     elif service.is_paused and not reasons:  # the old task has kept the slot
         tasks = view.tasks_of_service(service.id)
         reasons = list(_last_failure(t for t in tasks if t.spec_version == service.spec_version))
+
     updated, since, warnings = yield from _survey(TaskTemplate(view, service), steady, slots)
+    unreachable = yield from _unreachable_tasks(view, service)
+    failing_checks = yield from _failing_checks([*task_batches(steady), *slots])
     completed = others["complete"]
     state = _state(service, counts, completed, [reason.cause for reason in reasons])
     has_all_tasks = state in {ServiceState.RUNNING, ServiceState.ENDED}
+    # Without this, a command that scales down would return before any task has gone.
+    has_surplus = counts.running > counts.wanted
     return ServiceHealth(
         state=state,
-        converged=has_all_tasks and counts.running <= counts.wanted,
+        converged=has_all_tasks and not has_surplus,
         counts=counts,
         updated=updated,
         ended=completed,
@@ -179,8 +191,8 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         automatic=automatic,
         since=since,
         remarks=warnings,
-        unreachable=(yield from _unreachable_tasks(view, service)),
-        failing_checks=(yield from _failing_checks([*task_batches(steady), *slots])),
+        unreachable=unreachable,
+        failing_checks=failing_checks,
     )
 
 
