@@ -119,12 +119,16 @@ def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
 
 
 def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Steps[TaskCounts]:
-    running, is_global = steady, service.spec.is_global and not is_sidecar(service.spec)
+    is_global = service.spec.is_global and not is_sidecar(service.spec)
+    running = steady
     desired = steady if is_global else _replicas(view, service)
-    switched = service.release is None or service.release.share == 100
+    # A canary is an extra task. It stands for its slot only when canaries get all connections.
+    counts_canaries = service.release is None or service.release.share == 100
     for tasks in slots:
-        running += any(t.serves and (switched or not service.is_canary(t)) for t in tasks)
-        desired += is_global and _should_have_task(view, service, tasks)
+        if any(t.serves and (counts_canaries or not service.is_canary(t)) for t in tasks):
+            running += 1
+        if is_global and _should_have_task(view, service, tasks):
+            desired += 1
         yield None
     return TaskCounts(running, desired)
 
