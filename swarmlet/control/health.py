@@ -313,10 +313,17 @@ def _counted_slots(
     vacancies = replicas - sum(live)
     counted_slots: _Slots = []
     for tasks, is_live in zip(slots, live, strict=True):
+        last = None if is_live else restart.newest_attempt(tasks)
         if is_live:
             counted_slots.append(tasks)
-        elif (last := restart.newest_attempt(tasks)) and restart.ended_by_itself(last):
-            if _may_return(view, service, tasks) if service.spec.is_global else vacancies > 0:
+        elif last and restart.ended_by_itself(last):
+            # The history keeps slots that are no longer wanted. If they counted, an old exit would
+            # keep the service failed after a scale-down or a drain.
+            if service.spec.is_global:
+                is_wanted = _may_return(view, service, tasks)
+            else:
+                is_wanted = vacancies > 0
+            if is_wanted:
                 counted_slots.append(tasks)
             vacancies -= 1
         yield None
