@@ -86,22 +86,37 @@ def failed_service(deployment: Deployment) -> str:
 
 
 def _judge_service(view: StoreView, service: Service, change: ServiceChange | None) -> Verdict:
+    """The verdict on one service. ``change``: what the deployment wrote to it, if anything."""
+    # A service that has rolled itself back is healthy, and would pass for a success.
     written = decode_spec(change.after) if change else None
     if written is not None and not is_same_version(written, service.spec):
         revisions = view.history(service.id)
         reason = revisions[-1].reason if revisions else ""
         return Verdict(Readiness.FAILED, reason or "it was changed")
+
     health = _complete(evaluate_health(view, service))
     status = service.update_status
-    if status is not None and service.is_paused:
-        return Verdict(Readiness.FAILED, status.message)
-    release = release_owner(view, service).release
-    if status is not None and release and not release.waiting:
-        return Verdict(Readiness.IN_RELEASE, status.message)
-    has_only_old_tasks = health.counts.running and not health.updated
-    if status and not service.spec.is_job and health.converged and has_only_old_tasks:
-        return Verdict(Readiness.FAILED, NOT_UPDATED)
-    if health.converged or health.state is ServiceState.SCHEDULED or _lacks_room(health, change):
+    if status is not None:
+        # A paused update goes on only if a user acts, so waiting would only use up the timeout.
+        if service.is_paused:
+            return Verdict(Readiness.FAILED, status.message)
+
+        # The steps of a release take as long as their author chose, and must not time out.
+        # A release that waits for tasks is judged like any other update.
+        release = release_owner(view, service).release
+        if release and not release.waiting:
+            return Verdict(Readiness.IN_RELEASE, status.message)
+
+        # With failure_action continue, a start-first update completes even if every new task has
+        # failed. The old tasks then make the service look converged.
+        has_only_old_tasks = health.counts.running and not health.updated
+        if health.converged and has_only_old_tasks and not service.spec.is_job:
+            return Verdict(Readiness.FAILED, NOT_UPDATED)
+
+    # A scheduled job's last run may have failed, and its next one may be days away.
+    is_scheduled = health.state is ServiceState.SCHEDULED
+    # Replicas that lack room whatever is deployed would fail every deployment of the stack.
+    if health.converged or is_scheduled or _lacks_room(health, change):
         return Verdict(Readiness.RUNNING)
     return Verdict(_progress(service, health), _reason(service, health))
 
