@@ -47,19 +47,28 @@ class Verdict(NamedTuple):
 
 def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     """The verdict on the service that is furthest from running."""
-    worst, names = Verdict(Readiness.RUNNING), deployment.services
+    names = deployment.services
     if deployment.inferred:
         names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
-    verdicts, looping = dict[str, Verdict](), set[str]()
+
+    verdicts: dict[str, Verdict] = {}
+    in_looping_group: set[str] = set()
     for service in filter(None, map(view.service_by_name, names)):
         name = service.spec.name
         verdicts[name] = _judge_service(view, service, deployment.changes.get(name))
-        if verdicts[name].progress is Readiness.CRASH_LOOP and (main := main_name(service.spec)):
-            looping |= {main, *(other.spec.name for other in view.sidecars_naming(main))}
+        main = main_name(service.spec)
+        if main and verdicts[name].progress is Readiness.CRASH_LOOP:
+            in_looping_group.add(main)
+            in_looping_group.update(other.spec.name for other in view.sidecars_naming(main))
+
+    worst = Verdict(Readiness.RUNNING)
     for name, verdict in verdicts.items():
-        # The other members of a group only wait for a sidecar that keeps ending.
-        waits = name in looping and Readiness.CRASH_LOOP < verdict.progress < Readiness.FAILED
-        if verdict.progress > worst.progress and not waits:
+        # The other members of a group only wait for a sidecar that keeps ending. If they counted
+        # as starting, they would hide its crash loop until the deployment times out.
+        is_on_its_way = verdict.progress in {Readiness.STARTING, Readiness.HINDERED}
+        if is_on_its_way and name in in_looping_group:
+            continue
+        if verdict.progress > worst.progress:
             worst = verdict.of(name)
     return worst
 
