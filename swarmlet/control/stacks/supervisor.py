@@ -161,26 +161,36 @@ class _OpenDeployment:
         return []
 
     def _watch_services(self) -> list[AnyCommand]:
-        timers, now = self._timers, self._now
+        """Judge a deployment whose services are all written: end it, or record its progress."""
+        timers = self._timers
+        now = self._now
+        # Other removals come last. But the deployment would wait for these in vain.
         if blocking := list(filter(self._holds_groups_back, self._removals() + self._obsolete())):
             return self._remove(blocking)
+
         progress, reason, service = verdict.judge(self._view, self._stack, self._deployment)
         if progress is verdict.Readiness.FAILED:
             return self._fail(reason, service)
-        # Nobody has chosen the time limit of a rollback or an inferred deployment.
-        may_be_slow = self._deployment.inferred or self._deployment.returns_to is not None
-        if progress is verdict.Readiness.IN_RELEASE or (
-            may_be_slow and progress is verdict.Readiness.STARTING
-        ):
+
+        # The timeout begins anew while time passes as intended. A release may wait for its
+        # promotion for any time. And nobody has chosen the time limit of a rollback or an inferred
+        # deployment, so a slow update that meets no obstacle must not fail by it.
+        has_default_limit = self._deployment.inferred or self._deployment.returns_to is not None
+        is_only_slow = has_default_limit and progress is verdict.Readiness.STARTING
+        if progress is verdict.Readiness.IN_RELEASE or is_only_slow:
             timers.started = now
-        is_running, is_settled = (
-            progress is verdict.Readiness.RUNNING,
-            progress <= verdict.Readiness.CRASH_LOOP,
-        )
+
+        # A task that crashes seconds after its start runs for a moment. So success needs an
+        # unbroken time of running. Such moments do not break the time without a start, though, or
+        # a crash loop would never use up its grace.
+        is_running = progress is verdict.Readiness.RUNNING
+        nothing_starts = progress <= verdict.Readiness.CRASH_LOOP
         timers.running_since = (timers.running_since or now) if is_running else None
-        timers.settled_since = (timers.settled_since or now) if is_settled else None
+        timers.settled_since = (timers.settled_since or now) if nothing_starts else None
         if timers.running_since is not None:
             return self._finish(is_monitored=now - timers.running_since >= self._monitor())
+
+        # A service may crash only because another one, such as its database, is not up yet.
         settled_for = now - (timers.settled_since or now)
         if progress is verdict.Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
             return self._fail(f"{reason}; its tasks keep ending", service)
