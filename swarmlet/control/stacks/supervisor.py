@@ -243,26 +243,34 @@ class _OpenDeployment:
 
     def _roll_back(self) -> list[AnyCommand]:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
-        view, steps = self._view, self._steps()
+        view = self._view
+        steps = self._steps()
         writes = [step for step in steps if step.action in rollback.WRITES]
-        writes.sort(key=rollback.stays_sidecar, reverse=True)  # new main tasks start beside them
+        # Sidecars go first, or new main tasks would start beside the version that is undone.
+        writes.sort(key=rollback.stays_sidecar, reverse=True)
         if not writes:
             return self._set(DeploymentState.CONVERGING)
         if failure := self._refuse(steps):
             return failure
-        if not self._deployment.changes:
+
+        # A rollback that cannot be completed must not begin: it would leave a mix of versions.
+        has_begun = bool(self._deployment.changes)
+        if not has_begun:
             obstacle = next(rollback.obstacles(view, self._stack, steps, self._now), None)
             if obstacle:
                 return self._fail(str(obstacle), obstacle.service)
+
+        # A service may need a port that a later write frees, so take the first that fits now.
         for step in writes:
             if not rollback.allocation_problem(view, step, steps, self._now):
-                return self._time_out(f"{step.name}: not written", step.name) or [
-                    self._command(step)
-                ]
+                # Without the timeout, a write that is always refused would be proposed for ever.
+                timed_out = self._time_out(f"{step.name}: not written", step.name)
+                return timed_out or [self._command(step)]
+
+        # No write fits. Services are otherwise removed last, but these hold the ports in question.
         holders = set[str]().union(*(rollback.port_holders(view, step) for step in writes))
-        if removals := [
-            s for s in steps if s.action is rollback.Action.REMOVE and s.name in holders
-        ]:
+        removals = [s for s in steps if s.action is rollback.Action.REMOVE and s.name in holders]
+        if removals:
             return list(map(self._command, removals))
         problem = rollback.allocation_problem(view, writes[0], steps, self._now)
         return self._fail(f"{writes[0].name}: {problem}", writes[0].name)
