@@ -139,11 +139,11 @@ class _OpenDeployment:
 
     def decide(self) -> list[AnyCommand]:
         if is_removed(self._view, self._stack):
-            # Docker's client prunes old services before it creates new ones.
-            is_final = self._now - self._timers.written > SAME_DEPLOYMENT
-            return [
-                DeleteDeployments(stack=self._stack, expect=self._deployment.version)
-            ] * is_final
+            # Docker's client prunes old services before it creates new ones, so a stack may be
+            # empty for a moment. Its history must outlast that.
+            if self._now - self._timers.written <= SAME_DEPLOYMENT:
+                return []
+            return [DeleteDeployments(stack=self._stack, expect=self._deployment.version)]
         if self._deployment.state is not DeploymentState.APPLYING:
             return self._watch_services()
         if self._deployment.returns_to is None:
