@@ -15,6 +15,7 @@ from swarmlet.control.health import (
     ServiceHealth,
     SlotProblem,
     Steps,
+    TaskCounts,
     evaluate_health,
     unmet_requirements,
 )
@@ -115,45 +116,80 @@ def absent_nodes(view: StoreView, is_needed: Callable[[str], bool]) -> tuple[str
 def _missing_tasks(
     view: StoreView, service: Service, health: ServiceHealth, now: Instant
 ) -> Steps[ClusterProblem | None]:
-    """Tasks that end, find no node, take too long to start, or run and do not serve.
-
-    A reported problem continues until all tasks serve, also while a correction starts.
-    """
-    kind, counts, name = ProblemKind.SERVICE_UNHEALTHY, health.counts, service.spec.name
+    """Tasks that end, find no node, take too long to start, or run and do not serve."""
+    kind = ProblemKind.SERVICE_UNHEALTHY
+    counts = health.counts
     faults = [reason for reason in health.reasons if _is_fault(view, service, reason, now)]
+
+    # A task that was meant to end is not missing. A server that exits with 0 is.
     done = health.ended - sum(fault.cause is SlotProblemCause.ENDED for fault in faults)
-    is_short, is_down = counts.running + done < counts.wanted, not counts.running
-    if not is_short and (health.state is not ServiceState.UPDATING or not faults):
+    is_short = counts.running + done < counts.wanted
+    is_down = not counts.running
+    # In a start-first update the old tasks keep the count full, and would hide failing new ones.
+    has_failing_update = health.state is ServiceState.UPDATING and bool(faults)
+    if not is_short and not has_failing_update:
         return None
+
+    # A task that has ended says more than one that waits.
     fault = max(faults, key=lambda reason: reason.task.status.state.ended, default=None)
-    task = fault.task if fault else _slow_task(view, service, now, is_down=is_down)
-    task = task or _task_awaiting_reboot(view, service, now)
-    if task is None and not open_problem(view, kind.id_for(name)):
+    if fault:
+        task: Task | None = fault.task
+    else:
+        task = _slow_task(view, service, now, is_down=is_down)
+        task = task or _task_awaiting_reboot(view, service, now)
+    # Without a task to blame, the service is merely starting, which is no problem. But a reported
+    # one lasts until all tasks serve, or each attempt at a correction would announce its end.
+    if task is None and not open_problem(view, kind.id_for(service.spec.name)):
         return None
-    reason = fault or health.main_reason
+
+    since = Instant(0)
+    if task:
+        since = _missed_since(view, task)
+        if is_down:
+            # Otherwise each new attempt would make the outage look new.
+            since = _unserved_since(view, service, task.slot_key, since)
+    reason = yield from _why_missing(view, service, fault or health.main_reason, task)
+    problem = service_problem(kind, service, reason, since)
+    if is_short:
+        problem = _with_shortage(problem, counts)
+    return _with_causes(view, service, task, problem)
+
+
+def _why_missing(
+    view: StoreView, service: Service, reason: SlotProblem | None, task: Task | None
+) -> Steps[str]:
+    """Why a task does not serve, what no node offers it, and when a volume's copy takes over."""
     wait = host_shutdown.waiting_reason(view, service, task) if task else ""
     details = [wait or _cause(reason, task)]
     if reason and reason.cause is SlotProblemCause.NO_PLACE:
         details += yield from unmet_requirements(view, reason.task)
     groups = volumes.groups_of(view, task) if task else ()
     details += filter(None, (takeover_note(view, group) for group in groups))
-    since = _missed_since(view, task) if task else Instant(0)
-    since = _unserved_since(view, service, task.slot_key, since) if task and is_down else since
-    problem = service_problem(kind, service, "; ".join(details), since)
-    if is_short:
-        tasks = f"{counts.running} of {counts.wanted} tasks"
-        headline = (
-            f"{name} is down: {tasks} serve" if is_down else f"{name} serves with only {tasks}"
-        )
-        severity = Severity.OUTAGE if is_down else Severity.DEGRADED
-        problem = replace(problem, headline=headline, severity=severity)
+    return "; ".join(details)
+
+
+def _with_shortage(problem: ClusterProblem, counts: TaskCounts) -> ClusterProblem:
+    """Add the headline and the severity of a service that has too few serving tasks."""
+    tasks = f"{counts.running} of {counts.wanted} tasks"
+    if counts.running:
+        headline = f"{problem.object} serves with only {tasks}"
+        return replace(problem, headline=headline, severity=Severity.DEGRADED)
+    headline = f"{problem.object} is down: {tasks} serve"
+    return replace(problem, headline=headline, severity=Severity.OUTAGE)
+
+
+def _with_causes(
+    view: StoreView, service: Service, task: Task | None, problem: ClusterProblem
+) -> ClusterProblem:
+    """Add the problems that may explain a missing task, so that one failure is one message."""
     if service.is_paused and task and task.spec_version == service.spec_version:
-        return replace(problem, caused_by=(ProblemKind.UPDATE_PAUSED.id_for(name),))
+        return replace(problem, caused_by=(ProblemKind.UPDATE_PAUSED.id_for(service.spec.name),))
     if task is None:
         return _with_absent_nodes(view, service, problem)
-    if not task.status.state.ended:
-        return _with_network_faults(task, _with_absent_nodes(view, service, problem))
-    return problem
+    if task.status.state.ended:
+        # It had a node, and ended there. Blaming another node would hide the service's own fault.
+        return problem
+    return _with_network_faults(task, _with_absent_nodes(view, service, problem))
 
 
 def _cause(reason: SlotProblem | None, task: Task | None) -> str:
