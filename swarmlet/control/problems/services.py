@@ -485,29 +485,55 @@ def _hangs(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
 
 def _overdue_job(view: StoreView, service: Service, now: Instant) -> Iterator[ClusterProblem]:
     """A scheduled job whose run hangs, or whose runs since the last success were not done."""
-    status, name = view.schedule(service.id), service.spec.name
+    status = view.schedule(service.id)
     if status is None or not status.cursor.schedule:
         return
+    name = service.spec.name
+
+    # A success makes up for all runs that were left out before it, and so ends the problem.
     done = [run for run in status.runs if run.state is RunState.COMPLETE]
     done_at = max((run.ended_at for run in done), default=0)
     undone = [run for run in status.runs if run.state in _UNDONE and run.started_at > done_at]
-    count, running = sum(run.times for run in undone), status.last(RunState.RUNNING)
+    count = sum(run.times for run in undone)
+    latest_state = undone[-1].state if undone else None
+
+    running = status.last(RunState.RUNNING)
     age = now - running.started_at if running else 0
+    # A job that always takes hours, or always outlasts its interval, must not be reported each run.
+    is_unusual = running is not None and age > SLOWER * _usual_length(status)
+    # Nothing says how long a first run should take, so it is left alone until it blocks another.
     is_long = age >= LONG_RUN and bool(done or undone)
-    is_blocking = count >= UNDONE_RUNS and undone[-1].state is RunState.SKIPPED
-    if running and age > SLOWER * _usual_length(status) and (is_long or is_blocking):
+    # A job that runs every minute must not be blocked for an hour before anybody learns of it.
+    is_blocking = count >= UNDONE_RUNS and latest_state is RunState.SKIPPED
+    # A stopped run is no failed run, so a job that never gets to its end would go unnoticed.
+    keeps_being_stopped = count >= UNDONE_RUNS and any(
+        run.state is RunState.STOPPED for run in undone
+    )
+
+    if running and is_unusual and (is_long or is_blocking):
         hangs = f"run {running.number} has not ended after {format_age(age)}"
         reason = "; ".join(filter(None, (hangs, waiting_reason(view, service))))
-        since, advice = running.started_at, f"swarmlet job stop {name}"
-    elif undone and not running and undone[-1].state is RunState.MISSED:
-        reason, since, advice = undone[-1].summary, undone[-1].due_at, f"swarmlet job run {name}"
-    elif count >= UNDONE_RUNS and any(run.state is RunState.STOPPED for run in undone):
-        reason, since, advice = undone[-1].summary, undone[0].due_at, f"swarmlet job history {name}"
+        since = running.started_at
+        advice = f"swarmlet job stop {name}"
+    elif latest_state is RunState.MISSED and not running:
+        # One missed run is enough: the next one may be a week away.
+        reason = undone[-1].summary
+        since = undone[-1].due_at
+        advice = f"swarmlet job run {name}"
+    elif keeps_being_stopped:
+        reason = undone[-1].summary
+        since = undone[0].due_at
+        advice = f"swarmlet job history {name}"
     else:
         return
-    lost = f": {count} {'run was' if count == 1 else 'runs were'} left out" if count else ""
+
+    headline = f"job {name} does not get done"
+    if count == 1:
+        headline += ": 1 run was left out"
+    elif count:
+        headline += f": {count} runs were left out"
     problem = service_problem(ProblemKind.JOB_FAILED, service, reason, since)
-    yield replace(problem, headline=f"job {name} does not get done{lost}", advice=advice)
+    yield replace(problem, headline=headline, advice=advice)
 
 
 def _usual_length(status: ScheduleStatus) -> int:
