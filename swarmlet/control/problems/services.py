@@ -244,19 +244,29 @@ def _awaits_volume(view: StoreView, task: Task) -> bool:
 
 
 def _slow_task(view: StoreView, service: Service, now: Instant, *, is_down: bool) -> Task | None:
-    """A task that should serve by now. The limit is short if clients are affected.
-
-    While other tasks serve, an update has its own deadline.
-    """
-    has_run = is_down and any(task.running_at for task in view.tasks_of_service(service.id))
+    """A task that should serve by now. The limit is short if clients are affected."""
+    # A service that has never run has no clients to lose yet, and may take its time to start.
+    is_outage = is_down and any(task.running_at for task in view.tasks_of_service(service.id))
+    # While other tasks serve, an update has its own deadline, which may be longer than ours.
+    has_own_deadline = service.is_updating and not is_down
     for key in view.unsteady_slots(service.id):
         for task in view.tasks_in_slot(key):
-            is_missed = task.running_at or has_run or (is_down and task.unready_since)
+            if not task.is_active or task.serves:
+                continue
             since = task.unready_since or task.created_at
-            age = abs(now - (_unserved_since(view, service, key, since) if is_down else since))
-            is_slow = age >= SLOW_START and (is_down or not service.is_updating)
-            is_late = is_slow or (is_missed and age >= BROKEN_AFTER)
-            if is_late and task.is_active and not task.serves and not _awaits_volume(view, task):
+            if is_down:
+                # Otherwise each new attempt would begin the time of grace anew.
+                since = _unserved_since(view, service, key, since)
+            age = abs(now - since)  # a clock that was set back must not hide the task
+
+            has_served = bool(task.running_at)
+            # Its process is up, so no pull of a large image excuses the wait.
+            refuses_all_clients = is_down and bool(task.unready_since)
+            is_missed = has_served or is_outage or refuses_all_clients
+            is_late = is_missed and age >= BROKEN_AFTER
+            is_slow = age >= SLOW_START and not has_own_deadline
+            # The planned move of a large volume may take any time.
+            if (is_late or is_slow) and not _awaits_volume(view, task):
                 return task
     return None
 
