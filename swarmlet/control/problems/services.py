@@ -334,35 +334,43 @@ def _with_network_faults(task: Task, problem: ClusterProblem) -> ClusterProblem:
 def _repeated_crashes(
     view: StoreView, service: Service, now: Instant
 ) -> Steps[ClusterProblem | None]:
-    """A slot that runs now, but has failed repeatedly.
-
-    The problem lasts for twice the longest time between the failures. So a few quick failures at
-    the start are soon over, and a crash every five minutes is one continuous problem. The
-    moments between quick crashes do not end an outage.
-    """
+    """A slot that runs now, but has failed repeatedly."""
     failures = defaultdict[SlotKey, list[Task]](list)
     ends = _crash_states(view, service)
     for batch in task_batches(view.tasks_of_service(service.id)):
         for task in batch:
+            # The crashes of an earlier version would keep a corrected service on the list.
             if task.status.state in ends and task.spec_version == service.spec_version:
                 failures[task.slot_key].append(task)
         yield None
+
     for key, tasks in sorted(failures.items()):
         latest = sorted(tasks, key=attrgetter("ended_at"))[-CRASHES:]
-        if len(latest) < CRASHES or not any(task.is_active for task in view.tasks_in_slot(key)):
+        if len(latest) < CRASHES:
             continue
-        first, last = latest[0], latest[-1]
+        if not any(task.is_active for task in view.tasks_in_slot(key)):
+            continue  # the slot is no longer used, and only its history is left
+        first = latest[0]
+        last = latest[-1]
+
+        # The problem lasts for twice the longest time between the failures. With a fixed time,
+        # either a few quick failures at the start would be listed for long, or a crash every five
+        # minutes would be announced and resolved again and again.
         gap = max(after.ended_at - before.ended_at for before, after in pairwise(latest))
-        if gap <= CRASH_GAP and abs(now - last.ended_at) < 2 * gap:
-            span = format_age(last.ended_at - first.ended_at)
-            reason = f"{CRASHES} times within {span}; {last.status.reason or 'exit code 0'}"
-            problem = service_problem(
-                ProblemKind.SERVICE_UNHEALTHY, service, reason, first.ended_at
-            )
-            spans = [now - t.running_at for t in view.active_tasks(service.id) if t.serves]
-            is_down = max([last.ended_at - last.running_at, *spans]) < BROKEN_AFTER
-            severity = Severity.OUTAGE if is_down else Severity.DEGRADED
-            return replace(problem, headline=f"{slot_name(last)} keeps crashing", severity=severity)
+        is_series = gap <= CRASH_GAP
+        is_recent = abs(now - last.ended_at) < 2 * gap
+        if not (is_series and is_recent):
+            continue
+
+        # Between quick crashes a task serves for a moment. That must not end an outage.
+        uptimes = [now - t.running_at for t in view.active_tasks(service.id) if t.serves]
+        uptimes.append(last.ended_at - last.running_at)
+        severity = Severity.OUTAGE if max(uptimes) < BROKEN_AFTER else Severity.DEGRADED
+
+        span = format_age(last.ended_at - first.ended_at)
+        reason = f"{CRASHES} times within {span}; {last.status.reason or 'exit code 0'}"
+        problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, first.ended_at)
+        return replace(problem, headline=f"{slot_name(last)} keeps crashing", severity=severity)
     return None
 
 
