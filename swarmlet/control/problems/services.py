@@ -290,17 +290,26 @@ def _unserved_since(view: StoreView, service: Service, key: SlotKey, latest: Ins
     """When a slot last served, or ``latest`` if that is earlier. New attempts do not change it."""
     crashes = _crash_states(view, service)
     tasks = [task for task in view.tasks_in_slot(key) if task.desired < TaskState.REMOVE]
-    ends = {
-        t.created_at: t.ended_at if t.status.state in {TaskState.SHUTDOWN, *crashes} else latest
-        for t in tasks
-        if t.running_at
-        and (t.status.state not in crashes or t.ended_at - t.running_at >= BROKEN_AFTER)
-    }
+
+    # For each task that has served: when it ended, by the time of its creation.
+    served_until: dict[Instant, Instant] = {}
+    for task in tasks:
+        has_crashed = task.status.state in crashes
+        # A task that crashed at once served nobody. If it counted, a crash loop would stay young.
+        was_brief = has_crashed and task.ended_at - task.running_at < BROKEN_AFTER
+        if not task.running_at or was_brief:
+            continue
+        has_stopped = has_crashed or task.status.state is TaskState.SHUTDOWN
+        served_until[task.created_at] = task.ended_at if has_stopped else latest
+
     # The first attempt counts too, since the last task that served may have left with its node.
-    attempts = (
-        t.created_at for t in tasks if (t.created_at > max(ends) if ends else not t.is_active)
-    )
-    return min(latest, max([min(attempts, default=latest), *ends.values()]))
+    if served_until:
+        newest_served = max(served_until)
+        attempts = [task.created_at for task in tasks if task.created_at > newest_served]
+    else:
+        attempts = [task.created_at for task in tasks if not task.is_active]
+    first_attempt = min(attempts, default=latest)
+    return min(latest, max([first_attempt, *served_until.values()]))
 
 
 def _with_absent_nodes(
