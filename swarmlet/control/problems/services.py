@@ -42,7 +42,7 @@ from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.stacks import stack_of
+from swarmlet.model.stacks import Deployment, stack_of
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
@@ -647,18 +647,23 @@ def _rollbacks(
     for revision in history:
         is_latest = revision is history[-1]
         is_automatic = revision.author == THE_CLUSTER and revision.reason
-        if is_automatic and _is_shown(now - revision.at, is_latest=is_latest):
-            deployments = view.deployments.get(stack_of(service.spec), ())
-            if any(
-                deployment.atomic and deployment.started_at <= revision.at <= deployment.ended_at
-                if deployment.returns_to is None
-                else deployment.started_at <= revision.at <= (deployment.ended_at or now)
-                for deployment in deployments
-            ):
-                continue  # the rollback of the stack is listed
-            reason = _with_failure(revision.reason, health) if is_latest else revision.reason
-            problem = service_problem(ProblemKind.SERVICE_ROLLBACK, service, reason, revision.at)
-            yield replace(problem, id=f"{problem.id}/{revision.version}")
+        if not is_automatic or not _is_shown(now - revision.at, is_latest=is_latest):
+            continue
+        # The rollback of the stack is listed, so one failure would be told once for each service.
+        deployments = view.deployments.get(stack_of(service.spec), ())
+        if any(_covers_rollback(deployment, revision.at, now) for deployment in deployments):
+            continue
+        # The present failure of a task says nothing about an earlier rollback.
+        reason = _with_failure(revision.reason, health) if is_latest else revision.reason
+        problem = service_problem(ProblemKind.SERVICE_ROLLBACK, service, reason, revision.at)
+        yield replace(problem, id=f"{problem.id}/{revision.version}")
+
+
+def _covers_rollback(deployment: Deployment, at: Instant, now: Instant) -> bool:
+    """Whether a service's rollback at this time is part of its stack's rollback, or led to one."""
+    if deployment.returns_to is not None:
+        return deployment.started_at <= at <= (deployment.ended_at or now)
+    return deployment.atomic and deployment.started_at <= at <= deployment.ended_at
 
 
 def stack_rollbacks(view: StoreView, stack: str, now: Instant) -> Iterator[ClusterProblem]:
