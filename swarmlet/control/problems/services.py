@@ -2,7 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from itertools import chain, islice, pairwise
+from itertools import pairwise
 from operator import attrgetter
 from typing import Final
 
@@ -79,24 +79,37 @@ def service_problems(
     view: StoreView, service: Service, now: Instant
 ) -> Steps[list[ClusterProblem]]:
     health = yield from evaluate_health(view, service)
-    problems = [*_paused_update(service, health), *_rollbacks(view, service, health, now)]
-    problems += _waiting_work(view, service, now)
-    problems += (*_other_volumes(view, service, health), *_lost_image(view, service))
+    problems = [
+        *_paused_update(service, health),
+        *_rollbacks(view, service, health, now),
+        *_waiting_work(view, service, now),
+        *_other_volumes(view, service, health),
+        *_lost_image(view, service),
+    ]
+
+    # The problems in each branch share one ID, so only the first that applies is listed.
     if service.spec.is_job or health.state is ServiceState.SCHEDULED:
-        failures = chain(_overdue_job(view, service, now), _job_failure(view, service, health))
-        problems += islice(chain(failures, _hanging_job(view, service, now)), 1)
-    elif problem := (
-        (yield from _missing_tasks(view, service, health, now))
-        or (yield from _repeated_crashes(view, service, now))
-        or _closed_ports(view, service, now)
-        or _no_node(view, service, health)
-        or _hanging_replica(view, service, health, now)
-    ):
+        problem = (
+            next(_overdue_job(view, service, now), None)
+            or next(_job_failure(view, service, health), None)
+            or next(_hanging_job(view, service, now), None)
+        )
+    else:
+        problem = (
+            (yield from _missing_tasks(view, service, health, now))
+            or (yield from _repeated_crashes(view, service, now))
+            or _closed_ports(view, service, now)
+            or _no_node(view, service, health)
+            or _hanging_replica(view, service, health, now)
+        )
+    if problem:
         problems.append(problem)
+
     if note := next(inactive_notes(view, service), None):
         problem = service_problem(ProblemKind.ROUTE_UNSERVED, service, note)
-        headline = f"a route of service {service.spec.name} is open" * lacks_guards(view, service)
-        problems.append(replace(problem, headline=headline))
+        if lacks_guards(view, service):
+            problem = replace(problem, headline=f"a route of service {service.spec.name} is open")
+        problems.append(problem)
     return problems
 
 
