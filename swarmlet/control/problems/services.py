@@ -223,16 +223,22 @@ def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Insta
     """Whether a slot's reason is a present fault, not an old failure or a planned move."""
     task = reason.task
     if reason.cause in _EXITS:
-        is_undone = updater.is_automatic_rollback(service) and (
-            task.spec_version != service.spec_version
-        )
-        return not is_undone and abs(now - task.ended_at) < SLOW_START
+        # The failure that caused a rollback is listed as that rollback.
+        is_of_other_version = task.spec_version != service.spec_version
+        is_undone = is_of_other_version and updater.is_automatic_rollback(service)
+        # The history keeps old failures. They would turn each later start of the slot into a fault.
+        is_recent = abs(now - task.ended_at) < SLOW_START
+        return is_recent and not is_undone
+
     if reason.cause is SlotProblemCause.ENDED:
+        if service.is_stopped:
+            return False
+        # Exit code 0 means "done" for a one-off task, but a server that exits with 0 is down.
         condition = restart_policy(task.spec).condition
-        is_lasting = condition != "none" and 0 < task.running_at <= task.ended_at - LONG_RUN
-        return not service.is_stopped and (
-            condition == "any" or is_lasting or _has_clients(view, service)
-        )
+        has_used_up_restarts = condition == "any"
+        has_run_long = condition != "none" and 0 < task.running_at <= task.ended_at - LONG_RUN
+        return has_used_up_restarts or has_run_long or _has_clients(view, service)
+
     return not _awaits_volume(view, task)
 
 
