@@ -248,7 +248,9 @@ def _has_clients(view: StoreView, service: Service) -> bool:
 
 
 def _crash_states(view: StoreView, service: Service) -> set[TaskState]:
-    return {TaskState.FAILED, *([TaskState.COMPLETE] * _has_clients(view, service))}
+    if _has_clients(view, service):
+        return {TaskState.FAILED, TaskState.COMPLETE}
+    return {TaskState.FAILED}
 
 
 def _awaits_volume(view: StoreView, task: Task) -> bool:
