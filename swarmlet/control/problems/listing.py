@@ -41,11 +41,19 @@ def find_problems(
 
     ``measured`` are the problems that the state does not show (:mod:`.measured`).
     """
-    found = [problem for node in view.nodes() for problem in _node_problems(view, node)]
-    found += [problem for problem in measured if object_exists(view, problem)]
+    found: list[ClusterProblem] = []
+    for node in view.nodes():
+        found += _node_problems(view, node)
+    # Measurements cover the whole cluster, and may be old. Unfiltered, they would name objects
+    # that are gone, or that the caller may not see.
+    found += (problem for problem in measured if object_exists(view, problem))
+
+    # Asked once, so that a cluster without gaps does not examine its nodes for each service.
     has_gaps = bool(connectivity.find_gaps(view))
+    # The loops run over copies, because the state may change at each yield.
     for service in list(view.services()):
-        if has_gaps and (gap := next(connectivity.service_notes(view, service), None)):
+        gap = next(connectivity.service_notes(view, service), None) if has_gaps else None
+        if gap:
             found.append(service_problem(ProblemKind.SERVICE_UNREACHABLE, service, gap))
         found += yield from service_problems(view, service, now)
         found += _early_volume_problems(view, service)
@@ -54,24 +62,33 @@ def find_problems(
         found += stack_rollbacks(view, stack, now)
         yield None
     for group in view.volumes.ordered():
-        for problem in _volume_problems(view, group, now):
-            spec = next((service.spec for service in services_of(view, group)), None)
-            stack, name = (stack_of(spec), spec.name) if spec else ("", "")
-            found.append(replace(problem, stack=stack, service=name))
+        found += (_with_owner(view, group, p) for p in _volume_problems(view, group, now))
         yield None
     for host in list(view.routes.hosts()):
         found += _certificate_problems(view, host)
         yield None
-    found += (*_network_problems(view), *_receiver_problems(view, now), *client_problems(view, now))
+    found += _network_problems(view)
+    found += _receiver_problems(view, now)
+    found += client_problems(view, now)
+
     by_id = {problem.id: problem for problem in found}
     problems = []
     for problem in by_id.values():
-        reported = open_problem(view, problem.id)
+        # Each check names all that could cause its problem. Only those that exist are causes.
         causes = tuple(cause for cause in problem.caused_by if cause in by_id)
+        # A reported problem keeps its beginning, which would otherwise move with each new attempt.
+        reported = open_problem(view, problem.id)
         since = reported.since if reported else problem.since
         reason = _readable(view, problem.reason)
         problems.append(replace(problem, reason=reason, caused_by=causes, since=since))
     return sorted(problems, key=worst_first)
+
+
+def _with_owner(view: StoreView, group: VolumeGroup, problem: ClusterProblem) -> ClusterProblem:
+    """A volume's problem, with the names of the stack and the service that use the volume."""
+    for service in services_of(view, group):
+        return replace(problem, stack=stack_of(service.spec), service=service.spec.name)
+    return replace(problem, stack="", service="")
 
 
 def _readable(view: StoreView, reason: str) -> str:
