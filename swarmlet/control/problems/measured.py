@@ -264,12 +264,18 @@ def request_problem(
     found = []
     for name, load in sorted(loads.items()):
         counts = load.counts
-        hung = counts.unanswered if counts.errors >= counts.finished else 0
-        hung *= hung >= MIN_ERRORS  # a few slow requests may still be answered
-        failed, total = counts.errors + hung, max(counts.finished, counts.errors) + hung
+        # Requests without an answer count only if none succeeds and there are several of them.
+        # Otherwise slow requests that will still be answered would raise an alarm.
+        none_succeeds = counts.errors >= counts.finished
+        hung = counts.unanswered if none_succeeds and counts.unanswered >= MIN_ERRORS else 0
+        failed = counts.errors + hung
+        total = max(counts.finished, counts.errors) + hung
+        # On a quiet site a single error is a large share, so each rule also needs a count.
         is_down = failed > 1 and 2 * failed > total
         is_failing = failed >= MIN_ERRORS and failed > FAILING_SHARE * total
-        if is_down or is_failing or (old and failed > FAILING_SHARE / 2 * total):
+        # A listed problem ends at half the limit, or a rate near the limit would come and go.
+        still_fails = old is not None and failed > FAILING_SHARE / 2 * total
+        if is_down or is_failing or still_fails:
             how = "got no answer" if hung > counts.errors else "failed with a status of 5xx"
             reason = f"{failed} of {total} requests {how} within a minute"
             found.append(
