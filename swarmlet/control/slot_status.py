@@ -296,8 +296,8 @@ class SlotEvaluator:
                 wanted_tasks.append(task)
 
         if len(wanted_tasks) > 1:
-            # A task whose down node was drained or removed still looks as if it ran. As the older
-            # one, it would drive out its healthy successor. The enforcer stops it.
+            # A task whose down node was drained still looks as if it ran. As the older one,
+            # it would drive out its healthy successor. The enforcer stops it.
             on_live_nodes = [task for task in wanted_tasks if task.node_id not in self._down]
             wanted_tasks = on_live_nodes or wanted_tasks
         self._choose(slot, wanted_tasks)
