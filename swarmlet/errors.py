@@ -4,7 +4,7 @@ Each type has a stable code, an HTTP status for the API, an exit status for the 
 possible, advice. Exceptions of libraries are converted to these once, where they arise.
 """
 
-from typing import ClassVar, Final, TypeVar
+from typing import ClassVar, Final, NamedTuple, TypeVar
 
 _E = TypeVar("_E", bound=Exception)
 
@@ -43,24 +43,44 @@ ENGINE_RULES_BACK: Final = (
 )
 
 
+class About(NamedTuple):
+    """The objects that an error is about: those that are missing, or that are in the way.
+
+    ``words`` is the part of the message that names them, if not every client may see them.
+    """
+
+    kind: str
+    names: tuple[str, ...] = ()
+    words: str = ""
+
+
+#: What a "not found" is about if the daemon has no route for the request.
+UNKNOWN_ROUTE: Final = About("api-route")
+
+
 class SwarmletError(Exception):
     """The base of all errors that are shown to users: a message, and advice on what to do.
 
     ``advice`` is one sentence, or "" if there is none; ``why`` is the cause, or "". ``outcome``
-    describes the state that a command left behind when it failed half-way.
+    describes the state that a command left behind when it failed half-way. Code that must know
+    which objects the message names reads ``about``.
     """
 
     why: str = ""
     outcome: str = ""
+    about: About | None = None
     code: ClassVar[str] = "internal"
     http_status: ClassVar[int] = 500
     exit_status: ClassVar[int] = 1
 
-    def __init__(self, message: str, *, why: str = "", advice: str = "") -> None:
+    def __init__(
+        self, message: str, *, why: str = "", advice: str = "", about: About | None = None
+    ) -> None:
         super().__init__(message)
         self.message = message
         self.why = why or self.why
         self.advice = advice
+        self.about = about
 
 
 class InvalidInput(SwarmletError):
@@ -193,8 +213,8 @@ class RestartNeeded(Unavailable):
 
     #: Why an import of this process last failed. Only a restart ends that.
     last_reason = ""
-    #: The start of ``last_reason`` if the daemon could not start again.
-    CANNOT_START = "its Python or its files were removed"
+    #: Whether the daemon would fail to start again, so that only an upgrade helps.
+    cannot_start = False
 
 
 class LeaderTimeout(Unavailable):

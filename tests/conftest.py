@@ -104,6 +104,7 @@ def pytest_collection_finish():
 def _no_restart_needed():
     """A failed import in one test is no problem of the daemons of later tests."""
     RestartNeeded.last_reason = ""
+    RestartNeeded.cannot_start = False
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -234,11 +234,11 @@ class Auditor:
         hidden = ("", "") if isinstance(error, Concealed) else None
         with suppress(SwarmletError):  # a worker has no state
             if isinstance(error, NotFound):
-                text = request.target + b" " + (exchange.buffered_body or b"")[:_BODY_BYTES]
                 action = self._action(exchange)
                 if action.name == "distribution.read":  # a registry's answer
                     return None
-                names = [action.reference, *audit_actions.named_in_both(error.message, text)]
+                missing = error.about.names if error.about else ()
+                names = [action.reference, *missing]
             elif error is None and b"filters=" in request.target:
                 names = list(_filtered_names(request.target.partition(b"?")[2]))
             if names := [n for n in names[:MAX_FIELDS] if n and n not in caller.stacks]:

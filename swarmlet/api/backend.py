@@ -11,6 +11,7 @@ import msgspec
 from swarmlet.agent.networks.attachments import AttachmentManager
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
+from swarmlet.errors import Unavailable
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model.dashboard import RaftStatus
@@ -153,8 +154,8 @@ class Backend(Protocol):
         Raises NotASwarmManager.
         """
 
-    def stale_reason(self) -> str:
-        """Why the replica may be stale (no quorum, or it lags); "" if it is current."""
+    def stale_reason(self) -> Unavailable | None:
+        """Why the replica may be stale (no quorum, or it lags); None if it is current."""
 
     def has_lease(self) -> bool:
         """Whether this manager holds the leader's read lease. Raises NotASwarmManager."""

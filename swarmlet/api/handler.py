@@ -20,6 +20,7 @@ from swarmlet.errors import (
     InvalidInput,
     LeaderTimeout,
     NoQuorum,
+    NotFound,
     OutOfSequence,
     ReplicaBehind,
     SwarmletError,
@@ -97,7 +98,7 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     version: tuple[int, int]
     params: Mapping[str, str]
     query: Mapping[str, str]
-    stale_reasons: list[str] = msgspec.field(default_factory=list[str])
+    stale_reasons: list[Unavailable] = msgspec.field(default_factory=list[Unavailable])
     _parsed: list[Json] = msgspec.field(default_factory=list[Json])
 
     async def engine_path(self, path: str) -> str:
@@ -161,9 +162,12 @@ def parse_query(raw: bytes) -> dict[str, str]:
 
 
 def error_response(exc: SwarmletError) -> ApiResponse:
-    body = {"message": exc.message, "code": exc.code}
+    body: Json = {"message": exc.message, "code": exc.code}
     if exc.advice:
         body["advice"] = exc.advice
+    # What is missing was named by the client. The objects of other errors may be hidden from it.
+    if isinstance(exc, NotFound) and exc.about:
+        body["missing"] = {"kind": exc.about.kind, "names": exc.about.names}
     status = getattr(exc, "status", exc.http_status)  # an EngineError keeps the engine's status
     return ApiResponse(body, status)
 
@@ -172,12 +176,12 @@ def error_response(exc: SwarmletError) -> ApiResponse:
 UNCONFIRMED: Final = (NoQuorum, LeaderTimeout, ReplicaBehind)
 
 
-def stale_reason(backend: Backend) -> str:
-    """Why the replica may be stale; "" if it is current, or if this node is no manager."""
+def stale_reason(backend: Backend) -> Unavailable | None:
+    """Why the replica may be stale; None if it is current, or if this node is no manager."""
     try:
         return backend.stale_reason()
     except Unavailable:
-        return ""
+        return None
 
 
 def require_cluster(backend: Backend) -> Cluster:
@@ -214,15 +218,15 @@ async def fresh_view(call: ApiCall) -> StoreView:
     return backend.view()
 
 
-async def check_staleness(backend: Backend) -> str:
-    """Why this manager's state may be stale, after a short wait to catch up; "" if current."""
+async def check_staleness(backend: Backend) -> Unavailable | None:
+    """Why this manager's state may be stale, after a short wait to catch up; None if current."""
     if reason := stale_reason(backend):
         return reason
     try:
         await backend.barrier(within=READ_BARRIER_TIMEOUT)
     except UNCONFIRMED as exc:
-        return exc.message
-    return ""
+        return exc
+    return None
 
 
 def require_unedited(view: StoreView, stored: Node | Cluster, version: int) -> None:

@@ -52,7 +52,7 @@ from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
 from swarmlet.engine.http import EngineHttpClient
-from swarmlet.errors import NotFound, SwarmletError, Unavailable, first_of
+from swarmlet.errors import UNKNOWN_ROUTE, NotFound, SwarmletError, Unavailable, first_of
 from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, Permission
 from swarmlet.obs.audit_log import AuditLog
 
@@ -130,7 +130,7 @@ class Api:
             await self._dispatch_to_engine(call, segments, path, query)
             return
         if matched is None:
-            raise NotFound(messages.PAGE_NOT_FOUND)
+            raise NotFound(messages.PAGE_NOT_FOUND, about=UNKNOWN_ROUTE)
         route, params = matched
         require_route(caller, route, params)
         call = self._call(exchange, caller, version, params, query)
@@ -259,11 +259,15 @@ class Api:
                 response, headers=[*response.headers, (b"Swarmlet-Error", _header(error))]
             )
         stale_reasons = [stale_reason(self._backend), *call.stale_reasons]
-        reason = next(filter(None, stale_reasons), "")
-        if not reason:
+        reason = next(filter(None, stale_reasons), None)
+        if reason is None:
             return response
-        text = _header(reason)
-        stale = [(b"Swarmlet-Stale", text), (b"Warning", b'110 swarmlet "' + text + b'"')]
+        text = _header(reason.message)
+        stale = [
+            (b"Swarmlet-Stale", text),
+            (b"Swarmlet-Stale-Code", reason.code.encode()),
+            (b"Warning", b'110 swarmlet "' + text + b'"'),
+        ]
         return replace(response, headers=[*response.headers, *stale])
 
     async def _respond(self, exchange: Exchange, response: ApiResponse) -> None:

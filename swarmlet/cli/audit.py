@@ -8,13 +8,12 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, FilterValues, filter_option
 from swarmlet.cli.common.output import print_each
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import CliError
-from swarmlet.client.api import encode_filters
+from swarmlet.client.api import encode_filters, if_route_is_unknown
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.json_types import Json
 

@@ -7,9 +7,8 @@ from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.errors import CliError, UsageError
-from swarmlet.client.api import TlsAddress
+from swarmlet.client.api import TlsAddress, if_route_is_unknown
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import (
     API,

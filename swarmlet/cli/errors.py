@@ -6,9 +6,8 @@ from typing import ClassVar, Final, TypeVar
 
 import click
 
-from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.tree import NO_OPTIONS
-from swarmlet.client.api import RemoteError
+from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.errors import UNLOCK, SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
@@ -99,7 +98,7 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
     code = error.remote_code if isinstance(error, RemoteError) else error.code
     # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
     fix = error.advice or ("" if error.why and code == UsageError.code else _ADVICE.get(code, ""))
-    if error.message == PAGE_NOT_FOUND:
+    if is_unknown_route(error):
         fix = "if this swarmletd is an older release than the command, upgrade and restart it"
     head = console.style("error:", "red", bold=True) if color else "error:"
     lines = [f" {one_line(rewrite_docker_message(error.message))}"]

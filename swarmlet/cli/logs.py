@@ -13,7 +13,7 @@ import click
 
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import message_codes, services, task_lookup
+from swarmlet.cli.common import services, task_lookup
 from swarmlet.cli.common.api_objects import ApiTask, decode
 from swarmlet.cli.common.log_lines import (
     EVERYTHING,
@@ -31,8 +31,9 @@ from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks.commands import require_stack_services
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
 from swarmlet.errors import NotSupported
+from swarmlet.model import older_texts_answers
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import REQUESTS, STDERR
@@ -158,7 +159,7 @@ def _show(
     try:
         printer.show_all(read_log_parts(app.client.stream(LOGS_PATH, {**targets, **query})))
     except RemoteError as error:
-        if not message_codes.is_unknown_route(error):
+        if not is_unknown_route(error):
             raise _with_advice(error, targets) from None
         if newer := [name for name in ("until", "grep", "last") if name in query]:
             raise NotSupported(
@@ -196,7 +197,7 @@ def _query(options: Mapping[str, Json]) -> dict[str, str]:
 def _with_advice(error: RemoteError, targets: Mapping[str, str]) -> Exception:
     """The error for a stack or task that is not found, in the words of the other commands."""
     for kind in targets.keys() & {"stack", "task"}:
-        if name := message_codes.missing_name(error, kind, targets[kind].split(",")):
+        if name := error.missing_name(kind, targets[kind].split(",")):
             advice = error.advice or f"swarmlet {kind} ls lists the {kind}s"
             return NoSuchObject(f"there is no {kind} {name}", advice=advice)
     return error
@@ -314,7 +315,10 @@ def read_older_logs(
         yield LogPart(
             [_task(app, names, line) for line in new.values()],
             [line for line in lines if line.stream != SYSTEM_ERROR],
-            [{"Message": message_codes.missing_log_reasons(e), "Failed": True} for e in errors],
+            [
+                {"Message": older_texts_answers.missing_log_reasons(e), "Failed": True}
+                for e in errors
+            ],
         )
 
 

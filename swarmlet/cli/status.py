@@ -4,7 +4,6 @@ import click
 import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import message_codes
 from swarmlet.cli.common.older_managers import is_before_0_4
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of, print_objects
@@ -29,7 +28,7 @@ def status(app: App) -> None:
         app.warn(f"this list may be old or incomplete: {report.doubt}")
     if is_older:
         app.warn("this manager runs swarmlet 0.3, which looks for fewer kinds of problems")
-    if message_codes.lacks_leader(report.doubt):
+    if report.lacks_leader:
         raise click.exceptions.Exit(NoQuorum.exit_status)
     if report.found or report.doubt:
         raise click.exceptions.Exit((DidNotConverge if report.found else Unavailable).exit_status)

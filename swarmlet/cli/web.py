@@ -6,13 +6,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.removal import remove_each
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.daemon_ports import PortsNotApplied, set_ports, with_switches
 from swarmlet.cli.errors import UnsupportedCommand, UsageError
-from swarmlet.client.api import TlsAddress, quote_segment
+from swarmlet.client.api import TlsAddress, if_route_is_unknown, quote_segment
 from swarmlet.model.daemon_ports import OFF, WEB
 from swarmlet.model.json_types import Json
 

@@ -28,7 +28,8 @@ from swarmlet.client.dial import (
     connection_errors,
 )
 from swarmlet.client.duplex import CHUNK, DuplexStream
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import UNKNOWN_ROUTE, About, NoQuorum, SwarmletError
+from swarmlet.model import older_texts_answers
 from swarmlet.model.json_types import Json
 
 T = TypeVar("T")
@@ -43,6 +44,9 @@ SSH_DIAL_TIMEOUT: Final = 15.0
 #: Header of an answer that comes from a replica which may be behind; its value says why.
 STALE_HEADER: Final = "Swarmlet-Stale"
 
+#: The code of the error that this reason belongs to, such as ``no-quorum``.
+_STALE_CODE_HEADER: Final = "Swarmlet-Stale-Code"
+
 #: Set on the same answers while something is wrong with this node's part in the cluster.
 ERROR_HEADER: Final = "Swarmlet-Error"
 
@@ -56,12 +60,39 @@ _PROGRAM: Final = f"swarmlet/{__version__}"
 class RemoteError(SwarmletError):
     """An error response of the daemon, with its HTTP status, error code and exit status."""
 
-    def __init__(self, status: int, message: str, *, code: str, advice: str) -> None:
-        super().__init__(message, advice=advice)
+    def __init__(
+        self, status: int, message: str, *, code: str, advice: str, about: About | None = None
+    ) -> None:
+        super().__init__(message, advice=advice, about=about)
         kind = _errors_by_code(SwarmletError).get(code)
         self.status = status
         self.remote_code = code or _CODE_BY_STATUS.get(status, "failed")
         self.remote_exit_status = kind.exit_status if kind else _EXIT_BY_STATUS.get(status, 1)
+
+    def missing_name(self, kind: str, names: Iterable[str]) -> str:
+        """The one of these objects that was not found; "" if the error is about something else."""
+        if self.about is None:
+            return older_texts_answers.name_not_found(self.message, kind, names)
+        missing = self.about.names if self.about.kind == kind else ()
+        return next((name for name in names if name in missing), "")
+
+
+def is_unknown_route(error: SwarmletError) -> bool:
+    """Whether the daemon is too old for a route. A missing object has the same status and code."""
+    if error.about is None:
+        return older_texts_answers.is_unknown_route(error.message)
+    return error.about == UNKNOWN_ROUTE
+
+
+@contextmanager
+def if_route_is_unknown(refusal: SwarmletError) -> Generator[None]:
+    """Raise ``refusal`` if the daemon is too old for a request in the block."""
+    try:
+        yield
+    except RemoteError as error:
+        if is_unknown_route(error):
+            raise refusal from error
+        raise
 
 
 #: For answers without a code: those that the daemon passes on from the local engine.
@@ -100,6 +131,8 @@ class Client:
         self.on_stale = on_stale
         self.on_error = on_error
         self.on_switch: Callable[[DaemonAddress], None] | None = None
+        #: Whether an answer was marked as stale because the managers had no leader.
+        self.saw_no_leader = False
         self._node_id = ""
         self._idle: list[HTTPConnection] = []
 
@@ -245,6 +278,7 @@ class Client:
         else:
             close_connection(connection)
         self._node_id = response.getheader(NODE_HEADER, self._node_id)
+        self.saw_no_leader |= _lacks_leader(response)
         if self.on_error is not None and (problem := response.getheader(ERROR_HEADER)):
             self.on_error(problem)
         return response.status, response.getheader(STALE_HEADER, ""), body
@@ -320,13 +354,23 @@ def _errors_by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:
     return classes
 
 
+def _lacks_leader(response: HTTPResponse) -> bool:
+    if code := response.getheader(_STALE_CODE_HEADER):
+        return code == NoQuorum.code
+    return older_texts_answers.is_stale_without_leader(response.getheader(STALE_HEADER, ""))
+
+
 def _refusal(status: int, raw: bytes) -> RemoteError:
     try:
         body = json.loads(raw)
         message, code, advice = (str(body.get(k, "")) for k in ("message", "code", "advice"))
-    except (ValueError, AttributeError):
-        message, code, advice = raw.decode(errors="replace").strip(), "", ""
-    return RemoteError(status, message or f"status {status}", code=code, advice=advice)
+        missing = body.get("missing")
+        about = About(missing["kind"], tuple(missing["names"])) if missing else None
+    except (ValueError, AttributeError, LookupError, TypeError):
+        text = raw.decode(errors="replace").strip()
+        return RemoteError(status, text or f"status {status}", code="", advice="")
+    message = message or f"status {status}"
+    return RemoteError(status, message, code=code, advice=advice, about=about)
 
 
 __all__ = [
@@ -341,5 +385,7 @@ __all__ = [
     "SshAddress",
     "TlsAddress",
     "encode_filters",
+    "if_route_is_unknown",
+    "is_unknown_route",
     "quote_segment",
 ]

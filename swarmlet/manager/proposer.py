@@ -242,12 +242,12 @@ class Proposer:
         reachable = sum(1 for m in voters if m.reachable)
         return NoQuorum(reachable=reachable, needed=quorum(len(voters)), proposed=proposed)
 
-    def lag_reason(self) -> str:
-        """A message on how far the local replica lags; "" if it keeps up."""
+    def lag_reason(self) -> ReplicaBehind | None:
+        """How far the local replica lags; None if it keeps up."""
         applied = self._consensus.applied
         if applied >= self._missed_index:
-            return ""
-        return ReplicaBehind(applied=applied, committed=self._missed_index).message
+            return None
+        return ReplicaBehind(applied=applied, committed=self._missed_index)
 
     def _warn_if_lagging(self, index: int) -> None:
         """Log a warning, once, if the local replica has not applied an entry in time."""
@@ -321,7 +321,7 @@ class Proposer:
 def raise_refusal(refusal: Refusal) -> NoReturn:
     if refusal.code == OutOfSequence.code:
         raise OutOfSequence
-    raise REFUSALS.get(refusal.code, FailedPrecondition)(refusal.message)
+    raise REFUSALS.get(refusal.code, FailedPrecondition)(refusal.message, about=refusal.about)
 
 
 # --- group commit -------------------------------------------------------------------------------

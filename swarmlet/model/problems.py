@@ -256,3 +256,5 @@ class NodeFindings(msgspec.Struct, frozen=True, kw_only=True):
     lost_blobs: frozenset[str] = frozenset()
     memory_kills: dict[str, int] = {}
     faults: tuple[NodeFault, ...] = ()
+    #: Whether the daemon would fail to start again; None from swarmlet 0.4.
+    cannot_start: bool | None = None

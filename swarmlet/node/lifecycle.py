@@ -34,6 +34,7 @@ from swarmlet.errors import (
 )
 from swarmlet.host import probe
 from swarmlet.host.core import checks
+from swarmlet.model import older_texts_answers
 from swarmlet.model.encryption import encryption_of
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
@@ -41,7 +42,6 @@ from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import addresses, join, join_checks, transport
 from swarmlet.node.join_checks import Joiner, refuse_ipv6_address, refuse_ipv6_only_machine
 from swarmlet.node.manager_role import (
-    NO_STATE,
     RoleManager,
     load_manager,
     manager_health,
@@ -440,9 +440,13 @@ def unreachable_reason(advertised: str, listens: str) -> InvalidInput:
 
 async def _require_may_continue(membership: Membership) -> None:
     """Refuse ``--force-new-cluster`` on a stopped manager without state, or if a leader exists."""
-    if membership.role_manager.halted == NO_STATE:
+    halted = membership.role_manager.halted
+    lacks_state = membership.file.halted_without_state
+    if lacks_state is None:
+        lacks_state = older_texts_answers.is_halted_without_state(halted)
+    if halted and lacks_state:
         raise FailedPrecondition(
-            f"this manager has stopped: {NO_STATE}",
+            f"this manager has stopped: {halted}",
             advice="run this command on another manager, or restore a backup",
         )
     with trio.move_on_after(LEADER_SEARCH):

@@ -68,7 +68,7 @@ ROLE_COMPLETE_WITHIN: Final = 20.0
 STRANDED_CHECK: Final = 1.0
 
 #: The reason for the halt of a manager whose disk is a copy from its time as a worker.
-NO_STATE: Final = "its state directory was replaced by a copy without the cluster's state"
+_NO_STATE: Final = "its state directory was replaced by a copy without the cluster's state"
 
 
 async def load_manager() -> None:
@@ -356,7 +356,11 @@ class RoleManager:
             self._node_file.last_leader.record(reason.position, urgent=True)
         has_state = manager.replica.view.cluster is not None
         with suppress(DiskFailed):  # the next start detects the rollback again
-            self._node_file.update(halted=reason.message if has_state else NO_STATE, alone=False)
+            self._node_file.update(
+                halted=reason.message if has_state else _NO_STATE,
+                halted_without_state=not has_state,
+                alone=False,
+            )
 
     async def _end(self) -> None:
         if self.manager is not None and self._scope is not None:

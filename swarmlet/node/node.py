@@ -161,10 +161,10 @@ class LocalNode:
         self.view()
         return self._membership_state.manager().replica.snapshot()
 
-    def stale_reason(self) -> str:
+    def stale_reason(self) -> Unavailable | None:
         manager = self._membership_state.manager()
         if manager.member.leadership.leader is None:
-            return manager.proposer.no_quorum_error().message
+            return manager.proposer.no_quorum_error()
         return manager.proposer.lag_reason()
 
     def manager_health(self) -> dict[str, ManagerHealth]:

@@ -65,6 +65,8 @@ class NodeFile(msgspec.Struct, frozen=True, kw_only=True):
     resetting: bool = False
     #: Why this manager has stopped until an operator decides, or "".
     halted: str = ""
+    #: Whether it had no cluster state when it stopped; None if an older version stopped it.
+    halted_without_state: bool | None = None
     #: The cluster's last known settings for remote access and metrics.
     port_labels: dict[str, str] = {}
     #: The cluster's last known settings for logs.
@@ -211,7 +213,13 @@ class StateDir:
 
     def _copy_keys(self, folder: Path) -> None:
         pem = self._manager_pem if self._manager_pem.exists() else self.identity.node
-        node = replace(self.load_node(), voted=True, resetting=False, halted=FROM_SET_ASIDE)
+        node = replace(
+            self.load_node(),
+            voted=True,
+            resetting=False,
+            halted=FROM_SET_ASIDE,
+            halted_without_state=False,
+        )
         files = {
             self.identity.node: pem.read_bytes(),
             self.identity.ca: self.identity.ca.read_bytes(),

@@ -39,9 +39,11 @@ _NOT_COPIED: Final = tuple(
 def _restart_needed(reason: str) -> RestartNeeded:
     advice = "run sudo systemctl restart swarmletd on this node"
     RestartNeeded.last_reason = f"its files have changed since it started ({reason})"
-    if not all(Path(file).exists() for file in (os.__file__, sys.executable, __file__)):
+    needed_files = (os.__file__, sys.executable, __file__)
+    RestartNeeded.cannot_start = not all(Path(file).exists() for file in needed_files)
+    if RestartNeeded.cannot_start:
         advice = "run swarmlet upgrade on your computer; until then, the daemon cannot start again"
-        RestartNeeded.last_reason = f"{RestartNeeded.CANNOT_START} ({reason})"
+        RestartNeeded.last_reason = f"its Python or its files were removed ({reason})"
     log.error("restart-needed", reason=reason, advice=advice)
     return RestartNeeded(f"swarmletd needs a restart: {RestartNeeded.last_reason}", advice=advice)
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotFound
+from swarmlet.errors import About, AlreadyExists, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.routes import RouteRecord, has_routes
 from swarmlet.model.network_policies.labels import needs_address
@@ -25,7 +25,6 @@ from swarmlet.model.networks import (
     find_overlap,
 )
 from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
-from swarmlet.model.paths import name_first
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
@@ -114,24 +113,39 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
     network = store.network(network_id)
     if network is None:
         return Refusal(NotFound.code, f"network {network_id} not found")
-    services = sorted(service.spec.name for service in store.services_in(network_id))
-    owners = () if services else store.address_holders(network_id)
-    tasks = sorted(task.name for owner in owners if (task := store.task(owner)) is not None)
-    containers = sorted(
-        f"{container.name} on node {node_name(store, container.node_id)}"
-        for owner in owners
-        if (container := store.container(owner)) is not None
-    )
-    for kind, users in (("service", services), ("task", tasks), ("container", containers)):
-        if users:
-            reason = f"network {network.spec.name} is in use by {kind} {name_first(users, 1)}"
-            if network.spec.ingress:
-                reason = (
-                    f"ingress network cannot be removed because {kind} {users[0]} depends on it"
-                )
-            return Refusal(
-                FailedPrecondition.code, f"rpc error: code = FailedPrecondition desc = {reason}"
-            )
+    first_user = _first_user(store, network_id)
+    if first_user is None:
+        return None
+    about, count = first_user
+    if network.spec.ingress:
+        reason = f"ingress network cannot be removed because {about.words} depends on it"
+    else:
+        if count > 1:
+            about = about._replace(words=f"{about.words} and {count - 1} more")
+        reason = f"network {network.spec.name} is in use by {about.words}"
+    message = f"rpc error: code = FailedPrecondition desc = {reason}"
+    return Refusal(FailedPrecondition.code, message, about)
+
+
+def _first_user(store: Store, network_id: str) -> tuple[About, int] | None:
+    """A network's first service, else task, else container, and how many of that kind it has."""
+    if services := [service.spec.name for service in store.services_in(network_id)]:
+        name = min(services)
+        return About("service", (name,), f"service {name}"), len(services)
+    holders = list(store.address_holders(network_id))
+    if tasks := list(filter(None, map(store.task, holders))):
+        task = min(tasks, key=lambda task: task.name)
+        return About("service", (task.service_name,), f"task {task.name}"), len(tasks)
+    containers = [
+        (
+            f"container {container.name} on node {node_name(store, container.node_id)}",
+            container.name,
+        )
+        for container in filter(None, map(store.container, holders))
+    ]
+    if containers:
+        words, name = min(containers)
+        return About("container", (name,), words), len(containers)
     return None
 
 
@@ -406,10 +420,12 @@ def _conflicting_service(
 def _port_conflict(port: PortConfig, other: Service) -> Refusal:
     is_ingress = any(p.publish_mode != "host" and p.key == port.key for p in other.ports)
     mode = "an ingress" if is_ingress else "a host-published"
+    user = f"service '{other.spec.name}' ({other.id}) as {mode} port"
     return Refusal(
         InvalidInput.code,
         f"rpc error: code = InvalidArgument desc = port '{port.published_port}' is already in use "
-        f"by service '{other.spec.name}' ({other.id}) as {mode} port",
+        f"by {user}",
+        About("service", (other.spec.name,), user),
     )
 
 

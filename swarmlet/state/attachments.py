@@ -5,7 +5,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.errors import AlreadyExists, FailedPrecondition, InvalidInput, NotAllowed, NotFound
+from swarmlet.errors import (
+    About,
+    AlreadyExists,
+    FailedPrecondition,
+    InvalidInput,
+    NotAllowed,
+    NotFound,
+)
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import AttachedContainer, Network
@@ -89,22 +96,24 @@ def _address_refusal(store: Store, network: Network, address: str) -> Refusal | 
     owner = store.address_owner(network.id, address)
     if not owner:
         return None
+    about = _describe_owner(store, owner)
     return Refusal(
         FailedPrecondition.code,
-        f"address {address} of network {network.spec.name} is in use by "
-        f"{_describe_owner(store, owner)}",
+        f"address {address} of network {network.spec.name} is in use by {about.words}",
+        about,
     )
 
 
-def _describe_owner(store: Store, ident: str) -> str:
+def _describe_owner(store: Store, ident: str) -> About:
     service, task, container = store.service(ident), store.task(ident), store.container(ident)
     if service is not None:
-        return f"service {service.spec.name}"
+        return About("service", (service.spec.name,), f"service {service.spec.name}")
     if task is not None:
-        return f"task {task.name}"
+        return About("service", (task.service_name,), f"task {task.name}")
     if container is not None:
-        return f"container {container.name} on node {node_name(store, container.node_id)}"
-    return ident
+        words = f"container {container.name} on node {node_name(store, container.node_id)}"
+        return About("container", (container.name,), words)
+    return About("address-owner", (ident,), ident)
 
 
 def _full_message(store: Store, network: Network) -> str:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from swarmlet.errors import Damaged, OutOfSequence
+from swarmlet.errors import About, Damaged, OutOfSequence
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem, Silence
@@ -506,10 +506,15 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Why a command changed nothing. ``code`` is that of a type in :mod:`swarmlet.errors`."""
+    """Why a command changed nothing. ``code`` is that of a type in :mod:`swarmlet.errors`.
+
+    A refusal that names other services or containers says so in ``about`` (since format 9): they
+    may belong to a stack that the client must not see.
+    """
 
     code: str
     message: str
+    about: About | None = None
 
 
 #: The result of one command: None if it was applied.
@@ -548,7 +553,10 @@ def decode(data: bytes) -> Batch:
 
 
 def encode_outcomes(outcomes: list[Outcome]) -> bytes:
-    return _encoder.encode(outcomes)
+    """A refusal without ``about`` has two elements, as in the formats before 9."""
+    return _encoder.encode(
+        [(o.code, o.message) if o is not None and o.about is None else o for o in outcomes]
+    )
 
 
 def decode_outcomes(data: bytes) -> tuple[Outcome, ...]:

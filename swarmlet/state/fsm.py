@@ -12,7 +12,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from swarmlet.errors import AlreadyExists, InvalidInput, NotFound
+from swarmlet.errors import About, AlreadyExists, InvalidInput, NotFound
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.network_policies.labels import needs_address
 from swarmlet.model.objects import (
@@ -86,6 +86,9 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
     allowed = takewhile(lambda command: not budgets.overdraws(store, command), batch.commands)
     outcomes = [APPLY_FUNCTIONS[type(c)](store, c, batch.at) for c in allowed]
     store.effective_format = store.format
+    if batch.format < formats.V0_5:
+        # Snapshots hold the latest outcomes, and those of older managers lack this field.
+        outcomes = [outcome and replace(outcome, about=None) for outcome in outcomes]
     return outcomes + [STALE] * (len(batch.commands) - len(outcomes))
 
 
@@ -486,10 +489,12 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
     users = secrets.referencing_services(store, kind, ident)
     if users:
         services = "service" if len(users) == 1 else "services"
+        about = About("service", tuple(users), f"the following {services}: {', '.join(users)}")
         return Refusal(
             InvalidInput.code,
             f"rpc error: code = InvalidArgument desc = {kind} '{stored.spec.name}' is in use by "
-            f"the following {services}: {', '.join(users)}",
+            f"{about.words}",
+            about,
         )
     table.delete(ident)
     store.record_write(stored, None)

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from swarmlet.errors import InvalidInput, NotFound
+from swarmlet.errors import About, InvalidInput, NotFound
 from swarmlet.model.objects import Config, Network, Node, Secret, Service, StoreObject, Task
 from swarmlet.state.store import StoreView
 
@@ -73,7 +73,7 @@ def _find(kind: str, objects: Iterable[S], reference: str, name: Callable[[S], s
     name_matches = [o for o in candidates if reference and name(o) == reference]
     matches = name_matches or [o for o in candidates if reference and o.id.startswith(reference)]
     if not matches:
-        raise NotFound(f"{kind} {reference} not found")
+        raise NotFound(f"{kind} {reference} not found", about=About(kind, (reference,)))
     if len(matches) > 1:
         raise InvalidInput(
             f"{kind} {reference} is ambiguous ({len(matches)} matches found)",

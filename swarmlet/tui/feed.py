@@ -12,13 +12,14 @@ import trio.abc
 from msgspec.structs import replace
 
 from swarmlet.api.core.log_lines import SYSTEM_ERROR
-from swarmlet.cli.common import log_lines, message_codes
+from swarmlet.cli.common import log_lines
 from swarmlet.cli.errors import rewrite_docker_message
 from swarmlet.client.api import (
     Client,
     DaemonAddress,
     DaemonUnreachable,
     TlsAddress,
+    is_unknown_route,
     quote_segment,
     split_lines,
 )
@@ -200,7 +201,7 @@ async def follow_log(
         try:
             await consume_stream(client, log_lines.LOGS_PATH, query, use_merged)
         except SwarmletError as error:
-            if not message_codes.is_unknown_route(error):
+            if not is_unknown_route(error):
                 raise
             source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
             query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}

@@ -352,8 +352,8 @@ class FakeBackend:
     def state(self) -> Callable[[], bytes]:
         return snapshot.snapshot_store(self.view())
 
-    def stale_reason(self) -> str:
-        return self.behind
+    def stale_reason(self) -> Unavailable | None:
+        return Unavailable(self.behind) if self.behind else None
 
     def has_lease(self) -> bool:
         return False

@@ -2,7 +2,7 @@
 
 from typing import Final, cast
 
-from swarmlet.api.access.messages import without_foreign_names
+from swarmlet.api.access.messages import visible_message
 from swarmlet.api.access.ownership import require_own_command
 from swarmlet.api.access.view import ScopedView
 from swarmlet.api.backend import Backend
@@ -50,7 +50,7 @@ class ScopedBackend:
         try:
             await self._backend.propose(*commands)
         except (FailedPrecondition, InvalidInput) as exc:
-            message = without_foreign_names(self._backend.view(), self._caller, exc.message)
+            message = visible_message(self._backend.view(), self._caller, exc)
             raise type(exc)(message, advice=exc.advice) from exc
 
 

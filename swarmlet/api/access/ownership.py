@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE
 from swarmlet.control.access.ownership import SERVICE, Owners, StackObject
 from swarmlet.control.volumes.protection import secret_removal_warning
-from swarmlet.errors import Concealed, NotAllowed
+from swarmlet.errors import About, Concealed, NotAllowed
 from swarmlet.model.access.grants import KINDS, SECRET, VOLUME, GrantKind
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
@@ -170,7 +170,10 @@ def require_own_volume(view: StoreView, caller: Caller, name: str, label: str = 
     if not caller.sees_stack(owners.owner(VOLUME, name, label)):
         if sees_volume(owners, caller, name, label):
             raise NotAllowed(f"volume {name} is the admin's: its name does not fit one stack")
-        raise Concealed(f"no node has a volume {name} in {caller.describe_stacks()}")
+        raise Concealed(
+            f"no node has a volume {name} in {caller.describe_stacks()}",
+            about=About("volume", (name,)),
+        )
     group = view.volumes.get(name) or VolumeGroup(names=())
     stacks = [owners.owner(VOLUME, member) for member in group.names]
     stacks += (stack_of(s.spec) for ident, _ in group.owners if (s := view.service(ident)))

@@ -44,8 +44,6 @@ _SHOWN: Final = {
     "web-session.create": "Role Stacks",
 }
 
-_WORD: Final = re.compile(r"\w[\w.-]*")
-
 #: Actions whose response has status 200, and reports a failure in its last line.
 PROGRESS_ACTIONS: Final = frozenset(
     {"image.build", "image.load", "image.pull", "image.push", "plugin.pull", "plugin.push"}
@@ -149,12 +147,6 @@ def _name(method: str, words: list[str]) -> str:
     if verbs and method != "DELETE":
         return name
     return f"{name}.{_DEFAULT_VERBS.get(method, 'update')}"
-
-
-def named_in_both(message: str, request: bytes) -> list[str]:
-    """The words that occur in both an error and its request: the names of missing objects."""
-    requested = set(_WORD.findall(unquote_to_bytes(request).decode(errors="replace")))
-    return [word for word in _WORD.findall(message) if word in requested]
 
 
 def details(action: str, changes: Mapping[str, object]) -> Iterator[str]:

@@ -21,7 +21,7 @@ from swarmlet.api.routes.remote_containers import (
     find_container_task,
 )
 from swarmlet.engine.core.versions import format_version
-from swarmlet.errors import Concealed, EngineError, NotAllowed, NotFound
+from swarmlet.errors import About, Concealed, EngineError, NotAllowed, NotFound
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.objects import Task
@@ -161,11 +161,12 @@ async def _find_container(call: ApiCall, reference: str) -> tuple[str, Task | No
     task = find_container_task(view, reference) if view else None
     if task and ENGINE_ID.fullmatch(task.container_id):
         return task.container_id, task
+    about = About("container", (reference,))
     with suppress(EngineError):  # its message could name foreign containers
         response = await call.request_engine("GET", f"/containers/{quote(reference, safe='')}/json")
         details = msgspec.json.decode(response.body)
         ident, labels = details["Id"], details["Config"].get("Labels") or {}
         if shows_container(call, {"Id": ident, "Labels": labels}):
             return ident, call.backend.view().task_by_container(ident) if view else None
-        raise Concealed(f"No such container: {reference}")
-    raise NotFound(f"No such container: {reference}")
+        raise Concealed(f"No such container: {reference}", about=about)
+    raise NotFound(f"No such container: {reference}", about=about)

@@ -14,7 +14,14 @@ from msgspec.structs import replace
 from swarmlet.api.core import messages, network_shapes
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.engine.core.networks import NETWORK_LABEL
-from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotAllowed, NotFound
+from swarmlet.errors import (
+    About,
+    EngineError,
+    EngineUnavailable,
+    InvalidInput,
+    NotAllowed,
+    NotFound,
+)
 from swarmlet.model.access.grants import NETWORK
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.json_types import JsonObject
@@ -105,6 +112,7 @@ async def _id_of(call: ApiCall, reference: str) -> str:
         f"network {reference} not found",
         advice=f"swarmlet network ls lists the networks; swarmlet network create {reference} "
         "creates this one",
+        about=About("network", (reference,)),
     )
 
 
@@ -121,7 +129,8 @@ def unknown_network(call: ApiCall, reference: str) -> NotFound:
     stack = call.caller.stacks[0] if len(call.caller.stacks) == 1 else "STACK"
     return NotFound(
         f"network {reference} not found in {call.caller.describe_stacks()} (an admin can allow a "
-        f"shared network: swarmlet grant add {stack} {NETWORK.option(reference)})"
+        f"shared network: swarmlet grant add {stack} {NETWORK.option(reference)})",
+        about=About("network", (reference,)),
     )
 
 

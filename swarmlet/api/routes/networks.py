@@ -24,6 +24,7 @@ from swarmlet.control import subnets
 from swarmlet.control.access import denials
 from swarmlet.engine.core.versions import ApiFeature
 from swarmlet.errors import (
+    About,
     AlreadyExists,
     EngineUnavailable,
     FailedPrecondition,
@@ -102,9 +103,8 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     except EngineUnavailable as exc:
         if view is None:
             raise
-        call.stale_reasons.append(
-            f"the local networks of this node's Docker Engine are missing: {exc.message}"
-        )
+        reason = f"the local networks of this node's Docker Engine are missing: {exc.message}"
+        call.stale_reasons.append(EngineUnavailable(reason))
     view = call.backend.view() if view else None
     overlays = (shape and _for_version(call, shape) for shape in _overlays(view, copies, criteria))
     visible = engine_networks if call.caller.sees_all_stacks else ()
@@ -164,7 +164,7 @@ async def _inspect_local_network(call: ApiCall, reference: str) -> ApiResponse:
     """An engine's own network for a viewer of all stacks, without its containers."""
     network = await EngineNetworks(call).find(reference)
     if network is None:
-        raise NotFound(f"network {reference} not found")
+        raise NotFound(f"network {reference} not found", about=About("network", (reference,)))
     return ApiResponse(network | {"Containers": {}})
 
 
@@ -229,7 +229,7 @@ async def resolve_network(
         return view.network(shapes.cluster_network_id(engine_network))
     network = lookup.network_by_prefix(view, reference)
     if network is None and scope:
-        raise NotFound(f"network {reference} not found")
+        raise NotFound(f"network {reference} not found", about=About("network", (reference,)))
     return network
 
 

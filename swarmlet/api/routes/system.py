@@ -24,7 +24,7 @@ from swarmlet.api.http.exchange import Exchange
 from swarmlet.api.http.http1 import HttpStatistics
 from swarmlet.control.volumes import protection
 from swarmlet.engine.core.versions import ApiVersion, EngineVersions, format_version
-from swarmlet.errors import EngineError, EngineUnavailable, InvalidInput, NotFound
+from swarmlet.errors import UNKNOWN_ROUTE, EngineError, EngineUnavailable, InvalidInput, NotFound
 from swarmlet.model import host_access, label_places
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.labels import Place
@@ -307,7 +307,9 @@ class MetricsExporter:
     async def __call__(self, exchange: Exchange) -> None:
         path = exchange.request.target.partition(b"?")[0]
         if exchange.request.method not in {"GET", "HEAD"} or path != b"/metrics":
-            error = NotFound(messages.PAGE_NOT_FOUND, advice="metrics: GET /metrics")
+            error = NotFound(
+                messages.PAGE_NOT_FOUND, advice="metrics: GET /metrics", about=UNKNOWN_ROUTE
+            )
             answer = error_response(error)
             kind = (b"Content-Type", b"application/json")
             await exchange.respond(answer.status, [kind], answer.encode_body())

@@ -10,7 +10,6 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import CLIENT, FOLDER, FORMAT, STACK, list_options
 from swarmlet.cli.common.output import print_object, print_warnings
 from swarmlet.cli.common.removal import remove_each
@@ -25,7 +24,7 @@ from swarmlet.cli.daemon_ports import (
     with_switches,
 )
 from swarmlet.cli.errors import BadValue, UsageError
-from swarmlet.client.api import quote_segment
+from swarmlet.client.api import if_route_is_unknown, quote_segment
 from swarmlet.client.dial import TlsAddress
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.daemon_ports import API

@@ -1,8 +1,7 @@
 """Checks permissions up front, so that a command is not refused after half of its changes."""
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.message_codes import is_unknown_route
-from swarmlet.client.api import RemoteError
+from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.client.dial import TlsAddress
 from swarmlet.model.json_types import Json
 

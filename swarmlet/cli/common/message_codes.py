@@ -5,13 +5,8 @@ only the text. So the wording that is matched here must not change.
 """
 
 import enum
-from collections.abc import Generator, Iterable
-from contextlib import contextmanager
 
-from swarmlet.api.core.messages import PAGE_NOT_FOUND
 from swarmlet.cli.common.api_objects import ApiNode
-from swarmlet.client.api import RemoteError
-from swarmlet.errors import SwarmletError
 from swarmlet.model import naming, objects
 from swarmlet.model.json_types import Json
 
@@ -39,35 +34,9 @@ def node_condition(node: ApiNode) -> NodeCondition:
     }.get(message, NodeCondition.COPIED if is_copied else NodeCondition.NONE)
 
 
-def is_unknown_route(error: SwarmletError) -> bool:
-    """Whether the daemon is too old for a route. A missing object has the same status and code."""
-    return error.message == PAGE_NOT_FOUND
-
-
-@contextmanager
-def if_route_is_unknown(refusal: SwarmletError) -> Generator[None]:
-    """Raise ``refusal`` if the daemon is too old for a request in the block."""
-    try:
-        yield
-    except RemoteError as error:
-        if is_unknown_route(error):
-            raise refusal from error
-        raise
-
-
 def lacks_target(line: str) -> bool:
     """Whether a line about a drain says that no node can take a volume."""
     return naming.NO_VOLUME_TARGET in line
-
-
-def lacks_leader(stale_reason: str) -> bool:
-    """Whether an answer is marked as stale because the managers have no leader."""
-    return stale_reason.startswith("the swarm has no leader")
-
-
-def missing_name(error: RemoteError, kind: str, names: Iterable[str]) -> str:
-    """The one of these names of which an error says, in Docker's words, that it is not found."""
-    return next((name for name in names if error.message == f"{kind} {name} not found"), "")
 
 
 def is_aborted_release(update_message: str) -> bool:
@@ -95,14 +64,3 @@ def blames_service(deployment_message: str, service: str) -> bool:
 def is_only_exit_code(run: Json) -> bool:
     """Whether the message of a job's run only repeats its exit code."""
     return bool(run["Message"] == f"non-zero exit ({run['ExitCode']})")
-
-
-def missing_log_reasons(notice: str) -> str:
-    """Extract the reasons from Docker's error text "some logs could not be retrieved …"."""
-    return notice.rpartition("reasons: ")[2].strip()
-
-
-def split_advice(registry_error: str) -> tuple[str, str]:
-    """Split an image registry's error text ``message; advice`` into its two parts."""
-    message, _, advice = registry_error.partition("; ")
-    return message, advice

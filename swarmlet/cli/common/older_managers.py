@@ -3,8 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.message_codes import is_unknown_route
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import is_option
 from swarmlet.model.json_types import Json

@@ -38,6 +38,7 @@ class ProblemReport(NamedTuple):
 
     found: Sequence[ApiProblem] = ()
     doubt: str = ""
+    lacks_leader: bool = False
 
     def lines(
         self, app: App, shown: Callable[[ApiProblem], bool] = bool, running: str = ""
@@ -70,7 +71,7 @@ def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
         found = msgspec.convert(client.get("/swarmlet/problems"), list[ApiProblem])
         if is_older:
             client.get("/nodes")
-    return ProblemReport(found, "; ".join(doubts))
+    return ProblemReport(found, "; ".join(doubts), client.saw_no_leader)
 
 
 def fetch_problems_or_doubt(app: App) -> ProblemReport:

@@ -8,10 +8,10 @@ import click
 import msgspec
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.message_codes import is_unknown_route
 from swarmlet.cli.common.options import FilterValues, list_options
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems_or_doubt
 from swarmlet.cli.common.table import Column, TableRow, print_table
+from swarmlet.client.api import is_unknown_route
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import NOTE, OK, PROBLEM, WARNING
 from swarmlet.host.core.network_checks import CheckResult

@@ -17,14 +17,15 @@ from typing import IO, Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
-from swarmlet.cli.common.message_codes import split_advice
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.client.api import DaemonUnreachable, RemoteError
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.model import older_texts_answers
 from swarmlet.model.images import manifests
 from swarmlet.model.images.store import MAX_NAME, ImageReference
+from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes, quote_input
 
 #: Layers that are uploaded at once.
@@ -219,6 +220,12 @@ class ImageUpload:
         response.begin()
         data = response.read()
         if response.status >= 400 and method != "HEAD":
-            message, advice = split_advice(json.loads(data)["errors"][0]["message"])
-            raise RemoteError(response.status, message, code="", advice=advice)
+            raise _store_error(response.status, json.loads(data)["errors"][0])
         return _Response(response.status, response.headers, data)
+
+
+def _store_error(status: int, error: Json) -> RemoteError:
+    if detail := error.get("detail"):
+        return RemoteError(status, detail["message"], code="", advice=detail["advice"])
+    message, advice = older_texts_answers.split_registry_error(error["message"])
+    return RemoteError(status, message, code="", advice=advice)

@@ -7,12 +7,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.message_codes import if_route_is_unknown
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject
 from swarmlet.cli.stacks.history import no_history, stack_path
+from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.json_types import Json

@@ -271,7 +271,7 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
         secret_id = "" if labels.is_archive(repository) else find_secret(view, secret).id
     except NotFound as exc:
         advice = f"create it with the repository's RESTIC_PASSWORD: swarmlet secret create {secret}"
-        raise NotFound(exc.message, advice=f"{advice} FILE") from None
+        raise NotFound(exc.message, advice=f"{advice} FILE", about=exc.about) from None
     # A command runs in the service whose label it is, which may be another stack's than the rest.
     command = group_labels(view, group).get(labels.COMMAND.name)
     services = sorted(

@@ -19,7 +19,7 @@ from swarmlet.control.access.denials import MAX_LISTED, Denial, StackScope
 from swarmlet.control.access.ownership import StackObject, stack_objects
 from swarmlet.control.access.pushes import push_denials
 from swarmlet.control.stacks.rollback import with_present_files
-from swarmlet.errors import NotAllowed, NotFound
+from swarmlet.errors import About, NotAllowed, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.model.access.grants import CPUS, KINDS, MEMORY, VOLUME
@@ -186,7 +186,8 @@ async def check_changes(call: ApiCall) -> ApiResponse:
     try:
         await _require_allowed(call, body)
     except (NotAllowed, NotFound) as exc:
-        raise type(exc)(f"{exc.message}; nothing was changed", advice=exc.advice) from exc
+        message = f"{exc.message}; nothing was changed"
+        raise type(exc)(message, advice=exc.advice, about=exc.about) from exc
     return ApiResponse(status=204)
 
 
@@ -229,7 +230,7 @@ async def _require_allowed(call: ApiCall, body: ChangesBody) -> None:
 def _find_network(view: StoreView, name: str) -> Network:
     if network := find_network(view, name):
         return network
-    raise NotFound(f"network {name} not found")
+    raise NotFound(f"network {name} not found", about=About("network", (name,)))
 
 
 ROUTES: Final = routes(

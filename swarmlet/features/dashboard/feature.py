@@ -127,7 +127,7 @@ class _BoardStream:
     def __init__(self, call: ApiCall) -> None:
         self._call = call
         self._backend = call.backend
-        self._stale_reason = next(iter(call.stale_reasons), "")
+        self._stale_reason = next(iter(call.stale_reasons), None)
         self._tables = BoardTables()
         self._event_position = 0
         self._raft: RaftStatus | None = None
@@ -199,11 +199,12 @@ class _BoardStream:
             view, change, self._backend.manager_health(), self._route_facts
         )
         previous_raft, self._raft = self._raft, raft
+        doubt = stale_reason(self._backend) or self._stale_reason
         head = Board(
             at=self._backend.now(),
             whole=full,
             cluster=require_cluster(self._backend).spec.name or "default",
-            doubt=stale_reason(self._backend) or self._stale_reason,
+            doubt=doubt.message if doubt else "",
             role=self._call.caller.role,
             raft=None if raft == previous_raft else raft,
             problems=problems,

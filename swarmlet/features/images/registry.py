@@ -128,7 +128,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             self._refuse(404, _NOT_FOUND_CODES.get(self._kind, "NAME_UNKNOWN"), exc.message)
         except SwarmletError as exc:
             code = _CODES.get(exc.code, "DENIED" if exc.http_status < 500 else "UNAVAILABLE")
-            self._refuse(exc.http_status, code, "; ".join(filter(None, (exc.message, exc.advice))))
+            self._refuse(exc.http_status, code, exc.message, exc.advice)
         except OSError as exc:
             self._refuse(500, "UNKNOWN", str(exc))
         if self._has_body:  # a close with unread bytes would destroy the reply
@@ -395,12 +395,17 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         location = f"/v2/{self._repository}/{kind}/{digest}"
         self._reply(201, {"Location": location, "Docker-Content-Digest": digest, **headers})
 
-    def _refuse(self, status: int, code: str, message: str) -> None:
+    def _refuse(self, status: int, code: str, message: str, advice: str = "") -> None:
         if self._has_replied:  # the client must see that the body is cut
             self.close_connection = True
             return
         headers = {"WWW-Authenticate": 'Basic realm="swarmlet"'} if status == 401 else {}
-        self._reply_json({"errors": [{"code": code, "message": message}]}, headers, status)
+        error = {
+            "code": code,
+            "message": f"{message}; {advice}" if advice else message,  # engines show only this
+            "detail": {"message": message, "advice": advice},
+        }
+        self._reply_json({"errors": [error]}, headers, status)
 
 
 def _digest(text: str) -> str:

@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.handler import ApiCall
-from swarmlet.errors import NotFound, SwarmletError
+from swarmlet.errors import About, NotFound, SwarmletError
 from swarmlet.features.logs.messages import FIND_LOGS
 from swarmlet.model.logs.lines import REQUESTS, LogOrigin, LogSelector
 from swarmlet.model.naming import STACK_LABEL
@@ -96,7 +96,7 @@ async def select_logs(
     caller = call.caller
     base = LogSelector(visible_stacks=None if caller.sees_all_stacks else frozenset(caller.stacks))
     service_ids, names, task_references = set[str](), set[str](), list[str]()
-    listed_tasks, unlisted = list[Task](), dict[str, LogSelector]()
+    listed_tasks, unlisted = list[Task](), dict[About, LogSelector]()
     for reference in services:
         try:
             service = find_service(view, reference)
@@ -104,21 +104,21 @@ async def select_logs(
             names |= {reference} & {service.spec.name}
         except NotFound:
             names.add(reference)
-            unlisted[f"service {reference}"] = replace(
+            unlisted[About("service", (reference,))] = replace(
                 base, service_names=frozenset({reference + kind})
             )
     for stack in stacks:
         members = _stack_services(view, stack)
         service_ids |= {service.id for service in members}
         if not members:
-            unlisted[f"stack {stack}"] = replace(base, stacks=frozenset({stack}))
+            unlisted[About("stack", (stack,))] = replace(base, stacks=frozenset({stack}))
     for reference in tasks:
         try:
             listed_tasks.append(await run_step(lambda: find_task(view, reference)))  # noqa: B023
             task_references.append(listed_tasks[-1].id)
         except NotFound:
             task_references.append(reference)
-            unlisted[f"task {reference}"] = replace(base, tasks=(reference,))
+            unlisted[About("task", (reference,))] = replace(base, tasks=(reference,))
     if unlisted:
         await _require_on_nodes(call, list(view.nodes()), unlisted)
     only_listed = not (services or stacks or unlisted)
@@ -135,10 +135,11 @@ async def select_logs(
 
 
 async def _require_on_nodes(
-    call: ApiCall, nodes: Sequence[Node], selectors: dict[str, LogSelector]
+    call: ApiCall, nodes: Sequence[Node], selectors: dict[About, LogSelector]
 ) -> None:
     """Raise NotFound for the first subject of which no node has a log that the caller may read."""
-    found, silent = set[str](), {node.id: node.hostname for node in nodes}
+    found = set[About]()
+    silent = {node.id: node.hostname for node in nodes}
 
     async def search(node: Node) -> None:
         with trio.move_on_after(FIND_TIMEOUT), suppress(SwarmletError):
@@ -153,4 +154,6 @@ async def _require_on_nodes(
         if subject not in found:
             names = ", ".join(sorted(silent.values())[:5])
             advice = names and f"nodes that are down or older were not searched for logs: {names}"
-            raise NotFound(f"{subject} not found", advice=advice)
+            raise NotFound(
+                f"{subject.kind} {subject.names[0]} not found", advice=advice, about=subject
+            )

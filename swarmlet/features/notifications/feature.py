@@ -9,7 +9,7 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
 from swarmlet.api.routing import ADMIN, routes
 from swarmlet.control.notifications import heartbeat
-from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
+from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.notifications.node import ReceiverTester
 from swarmlet.model.ids import SHORT_ID
@@ -186,7 +186,11 @@ def _target(view: StoreView, body: _SilenceBody) -> str:
     if body.scope is SilenceScope.SERVICE:
         return find_service(view, body.name).spec.name
     if body.name and all(stack_of(service.spec) != body.name for service in view.services()):
-        raise NotFound(f"there is no stack {body.name[:80]}", advice="see swarmlet stack ls")
+        raise NotFound(
+            f"there is no stack {body.name[:80]}",
+            advice="see swarmlet stack ls",
+            about=About("stack", (body.name[:80],)),
+        )
     return body.name
 
 

@@ -5,6 +5,7 @@ from typing import Final
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import VIEW, routes
+from swarmlet.errors import Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
@@ -33,7 +34,8 @@ async def list_problems(call: ApiCall) -> ApiResponse:
     await fresh_view(call)
     finder = call.backend.part(ProblemFinder)
     if not call.stale_reasons and not await finder.refresh():
-        call.stale_reasons.append("the leader has not reported on disks, managers and routes")
+        reason = "the leader has not reported on disks, managers and routes"
+        call.stale_reasons.append(Unavailable(reason))
     groups = group_problems(await finder.find(call.backend.view()))
     problems = (problem for group in groups for problem in group.members)
     return ApiResponse([problem_to_json(p) | {"CausedBy": p.caused_by} for p in problems])

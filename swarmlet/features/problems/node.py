@@ -132,6 +132,7 @@ class ProblemFinder(NodePart):
             logs = list(unlimited_logs())
             return NodeFindings(
                 restart_reason=RestartNeeded.last_reason,
+                cannot_start=RestartNeeded.cannot_start,
                 policy_problem=policy_problem,
                 logs=(*logs, *self._recent_growth(logs, now)),
                 lost_blobs=frozenset(self._context.part(NodeImages).lost_blobs()),

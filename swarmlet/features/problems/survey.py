@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import object_exists
 from swarmlet.control.problems.subjects import node_problem
-from swarmlet.errors import RestartNeeded, SwarmletError
+from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
+from swarmlet.model import older_texts_answers
 from swarmlet.model.https.options import MAINTENANCE
 from swarmlet.model.https.reports import ProxyState
 from swarmlet.model.https.requests import RouteLoads
@@ -113,7 +114,9 @@ class NodeSurvey:
         found += (measured.fault_problem(node, fault) for fault in findings.faults)
         if reason := findings.restart_reason:
             stale = node_problem(ProblemKind.RESTART_NEEDED, node, reason)
-            is_removed = reason.startswith(RestartNeeded.CANNOT_START)
+            is_removed = findings.cannot_start
+            if is_removed is None:
+                is_removed = older_texts_answers.cannot_start_again(reason)
             found.append(replace(stale, advice="swarmlet upgrade") if is_removed else stale)
         if findings.policy_problem:
             found.append(node_problem(ProblemKind.POLICY_UNENFORCED, node, findings.policy_problem))

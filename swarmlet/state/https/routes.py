@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.errors import About, FailedPrecondition, InvalidInput
 from swarmlet.model.https.names import is_wildcard_host
 from swarmlet.model.https.routes import (
     MAX_CLUSTER_NAMES,
@@ -30,7 +30,6 @@ from swarmlet.model.https.routes import (
     unnumbered,
 )
 from swarmlet.model.objects import Service
-from swarmlet.model.paths import name_first
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import stack_of
 from swarmlet.state import formats
@@ -112,9 +111,9 @@ def route_refusal(
     if view.effective_format < formats.V0_4 and (names := public_wildcards(service.spec)):
         return Refusal(InvalidInput.code, f"an older manager cannot order {names[0]}")
     routes = _declared(view, service)
-    for owner, route, message in _conflicts(view, service, routes):
+    for owner, route, refusal in _conflicts(view, service, routes):
         if not may_displace(owner, route):
-            return Refusal(InvalidInput.code, message)
+            return refusal
     count = view.routes.name_count - _count(view.routes.of(service.id)) + _count(routes)
     if count > MAX_CLUSTER_NAMES:
         return Refusal(
@@ -137,24 +136,31 @@ def _count(routes: Routes) -> int:
 
 def _conflicts(
     view: StoreView, service: Service, routes: Routes
-) -> Iterator[tuple[Service, RouteRecord, str]]:
-    """The routes of other services that conflict with these routes, with owner and message."""
+) -> Iterator[tuple[Service, RouteRecord, Refusal]]:
+    """The routes of other services that conflict with these routes, with owner and refusal."""
     for route in routes:
         for host in route.names:
             for _, (owner_id, other) in sorted(view.routes.of_host(host).items()):
                 owner = view.service(owner_id) if owner_id != service.id else None
-                if owner and (reason := _conflict(host, route, other, owner.spec.name)):
+                if owner is None:
+                    continue
+                about = _about_service(owner.spec.name)
+                if reason := _conflict(host, route, other, about.words):
                     start = f"service {service.spec.name} cannot have the route {host}{route.path}"
-                    yield owner, other, start + reason
+                    yield owner, other, Refusal(InvalidInput.code, start + reason, about)
+
+
+def _about_service(name: str) -> About:
+    return About("service", (name,), f"service {name}")
 
 
 def _conflict(host: str, route: RouteRecord, other: RouteRecord, owner: str) -> str:
     """The end of the message for two routes of one host name that conflict; else ""."""
     if (broken := conflict(route, other)) is Conflict.PATH:
-        return f": it is used by service {owner}; remove it there, or use another name or path"
+        return f": it is used by {owner}; remove it there, or use another name or path"
     if broken:
         return (
-            f" with tls {route.tls}: {host}{other.path} is used by service {owner} with tls "
+            f" with tls {route.tls}: {host}{other.path} is used by {owner} with tls "
             f"{other.tls}, and {broken}; change both in one stack deployment, or remove one "
             "route first"
         )
@@ -252,11 +258,13 @@ def _port_publisher_refusal(view: StoreView, service: Service) -> Refusal | None
     if not publishers:
         return None
     name, port = publishers[0]
+    about = _about_service(name)
     return Refusal(
         FailedPrecondition.code,
         f"service {service.spec.name} cannot have a route: the nodes need port {port} for routes, "
-        f"and it is used by service {name}; remove the port there, or let that service forward "
+        f"and it is used by {about.words}; remove the port there, or let that service forward "
         "the requests",
+        about,
     )
 
 
@@ -266,9 +274,12 @@ def _published_port_refusal(view: StoreView, service: Service) -> Refusal | None
     names = sorted(owner.spec.name for owner in owners if owner is not None)
     if not names:
         return None
+    about = _about_service(names[0])
+    more = f" and {len(names) - 1} more" if len(names) > 1 else ""
     return Refusal(
         FailedPrecondition.code,
         f"service {service.spec.name} cannot publish port {port}: the nodes need it for routes, "
-        f"which are used by service {name_first(names, 1)}; give the service a route "
+        f"which are used by {about.words}{more}; give the service a route "
         "(--http-hosts), or publish another port",
+        about,
     )

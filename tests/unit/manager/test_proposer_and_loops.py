@@ -192,10 +192,10 @@ async def test_a_committed_write_succeeds_although_the_local_replica_lags(autoju
             await proposer.propose(_service("web", "s3"))
     assert [line["event"] for line in logs] == ["replica-behind"]
     assert [s.spec.name for s in lagging.leader.replica.view.services()] == ["web", "web2"]
-    assert "behind" in proposer.lag_reason()
+    assert proposer.lag_reason() is not None
     for _ in range(3):
         await lagging.follow()
-    assert proposer.lag_reason() == ""
+    assert proposer.lag_reason() is None
     nursery.cancel_scope.cancel()
 
 

@@ -298,6 +298,6 @@ async def test_a_lag_is_logged_once_and_reported_until_all_missed_entries_are_ap
             assert trio.current_time() - started_at == pytest.approx(FOLLOWS_WITHIN, abs=0.1)
     assert [line["event"] for line in logs] == ["replica-behind"]
     follower.apply(2)
-    assert "behind" in follower.proposer.lag_reason()
+    assert follower.proposer.lag_reason() is not None
     follower.apply(1)
-    assert follower.proposer.lag_reason() == ""
+    assert follower.proposer.lag_reason() is None

@@ -11,7 +11,6 @@ from swarmlet.model.encryption import LABEL
 from swarmlet.net.kernel.wireguard import WireGuard
 from swarmlet.node import addresses, lifecycle
 from swarmlet.node import join as joining
-from swarmlet.node.manager_role import NO_STATE
 from swarmlet.node.membership import Membership
 from swarmlet.node.reachability import ReachabilityProbe
 from swarmlet.node.transport import NodeTransport
@@ -34,10 +33,10 @@ async def restore(machine, manager, *, force):
     return await machine.call("POST", "/swarmlet/restore", body)
 
 
-async def halt(manager, reason):
+async def halt(manager, reason, **fields):
     await manager.stop_daemon()
     file = manager.disk.root / "node.json"
-    file.write_text(json.dumps(json.loads(file.read_text()) | {"halted": reason}))
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"halted": reason} | fields))
     await start(manager)
 
 
@@ -234,8 +233,15 @@ async def test_a_stopped_manager_deletes_its_state_only_by_force(manager):
 
 @scenario()
 async def test_a_manager_without_state_cannot_force_a_new_cluster(manager):
-    await halt(manager, NO_STATE)
-    assert NO_STATE in (await manager.call("POST", "/swarm/init", FORCE)).body
+    await halt(manager, "any words", halted_without_state=True)
+    assert "has stopped: any words" in (await manager.call("POST", "/swarm/init", FORCE)).body
+
+
+@scenario()
+async def test_nor_can_one_that_an_older_release_has_stopped_without_state(manager):
+    reason = "its state directory was replaced by a copy without the cluster's state"
+    await halt(manager, reason)
+    assert reason in (await manager.call("POST", "/swarm/init", FORCE)).body
 
 
 @scenario()

@@ -345,7 +345,7 @@ async def test_only_a_leader_repeats_its_request_to_leave_until_a_successor_acce
 
 
 @pytest.mark.parametrize(
-    ("has_state", "reason"), [(True, "an older copy"), (False, manager_role.NO_STATE)]
+    ("has_state", "reason"), [(True, "an older copy"), (False, manager_role._NO_STATE)]
 )
 async def test_a_manager_that_was_rolled_back_stays_stopped_with_its_log_after_a_restart(
     has_state, reason, tmp_path, autojump_clock
@@ -362,6 +362,7 @@ async def test_a_manager_that_was_rolled_back_stays_stopped_with_its_log_after_a
     async with daemon.running():
         await daemon.become(Role.MANAGER)
         assert (daemon.roles.manager, daemon.roles.halted) == (None, reason)
+        assert StateDir(tmp_path).load_node().halted_without_state is not has_state
         Member(tmp_path).read()
 
         await daemon.become(Role.WORKER)

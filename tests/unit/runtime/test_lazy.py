@@ -113,7 +113,7 @@ def test_restart_is_advised_only_if_the_daemon_could_start_again(monkeypatch, ha
     with pytest.raises(RestartNeeded) as raised:
         _ = LazyModule("removed_library").VERSION
     assert ("systemctl restart" if has_python else "swarmlet upgrade") in raised.value.advice
-    assert RestartNeeded.last_reason.startswith(RestartNeeded.CANNOT_START) != has_python
+    assert RestartNeeded.cannot_start != has_python
 
 
 def test_each_lazy_module_is_the_one_that_type_checkers_see():

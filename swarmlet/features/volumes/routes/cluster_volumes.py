@@ -12,7 +12,7 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.volumes import notes, operations, protection, settings, user_requests
-from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, SwarmletError
+from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.json_types import Json
@@ -85,7 +85,9 @@ async def survey_volumes(call: ApiCall, name: str = "", *, sizes: bool = False) 
 
 
 def no_such_volume(name: str) -> NotFound:
-    return NotFound(f"no node has a volume {name}", advice=_LIST_ALL)
+    return NotFound(
+        f"no node has a volume {name}", advice=_LIST_ALL, about=About("volume", (name,))
+    )
 
 
 # --- reading ------------------------------------------------------------------------------------

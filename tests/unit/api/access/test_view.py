@@ -4,8 +4,10 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.access import view as scoped
 from swarmlet.api.access.backend import backend_for
+from swarmlet.api.access.messages import visible_message
+from swarmlet.control.access.client_rights import FOREIGN_SERVICE
 from swarmlet.engine.core.networks import NETWORK_LABEL
-from swarmlet.errors import NotAllowed, NotFound
+from swarmlet.errors import About, FailedPrecondition, NotAllowed, NotFound
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate
 from swarmlet.model.naming import STACK_LABEL
@@ -206,7 +208,48 @@ async def test_a_conflict_does_not_name_the_foreign_service(api, backend, labels
         body["Labels"] |= labels
         reply = await ask_as(api, caller, "POST", "/services/create", body)
     assert "a service outside this stack" in reply.message
-    assert "bank" not in reply.message
+    assert "bank" not in reply.body.decode()
+
+
+async def test_a_failed_deployment_names_no_foreign_service_in_any_wording(api, backend, ids):
+    path = "/swarmlet/stacks/shop/deployments"
+    ident = (await ask(api, "POST", path, {})).json["ID"]
+    foreign = backend.view().service_by_name("bank_web")
+    message = f"shop_web: bank_web ({foreign.id}) has the port, not bank_web.example.com"
+    await ask(api, "POST", f"{path}/{ident}", {"State": "failed", "Message": message})
+    assert (await ask_as(api, DEPLOYER, "GET", f"{path}/{ident}")).json["Message"] == (
+        f"shop_web: {FOREIGN_SERVICE} ({FOREIGN_SERVICE}) has the port, not bank_web.example.com"
+    )
+
+
+@pytest.mark.parametrize(
+    ("message", "about", "shown"),
+    [
+        (
+            "bank_web2 waits for bank_web",
+            ("service", ("bank_web",), "bank_web"),
+            "bank_web2 waits for {}",
+        ),
+        ("gone has it", ("service", ("gone",), "gone"), "{} has it"),
+        ("two have it", ("service", ("shop_web", "bank_web"), "two"), "{} have it"),
+        ("box has it", ("container", ("shop_box",), "box"), "{} has it"),
+        ("shop_web has it", ("service", ("shop_web",), "shop_web"), "shop_web has it"),
+        (
+            "bank_web has it",
+            ("service", ("bank_web",), "other words"),
+            "this change conflicts with {}",
+        ),
+        ("bank_web has it", ("service", ("bank_web",)), "this change conflicts with {}"),
+        ("bank_web has it", None, "{} has it"),
+        ("it is in use by container box on node a", None, "it is in use by {}"),
+        ("it is used by service gone; remove it", None, "it is used by {}; remove it"),
+    ],
+)
+async def test_a_refusal_is_shown_without_what_the_caller_may_not_see(
+    backend, ids, message, about, shown
+):
+    refusal = FailedPrecondition(message, about=about and About(*about))
+    assert visible_message(backend.view(), DEPLOYER, refusal) == shown.format(FOREIGN_SERVICE)
 
 
 def relabelled(stored, stack):

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.errors import RestartNeeded, Unavailable
+from swarmlet.errors import Unavailable
 from swarmlet.features.https.proxy.core.messages import ProxyStatus
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.core.proxies import ProxyCheck
@@ -122,12 +122,21 @@ async def test_each_fault_of_a_node_is_a_problem_until_the_node_no_longer_names_
     assert listed == [both, both, both[:1], []]
 
 
+@pytest.mark.parametrize(
+    "reported",
+    [
+        NodeFindings(restart_reason="any words", cannot_start=True),
+        NodeFindings(restart_reason="its Python or its files were removed (no module x)"),
+    ],
+    ids=["field", "older text"],
+)
 async def test_a_daemon_that_could_not_start_again_is_advised_to_upgrade_instead_of_restart(
+    reported,
     autojump_clock,
 ):
     world = World()
     world.nodes(a_node("a"))
-    findings = mock.Mock(return_value=NodeFindings(restart_reason=RestartNeeded.CANNOT_START))
+    findings = mock.Mock(return_value=reported)
     [problem] = await surveyor(world, mock.AsyncMock(return_value=disks(50)), findings=findings)()
     assert problem.advice == "swarmlet upgrade"
 

@@ -1,0 +1,62 @@
+"""The client takes causes from fields, and from the wording only if a daemon sends none."""
+
+import json
+from unittest import mock
+
+import pytest
+from swarmlet.api.handler import error_response
+from swarmlet.cli.images.upload import _store_error
+from swarmlet.client import api
+from swarmlet.errors import UNKNOWN_ROUTE, About, InvalidInput, NotFound
+
+
+def received(error):
+    response = error_response(error)
+    return api._refusal(response.status, response.encode_body())
+
+
+@pytest.mark.parametrize(
+    ("error", "is_unknown"),
+    [
+        (NotFound("any words", about=UNKNOWN_ROUTE), True),
+        (NotFound("page not found"), True),
+        (NotFound("page not found", about=About("service", ("web",))), False),
+        (NotFound("service web not found"), False),
+    ],
+)
+def test_an_unknown_route_is_told_from_a_missing_object(error, is_unknown):
+    assert api.is_unknown_route(received(error)) is is_unknown
+
+
+@pytest.mark.parametrize(
+    "error", [NotFound("any words", about=About("stack", ("b",))), NotFound("stack b not found")]
+)
+def test_an_error_says_which_of_several_objects_is_missing(error):
+    assert received(error).missing_name("stack", ["a", "b"]) == "b"
+    assert received(error).missing_name("task", ["a", "b"]) == ""
+
+
+def test_the_objects_of_a_conflict_are_not_sent():
+    error = InvalidInput("taken", about=About("service", ("bank_web",)))
+    assert json.loads(error_response(error).encode_body()).keys() == {"message", "code"}
+
+
+@pytest.mark.parametrize(
+    ("code", "reason", "lacks_leader"),
+    [
+        ("no-quorum", "any words", True),
+        ("replica-behind", "the swarm has no leader", False),
+        (None, "the swarm has no leader: 1 of 2 needed managers answer", True),
+        (None, "the leader does not answer", False),
+    ],
+)
+def test_a_stale_answer_says_whether_there_is_a_leader(code, reason, lacks_leader):
+    headers = {"Swarmlet-Stale": reason, "Swarmlet-Stale-Code": code}
+    assert api._lacks_leader(mock.Mock(getheader=headers.get)) is lacks_leader
+
+
+def test_the_image_store_sends_its_advice_apart_from_the_message():
+    error = _store_error(400, {"message": "x", "detail": {"message": "a; b", "advice": "c"}})
+    assert (error.message, error.advice) == ("a; b", "c")
+    older = _store_error(400, {"message": "a; b"})
+    assert (older.message, older.advice) == ("a", "b")
