@@ -17,6 +17,7 @@ from swarmlet.model.network_policies.decision import (
     PartyKind,
     PolicyCheck,
     PolicySide,
+    PolicyVerdict,
     decide,
 )
 from swarmlet.model.network_policies.labels import METADATA_RANGES, MODE, PolicyPeer, PolicyRule
@@ -31,6 +32,9 @@ ConnectionEnd = Service | str
 
 #: The most peers that ``service why`` lists for one side of a policy.
 _LISTED: Final = 5
+
+#: Stands for the address of a container on the engine's default bridge.
+_ON_DEFAULT_BRIDGE: Final = "172.17.0.2"
 
 
 class ConnectionReport(NamedTuple):
@@ -61,9 +65,8 @@ def explain(
     reasons = [f"{FOREIGN_SERVICE} publishes this port"]
     if visible.service(service.id):
         reasons = [f"this port leads to {_name(service)}'s port {target_port}", *report.reasons]
-    verb = "may" if report.allowed else "may not"
-    summary = f"{_name(source)} {verb} reach {_name(target)} at port {_port_text(*port)}"
-    return ConnectionReport(report.allowed, summary, reasons)
+    where = f" at port {_port_text(*port)}"
+    return _report(source, target, where, reasons, allowed=report.allowed)
 
 
 def _explain_ends(
@@ -73,36 +76,70 @@ def _explain_ends(
     target: ConnectionEnd,
     port: tuple[str, int] | None,
 ) -> ConnectionReport:
-    client, server = _party(view, source), _party(view, target)
+    """Explain a connection. It needs both a way through the networks and the policies' consent."""
+    client = _party(view, source)
+    server = _party(view, target)
     where = f" at port {_port_text(*port)}" if port else ""
     if dead_end := _dead_end(view, source, target):
-        summary = f"{_name(source)} may not reach {_name(target)}{where}"
-        return ConnectionReport(allowed=False, summary=summary, reasons=[dead_end])
+        # No policy is quoted: it would suggest that another rule could open the way.
+        return _report(source, target, where, [dead_end], allowed=False)
+
     reasons: list[str] = []
     if client.kind is PartyKind.CONTAINER and not _networks(source):
-        client = Party(PartyKind.ADDRESS, "172.17.0.2")
+        # Nodes know a service's tasks by their overlay addresses, so a rule with its name does
+        # not let this one in.
+        client = Party(PartyKind.ADDRESS, _ON_DEFAULT_BRIDGE)
         reasons.append(f"{_name(source)} is in no overlay network: it is a client from outside")
     verdict = decide(client, server)
     ports = [port] if port else _candidate_ports(verdict.checks)
-    allowed = [candidate for candidate in ports if verdict.allows(*candidate)]
+    open_ports = [candidate for candidate in ports if verdict.allows(*candidate)]
+    is_allowed = bool(open_ports)
     reasons += (_reason(check, source, target, port) for check in verdict.checks)
     if not verdict.checks:
         reasons.append("no policy limits these connections")
     if client is NODE:
         reasons.append("programs of the nodes may always connect")
+
+    # A policy opens no way by itself. Without this, two services without a policy would seem to
+    # reach each other although they are in different networks.
     is_direct = NODE in (client, server) or _networks(source) & _networks(target)
-    if allowed and isinstance(target, Service) and not is_direct:
-        entrances = _entrances(view, target, "" if isinstance(source, Service) else source)
-        if not any(port in {None, way} and verdict.allows(*way) for way in entrances):
-            allowed = []
-        way = "only a published port or a route" if allowed else "no published port or route"
+    if is_allowed and isinstance(target, Service) and not is_direct:
+        is_allowed = _has_entrance(view, source, target, port, verdict)
+        way = "only a published port or a route" if is_allowed else "no published port or route"
         reasons.append(f"{_name(source)} and {_name(target)} share no network; {way} leads there")
+
+    # A refusal is not certain where a policy is not enforced yet. These lines name nodes and count
+    # tasks, so they come from the caller's own view.
     for end in (source, target):
-        reasons += gaps(visible, end) if isinstance(end, Service) else ()
-    if allowed and not port and len(allowed) < len(ports):
+        if isinstance(end, Service):
+            reasons += gaps(visible, end)
+    if is_allowed and not port and len(open_ports) < len(ports):
         where = " at some ports"
-    summary = f"{_name(source)} may {'' if allowed else 'not '}reach {_name(target)}{where}"
-    return ConnectionReport(bool(allowed), summary, list(dict.fromkeys(reasons)))
+    return _report(source, target, where, reasons, allowed=is_allowed)
+
+
+def _has_entrance(
+    view: StoreView,
+    source: ConnectionEnd,
+    target: Service,
+    port: tuple[str, int] | None,
+    verdict: PolicyVerdict,
+) -> bool:
+    """Whether a published port or a route leads to a port of ``target`` that the policies allow."""
+    address = "" if isinstance(source, Service) else source
+    for entrance in _entrances(view, target, address):
+        is_asked_for = port is None or port == entrance
+        if is_asked_for and verdict.allows(*entrance):
+            return True
+    return False
+
+
+def _report(
+    source: ConnectionEnd, target: ConnectionEnd, where: str, reasons: list[str], *, allowed: bool
+) -> ConnectionReport:
+    verb = "may" if allowed else "may not"
+    summary = f"{_name(source)} {verb} reach {_name(target)}{where}"
+    return ConnectionReport(allowed, summary, list(dict.fromkeys(reasons)))
 
 
 def _publisher(
