@@ -250,24 +250,37 @@ def refusal_notes(
     """The lines about a policy's refusals, from the counts of each node that has answered."""
     only_counts = MODE.read(service.spec.labels) == "count"
     totals = {side: Counter[str]() for side in PolicySide}
-    for count in (count for node_counts in counts.values() for count in node_counts):
-        totals[PolicySide(count.side)][_peer_text(view, service, count)] += count.count
+    for node_counts in counts.values():
+        for count in node_counts:
+            totals[PolicySide(count.side)][_peer_text(view, service, count)] += count.count
     for side, peers in totals.items():
-        if total := peers.total():
-            verb = (
-                "would have refused" if only_counts and side is not PolicySide.HOST else "refused"
-            )
-            way = "incoming" if side is PolicySide.FROM else "outgoing"
-            listed = [f"{peer} ({n})" for peer, n in peers.most_common(_LISTED + 1) if peer and n]
-            more = ["..."] * (len(peers) > min(len(listed), _LISTED) and bool(listed))
-            details = ", ".join(listed[:_LISTED] + more)
-            noun = "attempt" if total == 1 else "attempts"
-            yield f"{verb} {total} {way} {noun}" + (f": {details}" if details else "")
+        if peers.total():
+            # A closed host is enforced in the mode "count" too.
+            is_enforced = not only_counts or side is PolicySide.HOST
+            yield _refusal_line(side, peers, is_enforced=is_enforced)
+
+    # Users take "no refusal" as leave to enforce a policy. So it is said only if every node that
+    # is up has answered.
     up = (node for node in view.nodes() if node.status.state is not NodeState.DOWN)
     if silent := [node.display_name for node in up if node.id not in counts]:
         yield f"the refusals on {name_some(silent)} are not known"
     elif not any(peers.total() for peers in totals.values()):
         yield "no refusal is counted"
+
+
+def _refusal_line(side: PolicySide, peers: Counter[str], *, is_enforced: bool) -> str:
+    """The refusals of one side of a policy, with the most frequent peers. "" is an unknown peer."""
+    verb = "refused" if is_enforced else "would have refused"
+    way = "incoming" if side is PolicySide.FROM else "outgoing"
+    noun = "attempt" if peers.total() == 1 else "attempts"
+    line = f"{verb} {peers.total()} {way} {noun}"
+    known = [f"{peer} ({count})" for peer, count in peers.most_common() if peer and count]
+    listed = known[:_LISTED]
+    if not listed:
+        return line
+    if len(listed) < len(peers):
+        listed.append("...")
+    return f"{line}: {', '.join(listed)}"
 
 
 def _peer_text(view: StoreView, service: Service, count: RefusalCount) -> str:
