@@ -156,26 +156,41 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
     ``view`` has only what the caller sees.
     """
-    stored = view.service_by_name(spec.name)
-    if is_guarded(view, stored) if stored else has_policy(spec.labels):
+    if stored := view.service_by_name(spec.name):
+        needs_enforcing = is_guarded(view, stored)  # a confined service has a policy without labels
+    else:
+        needs_enforcing = has_policy(spec.labels)
+    if needs_enforcing:
         yield from _older_release_gaps(view, spec.name)
+
+    # A stack's services are written one by one. Each first deployment would warn of those that
+    # come later.
+    expected = {spec.name}
     deployment = latest(view, stack_of(spec))
-    is_applying = deployment is not None and deployment.state is DeploymentState.APPLYING
-    planned = deployment.services if deployment and is_applying else ()
+    if deployment is not None and deployment.state is DeploymentState.APPLYING:
+        expected.update(deployment.services)
+
     for label in (FROM, TO):
         rules = label.get(spec.labels, ())
         for name in dict.fromkeys(r.name for r in rules if r.peer is PolicyPeer.SERVICE):
             full = named_service(view, spec.labels, name)
             other = view.service_by_name(full)
-            if other is None and full != spec.name and full not in planned:
+            if other is None and full not in expected:
                 yield f"{label.name}: service {full} is not found; its rule applies once it exists"
-            elif (
-                other and label is FROM and not (other.attachments or other.spec.is_in_host_network)
-            ):
+            elif other is not None and label is FROM and _connects_from_outside(other):
                 yield (
                     f"{label.name}: service {full} is in no overlay network, so its tasks count "
                     "as clients from outside; give it a network"
                 )
+
+
+def _connects_from_outside(service: Service) -> bool:
+    """Whether a service's tasks are refused even by a policy that names the service.
+
+    Rules match overlay addresses only. Tasks in the host's network need no rule: they count as
+    programs of the nodes.
+    """
+    return not service.attachments and not service.spec.is_in_host_network
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
