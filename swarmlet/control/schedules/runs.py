@@ -6,6 +6,7 @@ that overlap share slots, so that ``{{.Task.Slot}}`` means the same in each.
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -51,36 +52,66 @@ class RunReconciler:
 
     def reconcile(self, run: JobRun, new_id: Callable[[], str]) -> JobRun:
         """Advance an open run by one step, and return its new record."""
-        view, service = self._view, self._service
-        slots: defaultdict[SlotKey, list[Task]] = defaultdict(list)
-        for task in view.tasks_of_service(service.id):
-            if task.job_iteration == run.number:
-                slots[task.slot_key].append(task)
+        slots = self._tasks_by_slot(run)
         results = [max(tasks, key=_result_rank) for tasks in slots.values()]
         done = {task.slot_key for task in results if task.status.state is TaskState.COMPLETE}
-        wanted = self._slots() - done if run.state is RunState.RUNNING else set[SlotKey]()
-        live = [t for tasks in slots.values() for t in tasks if t.is_active or may_run(view, t)]
-        vacant = sorted(wanted - {task.slot_key for task in live})
-        starts = {key: at for key in vacant if (at := self._next_start(slots[key])) is not None}
+        wanted = set[SlotKey]()  # a run that is being stopped starts nothing
+        if run.state is RunState.RUNNING:
+            wanted = self._slots() - done
+        # A task that was told to stop fills its slot until it has stopped. Otherwise the same work
+        # would be done twice at once, or the run would end while it goes on.
+        live = [
+            task
+            for task in chain.from_iterable(slots.values())
+            if task.is_active or may_run(self._view, task)
+        ]
+        starts: dict[SlotKey, Instant] = {}
+        for key in sorted(wanted - {task.slot_key for task in live}):
+            start = self._next_start(slots[key])
+            if start is not None:
+                starts[key] = start
+
+        # This comes before the time limit, or a run that completed while the cluster had no leader
+        # would count as timed out.
         if not live and not starts:
             return self._end(run, results)
-        if run.state is RunState.RUNNING and (limited := self._apply_time_limit(run)) is not run:
-            return limited
+        if run.state is RunState.RUNNING:
+            limited = self._apply_time_limit(run)
+            if limited is not run:
+                return limited  # the next step acts on the new record; no task starts meanwhile
         self._stop_unwanted(run, live, wanted, done)
-        later = (at for at in starts.values() if at > self._now)
-        self.wake_at = earlier(self.wake_at, min(later, default=None))
-        due = [key for key, at in starts.items() if at <= self._now][: self._room(run, len(live))]
-        if due:
-            new = tuple(NewTask(id=new_id(), slot=slot, node_id=node) for _, slot, node in due)
+        self._start_due(run, starts, len(live), new_id)
+        return run
+
+    def _tasks_by_slot(self, run: JobRun) -> defaultdict[SlotKey, list[Task]]:
+        """The tasks of one run. Their slots may also hold tasks of other runs."""
+        slots: defaultdict[SlotKey, list[Task]] = defaultdict(list)
+        for task in self._view.tasks_of_service(self._service.id):
+            if task.job_iteration == run.number:
+                slots[task.slot_key].append(task)
+        return slots
+
+    def _start_due(
+        self, run: JobRun, starts: dict[SlotKey, Instant], live: int, new_id: Callable[[], str]
+    ) -> None:
+        """Create tasks in the slots whose start has come, as far as the run has room for them."""
+        due: list[SlotKey] = []
+        for key, start in starts.items():
+            if start <= self._now:
+                due.append(key)
+            else:  # no change of the state marks the end of a retry delay
+                self.wake_at = earlier(self.wake_at, start)
+        room = self._room(run, live)
+        tasks = tuple(NewTask(id=new_id(), slot=slot, node_id=node) for _, slot, node in due[:room])
+        if tasks:
             self.commands.append(
                 CreateTasks(
-                    service_id=service.id,
-                    spec_version=service.spec_version,
-                    tasks=new,
+                    service_id=self._service.id,
+                    spec_version=self._service.spec_version,
+                    tasks=tasks,
                     run=run.number,
                 )
             )
-        return run
 
     def _apply_time_limit(self, run: JobRun) -> JobRun:
         """Mark a run as stopping if its time limit has passed. Waiting and retries count too."""
