@@ -192,28 +192,40 @@ class RunReconciler:
 
     def _end(self, run: JobRun, results: Sequence[Task]) -> JobRun:
         """The final record of a run, from its last failed task, or else from its last task."""
-        stopped = run.state is RunState.STOPPING
-        run = replace(
-            run, state=RunState.STOPPED if stopped and not run.timed_out else RunState.FAILED
-        )
-        if not results:
-            message = run.message if stopped else "no node can run it"
-            return replace(run, ended_at=self._now, message=message)
         failed = [task for task in results if task.status.state is not TaskState.COMPLETE]
-        task = max(failed or results, key=lambda task: (task.status.at, task.id))
-        if not stopped and not failed:
+        task = max(failed or results, key=lambda task: (task.status.at, task.id), default=None)
+        if run.state is RunState.STOPPING:
+            # The message already says why it was stopped; the exits of its tasks follow from that.
+            # A time limit is a failure, or a job that always hangs would never count as failed.
+            run = replace(run, state=RunState.FAILED if run.timed_out else RunState.STOPPED)
+        elif task is None:  # nothing has failed, but the work was not done either
+            run = replace(run, state=RunState.FAILED, message="no node can run it")
+        elif failed:
+            message = short_reason(task) or "its node is no longer available"
+            if len(results) > 1:
+                message = f"{len(failed)} of {len(results)} tasks: {message}"
+            run = replace(run, state=RunState.FAILED, message=message)
+        else:
             run = replace(run, state=RunState.COMPLETE)
-        elif not stopped:
-            reason = short_reason(task) or "its node is no longer available"
-            count = f"{len(failed)} of {len(results)} tasks: " if len(results) > 1 else ""
-            run = replace(run, message=f"{count}{reason}")
-        node, container = self._view.node(task.node_id), task.status.container
+        if task is None:
+            return replace(run, ended_at=self._now)
+
+        # The tasks' own times count, or a time without a leader would count as part of the run.
+        ends = (t.status.at if t.status.state.ended else self._now for t in results)
+        return self._with_result_of(task, replace(run, ended_at=max(ends)))
+
+    def _with_result_of(self, task: Task, run: JobRun) -> JobRun:
+        """Copy a task's node and exit code into its run, which outlasts the task."""
+        node = self._view.node(task.node_id)
+        exit_code = None
+        if task.status.container is not None and task.status.state.ended:
+            exit_code = task.status.container.exit_code
         return replace(
             run,
-            ended_at=max(t.status.at if t.status.state.ended else self._now for t in results),
             task_id=task.id,
             node=node.hostname if node else "",
-            exit_code=container.exit_code if container and task.status.state.ended else None,
+            exit_code=exit_code,
+            # None asks the leader to read the log, and the reaper to keep the task until then.
             log=None if task.container_id else "",
         )
 
