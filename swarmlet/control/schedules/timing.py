@@ -197,26 +197,41 @@ class SchedulePlan:
 
     def _handle(self, due: Instant) -> None:
         """Run, skip or miss the latest due time. Those before it are missed."""
-        policy, is_late = self._policy, self._now - due > START_DEADLINE
+        policy = self._policy
+        is_late = self._now - due > START_DEADLINE
         if is_late and policy.catch_up and self._is_blocked():
-            return  # after an outage, the end of the last run may not have been reported yet
+            # After an outage, the end of the last run may not have been reported yet. The cursor
+            # stays, or the run that is to catch up would be skipped for good.
+            return
         first = Instant(policy.times.next_after(self._cursor.handled_until))
+        has_passed_others = first < due
         self._cursor = replace(self._cursor, handled_until=due)
-        seen = {run.due_at for run in self._runs.values() if run.state is not RunState.MISSED}
-        if due in seen and (is_late or first < due):
-            return  # the clock was far behind for a while; nothing was missed
+
+        follows_gap = is_late or has_passed_others
+        if follows_gap and self._has_record(due):
+            # The clock was far behind for a while, and is right again. Nothing was missed, and this
+            # run must not be repeated. Without a gap the record is from a clock that was ahead, and
+            # the job still runs at its true time.
+            return
         is_missed = is_late and not policy.catch_up
-        if is_missed or first < due:
+        if is_missed or has_passed_others:  # one record for all, however long the outage was
             until = policy.times.format_time(self._now)
             self._add(RunState.MISSED, first, f"an outage or a jump of the clock, until {until}")
         if is_missed:
-            return
+            return  # a nightly job would run at whatever hour the cluster comes back
+
+        has_undecided_update = self._service.release or self._service.is_paused
         if self._is_blocked():
             self._skip(due, "an earlier run had not ended")
-        elif policy.restarts and (self._service.release or self._service.is_paused):
+        elif policy.restarts and has_undecided_update:
             self._skip(due, "a restart would go on with an update that is not decided")
         else:
             self._start(due)
+
+    def _has_record(self, due: Instant) -> bool:
+        """Whether a run was already started or skipped for this due time."""
+        runs = self._runs.values()
+        return any(run.due_at == due and run.state is not RunState.MISSED for run in runs)
 
     # --- runs -----------------------------------------------------------------------------------
 
