@@ -286,7 +286,8 @@ def _forced_update(view: StoreView, service: Service, now: Instant) -> PutServic
 
 def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about a service's schedule and its latest runs."""
-    yield from (f"{name}: {reason}" for name, reason in schedules.cronjob_warnings(service.spec))
+    for name, warning in schedules.cronjob_warnings(service.spec):
+        yield f"{name}: {warning}"
     policy = schedule_policy(service.spec)
     if policy is None:
         return
@@ -294,23 +295,32 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield reason
         yield from _zone_advice(view, policy)
         return
-    status, format_time = view.schedule(service.id) or ScheduleStatus(), policy.times.format_time
+    status = view.schedule(service.id) or ScheduleStatus()
+    yield from _next_run_notes(service, policy, status)
+
+    newest = status.runs[-1] if status.runs else None
+    # The newest run may be a skipped one, which would hide how the last real one has ended.
+    last_result = status.last(RunState.COMPLETE, RunState.FAILED)
+    for run in status.runs:
+        if run.is_open or run in (newest, last_result):
+            yield f"{policy.times.format_time(run.started_at)} {run.summary}"
+    if reason := job_runs.waiting_reason(view, service):
+        yield f"a task waits: {reason}"
+
+
+def _next_run_notes(
+    service: Service, policy: SchedulePolicy, status: ScheduleStatus
+) -> Iterator[str]:
     if policy.suspended or status.cursor.suspended:
         state, advice = _suspension(service.spec, policy)
         yield f"{policy.expression}, {state}; {advice}"
     elif due := next_run(policy, status):
         action = "restart" if policy.restarts else "run"
-        yield f"{policy.expression}, next {action} at {format_time(due)}"
-    elif status.cursor.schedule:
+        yield f"{policy.expression}, next {action} at {policy.times.format_time(due)}"
+    elif status.cursor.schedule:  # without it, the leader has only not seen the schedule yet
         yield f"{policy.expression} is never due: summer time skips that hour"
     if policy.timeout and not policy.restarts:
         yield f"a run is stopped after {format_duration(policy.timeout)}"
-    latest = (*status.runs[-1:], status.last(RunState.COMPLETE, RunState.FAILED))
-    for run in status.runs:
-        if run.is_open or run in latest:
-            yield f"{format_time(run.started_at)} {run.summary}"
-    if reason := job_runs.waiting_reason(view, service):
-        yield f"a task waits: {reason}"
 
 
 def _suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
