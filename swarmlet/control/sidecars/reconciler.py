@@ -92,37 +92,59 @@ class _SidecarReconciler:
         self._wake_at: Instant | None = None
 
     def decide(self, limit: int) -> Decision:
-        view, service = self._view, self._service
-        mains = view.active_tasks(self._main.id) if self._main else ()
-        placed = {task.id: task for task in mains if task.status.state >= TaskState.ASSIGNED}
-        for task in view.active_tasks(service.id):
-            if task.main_task not in placed:
+        placed = self._placed_main_tasks()
+        for task in self._view.active_tasks(self._service.id):
+            if task.main_task not in placed:  # it has no network namespace to run in
                 self._changes.append(TaskChange(id=task.id, desired=TaskState.REMOVE))
+        # On a down node no task can start or stop, and an update would wait for that group.
         pairs = [
-            _Pair(view, main, service, self._now)
+            _Pair(self._view, main, self._service, self._now)
             for main in sorted(placed.values(), key=lambda task: (task.slot_key, task.id))
-            if main.node_id not in view.down_nodes()
+            if main.node_id not in self._view.down_nodes()
         ]
-        if self._main and (command := self._follow_main(self._main, pairs)):
-            return Decision((command,))
+
+        # These two change which version is wanted. So each ends the decision, or tasks would be
+        # created and stopped for a version that is about to be given up.
+        if self._main is not None:
+            if command := self._follow_main(self._main, pairs):
+                return Decision((command,))
         if failures := self._check_failures(pairs):
             is_rollback = isinstance(failures[0], PutService)
-            return Decision((*change_commands([] if is_rollback else self._changes), *failures))
-        leader = self._update_ahead()
-        may_interrupt = not self._is_paused and leader is None
+            if is_rollback:
+                return Decision(tuple(failures))
+            return Decision((*change_commands(self._changes), *failures))
+
+        # A group that lacks its sidecar gets no clients, so it is mended even while updates wait.
+        update_ahead = self._update_ahead()
         for pair in pairs:
             if self._size < limit:
                 self._keep(pair)
-        if may_interrupt:
+        # Replacing a sidecar takes its group out of service. Beside another update of the same
+        # groups, more of them would be out than either parallelism allows.
+        if not self._is_paused and update_ahead is None:
             self._advance([p for p in pairs if p.main.id not in self._old_groups], limit)
-        commands = list(change_commands(self._changes))
-        commands += (
-            CreateTasks(service_id=service.id, spec_version=version, tasks=tuple(tasks))
-            for version, tasks in sorted(self._new.items())
-        )
-        if not commands and (status := self._next_status(pairs, leader)):
-            commands.append(status)
+
+        commands = self._task_commands()
+        if not commands:  # otherwise the status would be judged by tasks that are about to change
+            if status := self._next_status(pairs, update_ahead):
+                commands.append(status)
         return Decision(tuple(commands), self._wake_at)
+
+    def _placed_main_tasks(self) -> dict[str, Task]:
+        """The main tasks that need this sidecar now, by ID: they are active, and have a node."""
+        if self._main is None:
+            return {}
+        tasks = self._view.active_tasks(self._main.id)
+        return {task.id: task for task in tasks if task.status.state >= TaskState.ASSIGNED}
+
+    def _task_commands(self) -> list[AnyCommand]:
+        """The collected changes and new tasks. Stops come first: a leader may vanish in between."""
+        commands = list(change_commands(self._changes))
+        for version, tasks in sorted(self._new.items()):
+            commands.append(
+                CreateTasks(service_id=self._service.id, spec_version=version, tasks=tuple(tasks))
+            )
+        return commands
 
     # --- one group ------------------------------------------------------------------------------
 
