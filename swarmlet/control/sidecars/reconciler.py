@@ -261,27 +261,45 @@ class _SidecarReconciler:
 
     def _follow_main(self, main: Service, pairs: list[_Pair]) -> AnyCommand | None:
         """Find the groups that keep the old version; link this update to the main service's."""
-        view, service, status = self._view, self._service, self._service.update_status
-        is_deployed = versions.is_being_deployed(view, service)
+        view = self._view
+        service = self._service
         # A client or a stack's rollback that writes the main service next must find it unchanged.
-        is_early = (
-            is_deployed and status and not self._is_over(status.started_at, versions.MAIN_FOLLOWS)
-        )
+        # If the leader wrote it first, their write would conflict, or update it a second time.
+        main_may_follow = self._may_main_be_written_next()
         command = versions.follow(view, service, main, self._now)
-        if isinstance(command, PutService) and command.service.id == main.id:
-            return None if is_early and service.previous_spec else command
-        is_due = versions.needs_new_groups(view, service, main) and any(
-            map(self._is_outdated, pairs)
-        )
-        if main.has_open_update and (is_due or versions.is_with_main(service)):
+
+        rolls_main_back = isinstance(command, PutService) and command.service.id == main.id
+        if rolls_main_back:
+            # The leader's own rollback leaves no previous spec. After it, nobody else will write.
+            is_by_client = service.previous_spec is not None
+            if main_may_follow and is_by_client:
+                return None
+            return command
+
+        needs_new_groups = False
+        if versions.needs_new_groups(view, service, main):
+            needs_new_groups = any(map(self._is_outdated, pairs))
+        if main.has_open_update and (needs_new_groups or versions.is_with_main(service)):
+            # The main service's update brings the new groups. Its old tasks keep the old sidecar,
+            # or the new one would reach all of them before the canaries have been judged.
             template = TaskTemplate(view, main)
             self._old_groups = {p.main.id for p in pairs if not template.is_up_to_date(p.main)}
             change = "release" if main.release else "update"
             self._waits_for = (WaitCause.GROUP, f"the {change} of {main.spec.name}")
-        elif is_due:
+        elif needs_new_groups:
+            # Replaced in place, the sidecar would skip the steps of a release, or as a companion
+            # stop before the task that needs it. So the main service gets an update as well.
             self._old_groups = {pair.main.id for pair in pairs}
-            return command if is_early else versions.replace_groups(view, service, main, self._now)
+            if not main_may_follow:
+                return versions.replace_groups(view, service, main, self._now)
         return command
+
+    def _may_main_be_written_next(self) -> bool:
+        """Whether this update is so new that its deployment may still write the main service."""
+        status = self._service.update_status
+        if not versions.is_being_deployed(self._view, self._service) or status is None:
+            return False
+        return not self._is_over(status.started_at, versions.MAIN_FOLLOWS)
 
     def _update_ahead(self) -> Service | None:
         """The service in the group whose update goes first, so two groups never stop at once."""
