@@ -38,23 +38,42 @@ def with_fallback(
     With ``has_failed``, the version of ``old`` itself cannot be the fallback.
     """
     status = new.update_status
-    if status is None or not status.state.in_progress or new.spec.is_job:
+    if status is None or not status.state.in_progress:
         return new
+    if new.spec.is_job:
+        return new  # its update starts a new execution, and no old task is to go on
     earlier = old.update_status.fallback if old.update_status else None
     if new.release:
-        is_working = earlier is not None and _working_version(view, old, now) is earlier
-        return _released_beside(new, earlier) if earlier and is_working else new
-    fallback = earlier if has_failed else _working_version(view, old.stable, now)
-    if fallback and (
-        is_same_version(fallback.spec, new.spec)
-        or _is_too_large(fallback)
-        or main_name(fallback.spec) != main_name(new.spec)
-    ):
-        fallback = None
-    elif fallback and not has_same_endpoint(fallback.spec, new.spec):
-        is_latest = fallback.spec_version == old.spec_version < view.index
-        fallback = _with_endpoint(fallback, new.spec, view.index) if is_latest else None
+        # A release needs no fallback: it keeps the previous spec running as its stable version.
+        # But after a paused update that spec is the broken one.
+        if earlier is not None and _working_version(view, old, now) is earlier:
+            return _released_beside(new, earlier)
+        return new
+    working = earlier if has_failed else _working_version(view, old.stable, now)
+    fallback = _usable_fallback(view, working, old, new) if working else None
     return replace(new, update_status=replace(status, fallback=fallback))
+
+
+def _usable_fallback(
+    view: StoreView, working: Fallback, old: Service, new: Service
+) -> Fallback | None:
+    """The working version in a form that can run during the update to ``new``; None if none can."""
+    if is_same_version(working.spec, new.spec):
+        return None  # the update leads to that very version, so there is no other to keep
+    if _is_too_large(working):
+        return None  # the update would not fit into a log entry, and be refused
+    if main_name(working.spec) != main_name(new.spec):
+        return None  # its tasks would run in the wrong network namespace, such as outside a VPN
+    if has_same_endpoint(working.spec, new.spec):
+        return working
+    # Every new task gets the service's present ports and networks. So it differs from the tasks
+    # that worked, and needs a version number of its own. All versions up to that number count as
+    # old, which would include a failed one in between.
+    is_latest = working.spec_version == old.spec_version
+    has_free_number = old.spec_version < view.index
+    if is_latest and has_free_number:
+        return _with_endpoint(working, new.spec, view.index)
+    return None
 
 
 def _released_beside(service: Service, working: Fallback) -> Service:
