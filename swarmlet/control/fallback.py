@@ -173,20 +173,34 @@ def newest_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
 
 
 def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
-    """Whether a slot stays on the new version: the update stopped its old task or used its data."""
-    last = last_old_task(fallback, tasks)
+    """Whether a slot stays on the new version: the update stopped its old task or used its data.
+
+    Nothing records who stopped a task, so the other causes are ruled out one by one. After any of
+    them the slot gets the old version again, or a bad update would cost replicas that it never
+    reached.
+    """
+    last_old = last_old_task(fallback, tasks)
+    # The new version may have migrated the data, and the old one could fail on it or damage it.
     has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
-    new = [task for task in _started(tasks) if task.spec_version > fallback.spec_version]
-    if last is None or not (last.is_active or last.running_at):
-        return has_data and bool(new)
-    if last.is_active or restart.ended_by_itself(last):
+    started_new = [task for task in _started(tasks) if task.spec_version > fallback.spec_version]
+
+    if last_old is None or not (last_old.is_active or last_old.running_at):
+        # The update has stopped nothing that ran; the slot may have been added meanwhile.
+        return has_data and bool(started_new)
+    if last_old.is_active:
         return False
-    if last.eviction and last.eviction.state in {EvictionState.STARTED, EvictionState.DONE}:
+    if restart.ended_by_itself(last_old):
         return False
-    if any((has_data or task.running_at) and _has_outlived(task, last) for task in new):
-        return True
-    node = view.node(last.node_id)
-    return node is not None and keeps_tasks(node) and is_eligible(last.spec, node)
+    eviction = last_old.eviction
+    if eviction is not None and eviction.state in {EvictionState.STARTED, EvictionState.DONE}:
+        return False  # a drain, a rebalance or a preemption has stopped it
+    for task in started_new:
+        # A new task has taken over. A later loss of the old task's node must not undo that.
+        if (has_data or task.running_at) and _has_outlived(task, last_old):
+            return True
+    # If its node could still run it, only the update is left as the cause.
+    node = view.node(last_old.node_id)
+    return node is not None and keeps_tasks(node) and is_eligible(last_old.spec, node)
 
 
 def _has_outlived(task: Task, other: Task) -> bool:
