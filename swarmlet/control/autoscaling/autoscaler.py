@@ -481,33 +481,50 @@ def summarize(history: LoadHistory) -> Iterator[MetricSummary]:
 def replay(policy: ScalingPolicy, history: LoadHistory) -> Iterator[ReplayStep]:
     """Run a policy over the load history, and yield its replicas for each PAST_STEP."""
     metrics = [target.metric for target in policy.targets]
+    # A policy without a target only sleeps and wakes, so its history is that of the idle time.
     times = [at for metric in metrics or ["idle"] for at in history.get(metric, ())]
     if not times:
         return
-    tasks, scaler, due = history.get("tasks", {}), ServiceScaler(policy), 0.0
+    tasks = history.get("tasks", {})
+    scaler = ServiceScaler(policy)
+    next_decision = 0.0
     replicas = policy.clamp(int(tasks.get(min(times), 0)))
     for at in map(Instant, range(min(times), max(times) + 1, PAST_STEP)):
-        before, reason, now = replicas, "", at // SECOND
+        now = at // SECOND
         totals = {metric: history.get(metric, {}).get(at) for metric in metrics}
         idle = history.get("idle", {}).get(at)
-        if not replicas and idle is not None and idle < policy.idle:
-            replicas, reason = policy.clamp(1), "a client waits"
-        elif now >= due:
-            readings = {
-                metric: MetricReading(error="no figures")
-                if total is None or total < 0
-                else MetricReading(total, replicas or 1)
-                for metric, total in totals.items()
-            }
+        before = replicas
+        reason = ""
+        has_client = idle is not None and idle < policy.idle
+        if not replicas and has_client:
+            # The leader wakes a service for a client at once, outside the autoscaler's decisions.
+            replicas = policy.clamp(1)
+            reason = "a client waits"
+        elif now >= next_decision:
+            readings = {metric: _past_reading(total, replicas) for metric, total in totals.items()}
             replicas, reason, _ = scaler.recommend(replicas, ServiceLoad(readings, idle), now)
-            due = now + policy.interval
-        capacity = replicas * (1 + policy.tolerance)
+            next_decision = now + policy.interval
         yield ReplayStep(
             time=now,
             before=before,
             replicas=replicas,
             actual=int(tasks.get(at, 0)),
-            overloaded=replicas > 0
-            and any((totals[t.metric] or 0) > t.value * capacity for t in policy.targets),
+            overloaded=_is_overloaded(policy, totals, replicas),
             reason=reason if replicas != before else "",
         )
+
+
+def _past_reading(total: float | None, replicas: int) -> MetricReading:
+    if total is None or total < 0:
+        return MetricReading(error="no figures")  # as a load of 0, a gap would shrink the service
+    return MetricReading(total, replicas or 1)
+
+
+def _is_overloaded(
+    policy: ScalingPolicy, totals: Mapping[str, float | None], replicas: int
+) -> bool:
+    """Whether the tasks of a service that is awake exceed a target by more than the tolerance."""
+    if not replicas:
+        return False
+    capacity = replicas * (1 + policy.tolerance)
+    return any((totals[t.metric] or 0) > t.value * capacity for t in policy.targets)
