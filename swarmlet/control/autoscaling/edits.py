@@ -62,32 +62,60 @@ def edited_spec(
     service: Service, requested: ServiceSpec, now: Instant
 ) -> tuple[ServiceSpec, ScalingStatus | None]:
     """The spec and scaling status to store after a client's update. Raises InvalidInput."""
-    seen, spec = requested.labels.get(CURRENT_LABEL), _without_current(requested)
-    policy, before, wanted = scaling_policy(spec), service.spec.replicas, spec.replicas
-    is_untouched = seen == str(wanted)
-    previous = scaling_policy(service.spec)
+    spec = _without_current(requested)
+    policy = scaling_policy(spec)
+    old_policy = scaling_policy(service.spec)
+    old_replicas = service.spec.replicas
+    seen = requested.labels.get(CURRENT_LABEL)
+    is_from_file = seen is None
+    is_untouched = seen == str(spec.replicas)
+
     if policy is None:
-        if previous and is_untouched:  # if it is asleep, no client could wake it any more
-            spec = spec.with_replicas(before or (previous.clamp(1) if previous.sleeps else 0))
+        if old_policy is not None and is_untouched:
+            # Autoscaling ends. The client's number may be outdated, so the present one stays.
+            replicas = old_replicas
+            if not replicas and old_policy.sleeps:
+                replicas = old_policy.clamp(1)  # from now on, no client could wake it
+            spec = spec.with_replicas(replicas)
         return spec, None
-    if seen is None or is_untouched:
-        spec, status = keep_replicas(service.spec, spec), service.scaling if previous else None
-        if status and spec.replicas and not before:
+
+    if is_from_file or is_untouched:
+        # The number is not meant. Storing it would undo the autoscaler's work at each deployment.
+        spec = keep_replicas(service.spec, spec)
+        status = service.scaling if old_policy else None
+        wakes = spec.replicas and not old_replicas
+        if status is not None and wakes:
             status = replace(status, at=now, message=f"0 -> {spec.replicas}: for an update")
         return spec, status
+
+    return spec, _scaled_by_hand(service, spec, policy, now)
+
+
+def _scaled_by_hand(
+    service: Service, spec: ServiceSpec, policy: ScalingPolicy, now: Instant
+) -> ScalingStatus:
+    """The status that keeps the autoscaler from undoing a user's number. Raises InvalidInput."""
+    before = service.spec.replicas
+    wanted = spec.replicas
+    # The autoscaler would not keep a number outside its range. It does keep 0, which is a stop.
     if wanted and _allowed(policy, wanted) != wanted:
         bound = MIN if wanted < policy.minimum else MAX
         raise InvalidInput(
             f"service {spec.name} is autoscaled, and its labels do not allow {wanted} replicas; "
             f"set {bound.name}={wanted} first"
         )
-    # Starting a stopped service sets no minimum, and stopping one needs no hold.
-    manual = (1 if wanted >= before else -1) if wanted and before else 0
-    return spec, ScalingStatus(
+    if not before or not wanted:
+        manual = 0  # starting a stopped service sets no minimum, and stopping one needs no hold
+    elif wanted >= before:
+        manual = 1
+    else:
+        manual = -1
+    return ScalingStatus(
         at=now,
         message=f"{before} -> {wanted}: by hand",
         manual=manual,
         manual_at=now,
+        # Without these, a sleeping service could wake on a node that lacks its data.
         data_nodes=service.scaling.data_nodes if service.scaling else (),
     )
 
