@@ -97,7 +97,10 @@ def format_amount(kind: grants.GrantKind, amount: int) -> str:
 
 
 def limit_denials(scope: StackScope) -> Denials:
-    """Under a quota, each new spec needs a limit."""
+    """Deny a spec without a CPU or memory limit if its stack has a quota of that resource.
+
+    A quota adds up limits. A task without one would count as nothing, and could use a whole node.
+    """
     for kind, (amount, field, _, _) in _RESOURCES.items():
         if scope.grants.of(kind) and not amount(scope.spec.task_template.limits):
             reason = f"stack {scope.stack} has a quota of {kind.name}"
