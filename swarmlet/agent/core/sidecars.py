@@ -99,26 +99,46 @@ def sidecar_step(
     if its main container does; otherwise the leader shuts it down with its main task.
     """
     container = observed.container
-    if container is not None and container.running and main is not None and main.needs(task):
+    is_running = container is not None and container.running
+    if is_running and main is not None and main.needs(task):
+        # Even if it was told to stop: the main task would lose its pool or its last log lines.
         return LifecycleStep(TaskAction.WAIT)
     if observed.state(task).ended or task.desired > TaskState.RUNNING:
-        return lifecycle.next_step(task, observed, now)
+        return lifecycle.next_step(task, observed, now)  # it ends like any other task
     if container is None:
-        is_absent = main is None or main.observed.container is None
-        return lifecycle.next_step(task, replace(observed, hold=observed.hold or is_absent), now)
+        if main is None or main.observed.container is None:
+            # It is created inside the main container's namespace, so that must exist first.
+            observed = replace(observed, hold=True)
+        return lifecycle.next_step(task, observed, now)
+
+    # The main task waits with its own stop until its sidecars have stopped.
     is_leaving = main is not None and main.must_stop
-    is_lost = not container.created and (is_leaving or has_lost_namespace(main, container, joined))
-    if container.running and is_lost:
+    is_lost = False
+    if not container.created:  # one that was never started has joined no namespace
+        is_lost = is_leaving or has_lost_namespace(main, container, joined)
+    if is_running and is_lost:
+        # It would go on in a dead namespace, or send its traffic past a VPN that has failed.
         step = LifecycleStep(TaskAction.STOP)
     else:
-        hold = observed.hold or not may_start(task, main)
-        observed = replace(observed, hold=hold, host_ended=observed.host_ended or is_lost)
+        if not observed.hold and not may_start(task, main):
+            observed = replace(observed, hold=True)
+        if is_lost:
+            # Its exit is no fault of its own. As a failure, it would use up restart attempts.
+            observed = replace(observed, host_ended=True)
         step = lifecycle.next_step(task, observed, now)
-    status = step.status or observed.status
-    is_up = status is not None and status.state is TaskState.RUNNING and not status.halted
-    if status is not None and is_up and step.action is TaskAction.STOP and not is_leaving:
-        return replace(step, status=replace(status, halted=True))  # its group gets no connections
+
+    # Its group would get connections until the stop is over. One that leaves is withdrawn anyway.
+    if step.action is TaskAction.STOP and not is_leaving:
+        return _reporting_halt(step, observed)
     return step
+
+
+def _reporting_halt(step: LifecycleStep, observed: ObservedTask) -> LifecycleStep:
+    """The step, with a status that says "halted" if the task would otherwise count as up."""
+    status = step.status or observed.status
+    if status is None or status.state is not TaskState.RUNNING or status.halted:
+        return step
+    return replace(step, status=replace(status, halted=True))
 
 
 def main_step(step: LifecycleStep, *, sidecars_run: bool, sidecars_exist: bool) -> LifecycleStep:
