@@ -204,32 +204,32 @@ async def probe_peers(
 
 
 def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
-    """Return forwarding tables that send no new connections to nodes that fail their probes.
-
-    A service's last backends are kept, because the probes themselves may be at fault. A failed
-    probe of a tunnel affects only tasks in encrypted networks.
-    """
+    """Return forwarding tables that send no new connections to nodes that fail their probes."""
     if not silent:
         return tables
     ready = [peer for peer in tables.peers.values() if peer.reach is Reachability.READY]
-    usable = {n for numbers in devices_to(tables, ready).values() for n in numbers} - silent
-    usable.add(tables.me)
-    serving = [task for task in tables.tasks.values() if task.serving and task.service_id]
+    reached = {tables.me}
+    for numbers in devices_to(tables, ready).values():
+        reached.update(numbers)
     encrypted = _encrypted_networks(tables)
-    cut_off = {
-        task.id
-        for task in serving
-        if task.node in silent or (tunnel_of(task.node) in silent and _is_attached(task, encrypted))
-    }
-    served = {
-        task.service_id
-        for task in serving
-        if task.node in usable and task.weight > 0 and task.id not in tables.halted
-        if task.id not in cut_off
-    }
+
+    cut_off: list[TaskRecord] = []
+    served_elsewhere = set[str]()
+    for task in tables.tasks.values():
+        if not task.serving or not task.service_id:
+            continue  # it is behind no load balancer
+        # Only encrypted networks use the tunnel. The node's other tasks are still reached.
+        lacks_tunnel = tunnel_of(task.node) in silent and _is_attached(task, encrypted)
+        if task.node in silent or lacks_tunnel:
+            cut_off.append(task)
+        elif task.node in reached and task.weight > 0 and task.id not in tables.halted:
+            served_elsewhere.add(task.service_id)  # this task would really get the connections
+
+    # A service's last backends are kept. The probes themselves may be at fault, and would then
+    # take a working service away from all clients of this node.
     avoided = {
         task.id: replace(task, serving=False)
-        for task in serving
-        if task.id in cut_off and task.service_id in served
+        for task in cut_off
+        if task.service_id in served_elsewhere
     }
     return replace(tables, tasks=tables.tasks | avoided)
