@@ -144,26 +144,36 @@ def _is_attached(task: TaskRecord, networks: Collection[str]) -> bool:
 def separate_tunnels(tables: ForwardingTables) -> set[int]:
     """The nodes whose WireGuard tunnel must be probed in addition to their unencrypted path.
 
-    These nodes run a task in an encrypted network that this node uses too, or whose service
-    publishes a port. Other nodes may have no tunnel to this node.
+    A firewall may close the tunnels' port alone, and the plain probes would not notice that.
     """
     encrypted = _encrypted_networks(tables)
     own = tables.own_peer if encrypted else None
     if own is None or own.tunnel is None:
         return set()
+    # Nodes build a tunnel only where they need one. Probing any other node would fail, and report
+    # a fault where there is none.
+    hosts = _hosts_of_encrypted_backends(tables, encrypted) - {tables.me}
+    numbers = set[int]()
+    for peer in tables.peers.values():
+        if peer.number not in hosts or peer.tunnel is None:
+            continue
+        # If all traffic to the peer takes the tunnel, its ordinary probe does too.
+        if path_between(own, peer) is PeerPath.PLAIN:
+            numbers.add(peer.number)
+    return numbers
+
+
+def _hosts_of_encrypted_backends(tables: ForwardingTables, encrypted: set[str]) -> set[int]:
+    """The nodes with a task in an encrypted network to which this node may send connections."""
     tasks = [task for task in tables.tasks.values() if _is_attached(task, encrypted)]
-    shared = encrypted & {a.network_id for t in tasks if t.node == tables.me for a in t.attachments}
+    own_networks = {a.network_id for t in tasks if t.node == tables.me for a in t.attachments}
+    shared = encrypted & own_networks
+    # Clients of a published port come in by any node, whatever networks that has tasks in.
     published = {service.id for service in tables.services.values() if service.is_exposed}
-    hosts = {
+    return {
         task.node
         for task in tasks
         if task.serving and (task.service_id in published or _is_attached(task, shared))
-    }
-    return {
-        peer.number
-        for peer in tables.peers.values()
-        if peer.number in hosts and peer.number != tables.me and peer.tunnel is not None
-        if path_between(own, peer) is PeerPath.PLAIN
     }
 
 
