@@ -35,26 +35,40 @@ async def drain_connections(
 ) -> None:
     """Wait until a task's clients have moved elsewhere, if they can, or the drain times out."""
     addresses = [attachment.address for attachment in task.attachments if attachment.address]
-    sleeps, began = falls_asleep(tables(), task), trio.current_time()
+    sleeps = falls_asleep(tables(), task)
+    began = trio.current_time()
     is_routed = routed.includes(task.service_id, began)
     with trio.move_on_after(defaults.drain_period(task.spec.container) / SECOND):
         while addresses:
             has_others = has_other_backends(tables(), task)
+            # Proxies hold new requests while a service has no task. So the last task gets only a
+            # short time for those that it has, or it would keep all the others waiting.
             is_early = trio.current_time() < began + LAST_TASK_WAIT
             awaits_proxies = is_routed and (has_others or is_early)
             if not (sleeps or has_others or awaits_proxies):
-                return
+                return  # its clients have nowhere to go, and waiting would only delay a successor
             started_at = trio.current_time()
             try:
                 counts = await count(addresses)
             except ForwardingFailed as exc:
                 log.warning("connections-not-counted", task=task.name, reason=exc.message)
                 return
-            has_clients = any(c.open if sleeps else c.busy and has_others for c in counts.values())
-            if not has_clients and not (awaits_proxies and has_requests(tables(), counts.values())):
-                return
+            if not _has_clients(counts.values(), sleeps=sleeps, has_others=has_others):
+                # A slow request sends no packets, so it does not count as busy.
+                has_slow_requests = awaits_proxies and has_requests(tables(), counts.values())
+                if not has_slow_requests:
+                    return
             elapsed = trio.current_time() - started_at
             await trio.sleep(max(POLL_INTERVAL, POLL_COST_FACTOR * elapsed))
+
+
+def _has_clients(counts: Iterable[ConnectionCounts], *, sleeps: bool, has_others: bool) -> bool:
+    """Whether a task has connections that are worth waiting for."""
+    if sleeps:
+        # The service was idle, so any connection is a client that came at the last moment.
+        return any(count.open for count in counts)
+    # An idle connection, as in a pool, may stay open for ever, and would delay every stop.
+    return has_others and any(count.busy for count in counts)
 
 
 # --- the decision -------------------------------------------------------------------------------
