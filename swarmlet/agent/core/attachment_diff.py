@@ -3,7 +3,7 @@
 The engine decides which containers exist, and the managers decide each container's address.
 """
 
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Final
 
 import msgspec
@@ -49,9 +49,11 @@ def diff_attachments(
     """Compare the managers' records (``attached``) with this node's actual ``containers``.
 
     ``networks`` maps the names of local networks to their IDs in the cluster. Containers in
-    ``busy`` are being attached, and are skipped. Without ``lists_idle_addresses`` the engine shows
-    no address for a stopped container, so the address is checked once the container runs.
+    ``busy`` are being attached. Without ``lists_idle_addresses`` the engine shows no address for a
+    stopped container.
     """
+    # A container that is being attached has its record before the engine has it. It would count as
+    # removed or disconnected, and lose the address that it is about to use.
     removed = {ident for ident in attached if ident not in busy}
     detached: list[tuple[str, str]] = []
     reports: list[ContainerReport] = []
@@ -62,18 +64,14 @@ def diff_attachments(
         if ident in busy:
             continue
         record = attached.get(ident)
-        desired = {a.network_id: a.address for a in record.attachments} if record else {}
-        for name, address in container.places.items():
-            assigned = desired.get(networks.get(name, ""))
-            is_right = address == assigned if address else assigned and not lists_idle_addresses
-            if name in networks and not is_right:
-                unauthorized.append(
-                    UnknownAttachment(container.container_id, container.name, name, address)
-                )
+        assigned = {a.network_id: a.address for a in record.attachments} if record else {}
+        unauthorized += _unknown_attachments(
+            container, assigned, networks, lists_idle_addresses=lists_idle_addresses
+        )
         if record is None:
             continue
         actual = {networks[name] for name in container.places if name in networks}
-        detached += [(ident, network_id) for network_id in desired if network_id not in actual]
+        detached += [(ident, network_id) for network_id in assigned if network_id not in actual]
         report = ContainerReport(ident, container.container_id, container.name, container.running)
         if report != _report_from_record(record):
             reports.append(report)
@@ -83,6 +81,28 @@ def diff_attachments(
         news=tuple(reports),
         intruders=tuple(unauthorized),
     )
+
+
+def _unknown_attachments(
+    container: PlainContainer,
+    assigned: Mapping[str, str],
+    networks: Mapping[str, str],
+    *,
+    lists_idle_addresses: bool,
+) -> Iterator[UnknownAttachment]:
+    """A container's addresses that the managers did not assign, and may give to a task as well."""
+    for name, address in container.places.items():
+        if name not in networks:
+            continue  # a network of the engine alone
+        assigned_address = assigned.get(networks[name])
+        if address:
+            is_right = address == assigned_address
+        elif lists_idle_addresses:
+            is_right = False  # it asks for no address, so the engine would choose one at its start
+        else:
+            is_right = bool(assigned_address)  # the address is checked once the container runs
+        if not is_right:
+            yield UnknownAttachment(container.container_id, container.name, name, address)
 
 
 def resolve_container_id(attached: Mapping[str, TaskRecord], label: str, container_id: str) -> str:
