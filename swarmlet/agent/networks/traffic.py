@@ -104,24 +104,39 @@ class TrafficMonitor:
         return changed or metered_before != self._meters.keys()
 
     async def _sample(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
-        counters = await self._forwarder.counters() if tasks else {}
-        counts = {
-            task: PacketCounts(*map(sum, zip(*(counters[a] for a in addresses), strict=True)))
-            for task, addresses in tasks.items()
-            if all(address in counters for address in addresses)
-        }
-        # To count open connections, the kernel walks its whole table.
-        active = [
-            a for task in counts if not self._is_quiet(task, counts[task]) for a in tasks[task]
-        ]
+        """Update the meters of these tasks; True if the leader needs a new report."""
+        packets = await self._count_packets(tasks)
+        # To count open connections, the kernel walks its whole table. A node whose tasks are all
+        # quiet is spared that.
+        active: list[str] = []
+        for task, counts in packets.items():
+            if not self._is_quiet(task, counts):
+                active += tasks[task]
         connections = await self._forwarder.connections(active) if active else {}
-        now, changed = trio.current_time(), False
-        self._meters = {t: self._meters.get(t) or TaskMeter(counts[t], now) for t in counts}
+
+        now = trio.current_time()
+        self._meters = {t: self._meters.get(t) or TaskMeter(packets[t], now) for t in packets}
+        changed = False
         for task, meter in self._meters.items():
             own = [connections[address] for address in tasks[task] if address in connections]
-            established, half_closed = sum(c.open for c in own), sum(c.half_closed for c in own)
-            changed |= meter.update(counts[task], established, now, half_closed=half_closed)
+            established = sum(count.open for count in own)
+            half_closed = sum(count.half_closed for count in own)
+            if meter.update(packets[task], established, now, half_closed=half_closed):
+                changed = True
         return changed
+
+    async def _count_packets(self, tasks: Mapping[str, tuple[str, ...]]) -> dict[str, PacketCounts]:
+        """The packets of each task, added up over its addresses."""
+        if not tasks:
+            return {}
+        counters = await self._forwarder.counters()
+        packets = {}
+        for task, addresses in tasks.items():
+            # A task with an uncounted address gets no figures, or it could seem idle under load.
+            if all(address in counters for address in addresses):
+                columns = zip(*(counters[address] for address in addresses), strict=True)
+                packets[task] = PacketCounts(*map(sum, columns))
+        return packets
 
     def _is_quiet(self, task_id: str, counts: PacketCounts) -> bool:
         """Whether a task has had no packets for so long that it cannot have an open connection."""
