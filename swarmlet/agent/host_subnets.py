@@ -119,26 +119,29 @@ def _subnets(
     addresses: frozenset[str],
     bridge_addresses: frozenset[ipaddress.IPv4Address],
 ) -> tuple[str, ...]:
+    # What belongs to the overlays is left out. Otherwise a network's own subnet would count as the
+    # host's, and be refused when the network is created again.
     overlays = [ipaddress.IPv4Network(address) for address in bridge_addresses]
-    networks: list[ipaddress.IPv4Network] = []
-    for interface, network, gateway in _routes(routes):
+    used: list[ipaddress.IPv4Network] = []
+    for interface, destination, gateway in _routes(routes):
         if interface.startswith(_OWN_PREFIXES):
-            overlays.append(network)
+            overlays.append(destination)
             continue
-        networks += [network] if network.prefixlen >= _WIDEST else []
-        networks += [ipaddress.IPv4Network(gateway)] if int(gateway) else []
-    networks += [
-        local_address
-        for local_address in map(ipaddress.IPv4Network, addresses)
-        if not any(local_address.subnet_of(network) for network in overlays)
-    ]
-    foreign = [n for n in networks if not any(n.overlaps(excluded) for excluded in _EXCLUDED)]
-    wide = {network for network in foreign if network.prefixlen < LAN_LENGTH}
-    merged = [
-        *ipaddress.collapse_addresses(network for network in foreign if network not in wide),
-        *ipaddress.collapse_addresses(wide),
-    ]
-    return tuple(str(network) for network in islice(merged, _MAX_SUBNETS))
+        if destination.prefixlen >= _WIDEST:  # a default route would rule out every subnet
+            used.append(destination)
+        if int(gateway):  # an overlay with the gateway's address would cut the host off
+            used.append(ipaddress.IPv4Network(gateway))
+    for address in map(ipaddress.IPv4Network, addresses):
+        if not any(address.subnet_of(overlay) for overlay in overlays):
+            used.append(address)
+    foreign = [n for n in used if not any(n.overlaps(excluded) for excluded in _EXCLUDED)]
+
+    # A wide subnet may be a summary route, inside which managers may still place an overlay. So it
+    # must not swallow the addresses and LANs in it, which they always have to avoid.
+    narrow = [network for network in foreign if network.prefixlen >= LAN_LENGTH]
+    wide = [network for network in foreign if network.prefixlen < LAN_LENGTH]
+    merged = [*ipaddress.collapse_addresses(narrow), *ipaddress.collapse_addresses(wide)]
+    return tuple(str(network) for network in merged[:_MAX_SUBNETS])
 
 
 def _routes(
