@@ -182,35 +182,47 @@ async def probe_peers(
 ) -> dict[int, bool | None]:
     """Probe nodes that are not lost over the data path, and return whether each answered.
 
-    A node that ignores pings is tried with TCP. A node that could not be probed is left out.
+    A node that could not be probed is left out.
     """
     peers = {
         peer.number: peer
         for peer in tables.peers.values()
         if peer.number != tables.me and peer.reach is not Reachability.LOST
     }
-    targets = {
-        device: {node_address(number): number for number in numbers}
-        for device, numbers in devices_to(tables, peers.values()).items()
-    }
-    for number in sorted(separate_tunnels(tables) & peers.keys()):
-        address = node_address(number, NodeAddressKind.ENCRYPTED)
-        targets.setdefault(ENCRYPTED_DEVICE, {})[address] = tunnel_of(number)
     replies: dict[int, bool | None] = {}
-    for device, by_address in targets.items():
-        addresses = {address: n for address, n in by_address.items() if only is None or n in only}
+    for device, targets in _probe_targets(tables, peers).items():
+        addresses = {
+            address: key for address, key in targets.items() if only is None or key in only
+        }
         if not addresses:
             continue
         pings, _, refused = await ping_peers(list(addresses), mtu=SMALL, rng=rng, device=device)
+        # A healthy host may ignore pings. Without a second try by TCP it would count as silent.
         missed = [address for address in pings if pings[address] is Connectivity.NONE]
         answering = await answering_tcp(missed, tables.control_port, device=device)
-        for address, number in addresses.items():
+        for address, key in addresses.items():
             if pings[address] is Connectivity.WELL or address in answering:
-                replies[number] = True
-            elif pings[address] is not Connectivity.UNTRIED and address not in refused:
-                is_current = peers[abs(number)].network_version >= NETWORK_VERSION
-                replies[number] = False if is_current else None
+                replies[key] = True
+            elif pings[address] is Connectivity.UNTRIED or address in refused:
+                continue  # no ping has left this host, so the silence says nothing of the peer
+            elif peers[abs(key)].network_version < NETWORK_VERSION:
+                replies[key] = None  # an older release may drop probes although it forwards
+            else:
+                replies[key] = False
     return replies
+
+
+def _probe_targets(
+    tables: ForwardingTables, peers: Mapping[int, PeerRecord]
+) -> dict[str, dict[str, int]]:
+    """For each device, the addresses to probe through it, with their keys in the replies."""
+    targets: dict[str, dict[str, int]] = {}
+    for device, numbers in devices_to(tables, peers.values()).items():
+        targets[device] = {node_address(number): number for number in numbers}
+    for number in sorted(separate_tunnels(tables) & peers.keys()):
+        address = node_address(number, NodeAddressKind.ENCRYPTED)
+        targets.setdefault(ENCRYPTED_DEVICE, {})[address] = tunnel_of(number)
+    return targets
 
 
 def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> ForwardingTables:
