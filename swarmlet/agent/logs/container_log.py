@@ -95,9 +95,30 @@ class ContainerLog:
     ) -> AsyncGenerator[list[LogEntry], None]:
         if not follow or self._start is None:  # a rotation since the last whole read counts too
             self._start = await self._start_of_file()
-        start = self._start if follow else None
+        followed_file = self._start if follow else None
+        request = self._logs_request(cursor, since, tail, follow=follow, details=details)
+        async with self._engine.stream_bytes(request, request.read_timeout) as chunks:
+            has_details = details and self._engine.dialect.details_logs
+            parser = EngineLogParser(self.origin.task_id, tty=self._tty, has_details=has_details)
+            async for chunk in chunks:
+                # Before the cursor moves: after a rotation, the chunk may repeat or skip lines.
+                if followed_file is not None and await self._was_rotated(followed_file):
+                    raise _RotatedError
+                pieces = await run_step(lambda: cursor.advance(parser.feed(chunk)))  # noqa: B023
+                if parser.details and parser.details != self.origin.details:
+                    self.origin = replace(self.origin, details=parser.details)
+                yield pieces  # noqa: ASYNC119
+                if parser.error:  # only now, or the lines before the error would be lost
+                    raise EngineError(parser.error, status=500)
+            yield cursor.advance(parser.flush())  # noqa: ASYNC119
+
+    def _logs_request(
+        self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
+    ) -> EngineRequest:
+        """The request for all lines after the cursor. The cursor drops those that come twice."""
         if cursor.last is not None:
-            since, tail = cursor.resume(), None
+            since = cursor.resume()
+            tail = None  # it would skip lines that were written since the last request
         if not follow and skips_files_for_since(self._inspected, self._engine.api_version):
             since = 0
         query = {
@@ -108,23 +129,14 @@ class ContainerLog:
             "tail": "all" if tail is None else str(tail),
         }
         timeout = FOREVER if follow else READ_SILENCE
-        request = EngineRequest("GET", f"{self._path}/logs", query, read_timeout=timeout)
-        request = request._replace(version=None)
-        async with self._engine.stream_bytes(request, request.read_timeout) as chunks:
-            has_details = details and self._engine.dialect.details_logs
-            parser = EngineLogParser(self.origin.task_id, tty=self._tty, has_details=has_details)
-            async for chunk in chunks:
-                if start is not None:
-                    current = await self._start_of_file() or b""
-                    if current[: len(start) or None] != start:  # an empty file must still be empty
-                        raise _RotatedError
-                pieces = await run_step(lambda: cursor.advance(parser.feed(chunk)))  # noqa: B023
-                if parser.details and parser.details != self.origin.details:
-                    self.origin = replace(self.origin, details=parser.details)
-                yield pieces  # noqa: ASYNC119
-                if parser.error:
-                    raise EngineError(parser.error, status=500)
-            yield cursor.advance(parser.flush())  # noqa: ASYNC119
+        return EngineRequest("GET", f"{self._path}/logs", query, read_timeout=timeout, version=None)
+
+    async def _was_rotated(self, start: bytes) -> bool:
+        """Whether the newest file is no longer the one that began with these bytes."""
+        current = await self._start_of_file() or b""
+        if not start:
+            return bool(current)  # an empty file cannot be recognised once it has lines
+        return not current.startswith(start)
 
     async def _start_of_file(self) -> bytes | None:
         """The first bytes of the newest of several files; None if this daemon sees none."""
