@@ -177,7 +177,7 @@ class WebServer:
         if cookie and not (session and session.cookie_digest):  # this manager may lag
             doubt = await check_staleness(self._backend)
             if (session := self._session(ident)) is None and doubt:
-                raise Unavailable(doubt)
+                raise Unavailable(doubt.message)
         if session is None or not web.matches(cookie, session.cookie_digest):
             raise LoginRequired
         return _Visitor(ident, session, LocalApi(self._handler, session.caller(_address(exchange))))
