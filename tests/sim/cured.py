@@ -155,7 +155,7 @@ def damaged_dump() -> bool:
 
 
 def commit_from_disk() -> bool:
-    """After a restart, no entry counts as committed until a leader confirms it."""
+    """After a crash, a commit that the log has not recorded waits for a leader to confirm it."""
     lab = led("abc")
     commit = lab.cores["b"].commit
     return not lab.start("b").commit < commit
