@@ -41,6 +41,20 @@ _OPEN: Final = frozenset(
 )
 
 
+class Action(enum.StrEnum):
+    """What a deployment or a rollback does to one service."""
+
+    UPDATE = "update"
+    CREATE = "create"
+    REMOVE = "remove"
+    #: It has the earlier spec already.
+    KEEP = "keep"
+    #: It is a job, and the earlier spec would run it again.
+    SKIP_JOB = "skip-job"
+    #: It is a job that has not completed, or has a schedule now: it starts no further task.
+    STOP_JOB = "stop-job"
+
+
 class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A service's spec before and after a deployment, as msgpack; b"" if the service was absent.
 

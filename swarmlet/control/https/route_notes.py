@@ -10,6 +10,7 @@ from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_reports import DroppedGuard
 from swarmlet.state import formats
 from swarmlet.state.https.routes import lacks_routes, route_refusal
 from swarmlet.state.store import StoreView
@@ -73,6 +74,13 @@ def passwords_of(view: StoreView, salt: str, labels: Mapping[str, str]) -> tuple
         return ()
 
 
+def dropped_guards(old: ServiceSpec, new: ServiceSpec) -> Iterator[DroppedGuard]:
+    """The guards that routes lose if a service is updated from ``old`` to ``new``."""
+    for host, path, earlier, route in route_pairs(old, new):
+        for name in sorted(earlier.guards.keys() - {*route.guards, MAINTENANCE.name}):
+            yield DroppedGuard(host + path, name, f"{host}{path} is no longer guarded by {name}")
+
+
 def write_warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> Iterator[str]:
     """Warnings for a service with routes that is created, or updated from ``old``."""
     if not has_routes(spec):
@@ -80,9 +88,8 @@ def write_warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) 
     if view.format < formats.V0_3:
         yield "the route labels are not in effect: a manager runs an older release of swarmlet"
         return
-    for host, path, earlier, route in route_pairs(old, spec) if old else ():
-        for name in sorted(earlier.guards.keys() - {*route.guards, MAINTENANCE.name}):
-            yield f"{host}{path} is no longer guarded by {name}"
+    if old is not None:
+        yield from (guard.warning for guard in dropped_guards(old, spec))
     nodes = [node for node in view.nodes() if runs_proxy(view.cluster_labels, node)]
     if not nodes:
         yield "no node serves routes: none matches swarmlet update --http-nodes"

@@ -3,7 +3,6 @@
 The plan follows from the history and the current services, so a new leader can continue it.
 """
 
-import enum
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
@@ -31,7 +30,14 @@ from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
-from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec, stack_of
+from swarmlet.model.stacks import (
+    Action,
+    Deployment,
+    DeploymentState,
+    ServiceChange,
+    decode_spec,
+    stack_of,
+)
 from swarmlet.model.validate.specs import service_change_problems
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import allocator
@@ -46,18 +52,6 @@ _T = TypeVar("_T")
 
 #: A deployment that has been open this long is in use, and a later one does not roll it back.
 ESTABLISHED_AFTER: Final = 300 * SECOND
-
-
-class Action(enum.StrEnum):
-    UPDATE = "update"
-    CREATE = "create"
-    REMOVE = "remove"
-    #: It has the earlier spec already.
-    KEEP = "keep"
-    #: It is a job, and the earlier spec would run it again.
-    SKIP_JOB = "skip-job"
-    #: It is a job that has not completed, or has a schedule now: it starts no further task.
-    STOP_JOB = "stop-job"
 
 
 #: The actions that write a service.

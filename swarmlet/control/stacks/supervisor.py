@@ -15,7 +15,7 @@ from swarmlet.control.stacks.rollback import Step
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
-from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment, DeploymentState, stack_of
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, Action, Deployment, DeploymentState, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AnyCommand,
@@ -59,7 +59,7 @@ def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
     by_deployer: bool = False,
 ) -> BeginDeployment:
     """The command that opens a rollback deployment, whose steps the leader then carries out."""
-    kept = {rollback.Action.UPDATE, rollback.Action.CREATE, rollback.Action.KEEP}
+    kept = {Action.UPDATE, Action.CREATE, Action.KEEP}
     deployment = Deployment(
         id=ident,
         author=author,
@@ -205,12 +205,12 @@ class _OpenDeployment:
         return self._remove(self._obsolete()) or self._set(DeploymentState.SUCCEEDED)
 
     def _removals(self) -> "list[Step]":
-        return [step for step in self._steps() if step.action is rollback.Action.REMOVE]
+        return [step for step in self._steps() if step.action is Action.REMOVE]
 
     def _obsolete(self) -> "list[Step]":
         last = self._deployment
         return [
-            rollback.Step(service.spec.name, rollback.Action.REMOVE, service)
+            rollback.Step(service.spec.name, Action.REMOVE, service)
             for service in filter(None, map(self._view.service_by_name, last.obsolete))
             if stack_of(service.spec) == self._stack
         ]
@@ -269,7 +269,7 @@ class _OpenDeployment:
 
         # No write fits. Services are otherwise removed last, but these hold the ports in question.
         holders = set[str]().union(*(rollback.port_holders(view, step) for step in writes))
-        removals = [s for s in steps if s.action is rollback.Action.REMOVE and s.name in holders]
+        removals = [s for s in steps if s.action is Action.REMOVE and s.name in holders]
         if removals:
             return list(map(self._command, removals))
         problem = rollback.allocation_problem(view, writes[0], steps, self._now)

@@ -29,6 +29,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Network, Service, UpdateState, UpdateStatus
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
+from swarmlet.model.stack_reports import DeniedSetting, StackCheck
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
@@ -114,13 +115,9 @@ async def change_grants(call: ApiCall) -> ApiResponse:
 
 
 async def check_stack(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/stacks/{name}/check``: the verdict on a deployment, without a write.
-
-    ``Denials`` are the first of ``DenialCount``. ``Services`` has each spec as it would be stored.
-    ``Warnings`` and ``Limits`` say what the services lose.
-    """
+    """``POST /swarmlet/stacks/{name}/check``: the verdict on a deployment, without a write."""
     if call.caller.is_admin:
-        return ApiResponse({"Denials": [], "DenialCount": 0, "Services": []})
+        return ApiResponse(StackCheck())
     body, stack = await call.body(StackCheckBody), call.params["name"]
     await fresh_view(call)
     view = call.unfiltered.view()
@@ -140,18 +137,14 @@ async def check_stack(call: ApiCall) -> ApiResponse:
         denials += push_denials(scope, ImageReference.parse(image).repository)
     if denials:
         call.record_step("stack.deploy", stack, refused=True, details=(d.path for d in denials))
-    return ApiResponse(
-        {
-            "Denials": [
-                {"Path": d.path, "Reason": d.reason, "Remedy": d.remedy}
-                for d in denials[:MAX_LISTED]
-            ],
-            "DenialCount": len(denials),
-            "Services": [service.spec for service in planned],
-            "Warnings": [w for s in body.services for w in confinement.alias_warnings(view, s)],
-            "Limits": "" if all(s.id for s in planned) else confinement.limits(view, stack),
-        }
+    answer = StackCheck(
+        denials=tuple(DeniedSetting(d.path, d.reason, d.remedy) for d in denials[:MAX_LISTED]),
+        denial_count=len(denials),
+        services=tuple(service.spec for service in planned),
+        warnings=tuple(w for s in body.services for w in confinement.alias_warnings(view, s)),
+        limits="" if all(s.id for s in planned) else confinement.limits(view, stack),
     )
+    return ApiResponse(answer)
 
 
 def _taken_denials(view: StoreView, service: Service) -> Iterator[Denial]:

@@ -11,6 +11,7 @@ from swarmlet.control import evictions, planned_work, reboots
 from swarmlet.control.budgets import budget_of
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
+from swarmlet.model.node_reports import DrainBudgets
 from swarmlet.state import formats
 from swarmlet.state.commands import TaskAnnotation
 from swarmlet.state.lookup import find_node, find_service
@@ -22,7 +23,7 @@ async def inspect_drain(call: ApiCall) -> ApiResponse:
     view = await fresh_view(call)
     tasks = [t for t in view.tasks_on_node(find_node(view, call.params["id"]).id) if t.is_active]
     waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now()))
-    return ApiResponse({"Waiting": waiting, "Warnings": planned_work.risk_warnings(view, tasks)})
+    return ApiResponse(DrainBudgets(tuple(waiting), tuple(planned_work.risk_warnings(view, tasks))))
 
 
 async def inspect_reboot(call: ApiCall) -> ApiResponse:

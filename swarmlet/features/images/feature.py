@@ -28,6 +28,7 @@ from swarmlet.features.base import Feature
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.json_types import Json
+from swarmlet.model.node_reports import ImageCopies, ImageLoss
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.runtime.pacing import run_steps
@@ -242,10 +243,7 @@ async def prune_images(call: ApiCall) -> ApiResponse:
 
 
 async def await_hand_over(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/nodes/{id}/image-copies``: wait for a drained node's images to be copied.
-
-    ``Pending``: call again. ``Problem``: why copying failed. ``Failed``: though a node is active.
-    """
+    """``GET /swarmlet/nodes/{id}/image-copies``: wait for a drained node's images to be copied."""
     view = await fresh_view(call)
     node = lookup.find_node(view, call.params["id"])
     pending, problem = False, ""
@@ -257,7 +255,7 @@ async def await_hand_over(call: ApiCall) -> ApiResponse:
             if lost := image_holders.last_copies(view := call.backend.view(), node.id):
                 problem = f"{image_holders.describe_loss(view, node.id, lost)}: {exc.message}"
     failed = bool(problem) and any(other.schedulable for other in call.backend.view().nodes())
-    return ApiResponse({"Pending": pending, "Problem": problem, "Failed": failed})
+    return ApiResponse(ImageCopies(pending, problem, failed))
 
 
 async def list_losses(call: ApiCall) -> ApiResponse:
@@ -265,7 +263,7 @@ async def list_losses(call: ApiCall) -> ApiResponse:
     node = lookup.find_node(view := await fresh_view(call), call.params["id"])
     lost = image_holders.last_copies(view, node.id)
     message = image_holders.describe_loss(view, node.id, lost)
-    return ApiResponse([{"Message": message}] if lost else [])
+    return ApiResponse([ImageLoss(message)] if lost else [])
 
 
 async def remove_node(call: ApiCall) -> ApiResponse:

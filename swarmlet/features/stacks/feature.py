@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from typing import Annotated, Final, Literal
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from swarmlet.api import streaming
 from swarmlet.api.access import policy
@@ -12,9 +13,9 @@ from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import DEPLOY, VIEW, routes
-from swarmlet.control.https.route_notes import write_warnings
+from swarmlet.control.https.route_notes import dropped_guards, write_warnings
 from swarmlet.control.stacks import rollback
-from swarmlet.control.stacks.rollback import Action, Step
+from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
     Readiness,
@@ -29,7 +30,15 @@ from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
+from swarmlet.model.stack_reports import (
+    DeploymentProgress,
+    DeploymentReport,
+    DroppedGuard,
+    HistoryEntry,
+    RollbackPlan,
+    ServiceStep,
+)
+from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
 from swarmlet.model.volumes.labels import has_local_data, is_managed
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
@@ -97,40 +106,43 @@ def _require_supported(view: StoreView) -> None:
         )
 
 
-def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[Json | None]:
+def _entries(view: StoreView, history: Sequence[Deployment]) -> Iterator[HistoryEntry | None]:
     for deployment in reversed(history):
         changes = []
         for name, change in deployment.changes.items():
-            changes.append(_change_to_json(name, change))
+            changes.append(_describe_change(name, change))
             yield None
-        yield _to_json(view, deployment) | {"Changes": changes}
+        yield HistoryEntry(**asdict(_describe(view, deployment)), changes=tuple(changes))
 
 
-def _to_json(view: StoreView, deployment: Deployment) -> dict[str, Json]:
-    started, ended = deployment.started_at, deployment.ended_at
-    return {
-        "ID": deployment.id,
-        "Version": deployment.number,
-        "State": deployment.state,
-        "Message": deployment.message,
-        "FailedService": failed_service(deployment),
-        "Author": service_history.author_to_json(deployment.author, view),
-        "StartedAt": shapes.rfc3339(started) if started else None,
-        "EndedAt": shapes.rfc3339(ended) if ended else None,
-        "Atomic": deployment.atomic,
-        "ReturnsTo": deployment.returns_to,
-    }
+def _describe(view: StoreView, deployment: Deployment) -> DeploymentReport:
+    return DeploymentReport(
+        id=deployment.id,
+        version=deployment.number,
+        state=deployment.state,
+        message=deployment.message,
+        failed_service=failed_service(deployment),
+        author=service_history.author_to_json(deployment.author, view),
+        started_at=shapes.rfc3339(deployment.started_at) if deployment.started_at else None,
+        ended_at=shapes.rfc3339(deployment.ended_at) if deployment.ended_at else None,
+        atomic=deployment.atomic,
+        returns_to=deployment.returns_to,
+    )
 
 
-def _change_to_json(name: str, change: ServiceChange) -> Json:
-    before, after = decode_spec(change.before), decode_spec(change.after)
-    action = Action.UPDATE if before and after else Action.CREATE if after else Action.REMOVE
-    return {"Service": name, "Action": action, "Differences": _differences(before, after)}
+def _describe_change(name: str, change: ServiceChange) -> ServiceStep:
+    before = decode_spec(change.before)
+    after = decode_spec(change.after)
+    if after is None:
+        return ServiceStep(name, Action.REMOVE)
+    if before is None:
+        return ServiceStep(name, Action.CREATE)
+    return ServiceStep(name, Action.UPDATE, _differences(before, after))
 
 
-def _differences(before: ServiceSpec | None, after: ServiceSpec | None) -> list[Json]:
-    fields = service_history.spec_differences(before, after) if before and after else ()
-    return list(map(service_history.difference_to_json, fields))
+def _differences(before: ServiceSpec, after: ServiceSpec) -> tuple[Json, ...]:
+    fields = service_history.spec_differences(before, after)
+    return tuple(map(service_history.difference_to_json, fields))
 
 
 async def list_needed_files(call: ApiCall) -> ApiResponse:
@@ -183,8 +195,12 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
     deployment = _find(view, stack, call.params["id"])
     is_open = deployment.state.is_open
     verdict = judge(view, stack, deployment) if is_open else Verdict(Readiness.RUNNING)
-    progress = {"WaitsFor": verdict.reason, "InRelease": verdict.progress is Readiness.IN_RELEASE}
-    return ApiResponse(_to_json(view, deployment) | progress)
+    progress = DeploymentProgress(
+        **asdict(_describe(view, deployment)),
+        waits_for=verdict.reason,
+        in_release=verdict.progress is Readiness.IN_RELEASE,
+    )
+    return ApiResponse(progress)
 
 
 def _find(view: StoreView, stack: str, ident: str) -> Deployment:
@@ -246,13 +262,13 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     if not obstacles:  # admission would repeat the first of them in other words
         obstacles, notices = await _admit(call, steps)
         warnings += notices
-    response: dict[str, Json] = {
-        "ID": "",
-        "ReturnsTo": target,
-        "Steps": list(map(_step_to_json, steps)),
-        "Obstacles": obstacles,
-        "Warnings": list(dict.fromkeys(warnings)),
-    }
+    response = RollbackPlan(
+        returns_to=target,
+        steps=tuple(map(_describe_step, steps)),
+        obstacles=tuple(obstacles),
+        warnings=tuple(dict.fromkeys(warnings)),
+        dropped_guards=tuple(_dropped_guards(steps)),
+    )
     if body.dry_run and denials:
         call.record_step("stack.check", stack, refused=True, details=(d.path for d in denials))
     if body.dry_run or all(step.action in _UNCHANGED for step in steps):
@@ -264,7 +280,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
         stack, history, target, steps, ident=ident, author=author, by_deployer=by_deployer
     )
     await call.backend.propose(command)
-    return ApiResponse(response | {"ID": ident})
+    return ApiResponse(replace(response, id=ident))
 
 
 async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[str]]:
@@ -301,10 +317,16 @@ def _require_possible(
         )
 
 
-def _step_to_json(step: Step) -> Json:
-    present = step.service.spec if step.service else None
-    differences = _differences(present, step.spec) if step.action is Action.UPDATE else []
-    return {"Service": step.name, "Action": step.action, "Differences": differences}
+def _describe_step(step: Step) -> ServiceStep:
+    if step.action is Action.UPDATE and step.service and step.spec:
+        return ServiceStep(step.name, step.action, _differences(step.service.spec, step.spec))
+    return ServiceStep(step.name, step.action)
+
+
+def _dropped_guards(steps: Sequence[Step]) -> Iterator[DroppedGuard]:
+    for step in steps:
+        if step.restored and step.service and step.spec:
+            yield from dropped_guards(step.service.spec, step.spec)
 
 
 def _warnings(

@@ -1,0 +1,34 @@
+"""What a manager answers about taking a node out of service: ``/swarmlet/nodes/{id}/…``.
+
+The daemon encodes these structs, and the commands decode them.
+"""
+
+import msgspec
+
+
+class _Report(msgspec.Struct, frozen=True, rename="pascal"):
+    pass
+
+
+class DrainBudgets(_Report, frozen=True):
+    """The budgets that a drain would wait for, and what it would risk."""
+
+    waiting: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class ImageLoss(_Report, frozen=True):
+    """The pushed images that no other node has."""
+
+    message: str
+
+
+class ImageCopies(_Report, frozen=True):
+    """How far other nodes have copied the images of a drained node."""
+
+    #: The copies are not complete: ask again.
+    pending: bool = False
+    #: Why copying failed.
+    problem: str = ""
+    #: It failed although an active node could have taken the images.
+    failed: bool = False

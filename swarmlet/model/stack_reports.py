@@ -1,0 +1,93 @@
+"""What a manager answers about a stack: its deployments, the plan of a rollback, and its check.
+
+The daemon encodes these structs, and the commands decode them. A state or an action is a plain
+string, so that a command accepts the new ones of a later release.
+"""
+
+import msgspec
+
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import docker_name
+
+
+class _Report(msgspec.Struct, frozen=True, rename=docker_name):
+    pass
+
+
+class ServiceStep(_Report, frozen=True):
+    """What a deployment did to a service, or a rollback will do: a :class:`.stacks.Action`."""
+
+    service: str
+    action: str
+    differences: tuple[Json, ...] = ()
+
+
+class DeploymentReport(_Report, frozen=True, kw_only=True):
+    """A :class:`.stacks.Deployment`. ``version`` is its number in the stack's history."""
+
+    id: str = ""
+    version: int = 0
+    state: str = ""
+    message: str = ""
+    #: The service that made it fail; "" if no single one did, None from swarmlet 0.4 and older.
+    failed_service: str | None = None
+    author: Json = None
+    started_at: str | None = None
+    ended_at: str | None = None
+    atomic: bool = False
+    returns_to: int | None = None
+
+
+class HistoryEntry(DeploymentReport, frozen=True, kw_only=True):
+    changes: tuple[ServiceStep, ...] = ()
+
+
+class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
+    """A deployment with what it waits for. ``in_release``: only for the steps of a release."""
+
+    waits_for: str = ""
+    in_release: bool = False
+
+
+class DroppedGuard(_Report, frozen=True):
+    """A guard that a route loses by a rollback, and the plan's warning that says so."""
+
+    route: str
+    guard: str
+    warning: str
+
+
+class RollbackPlan(_Report, frozen=True, kw_only=True):
+    """The steps of a rollback. ``id`` names its deployment; "" if none has begun."""
+
+    id: str = ""
+    returns_to: int
+    steps: tuple[ServiceStep, ...]
+    obstacles: tuple[str, ...]
+    warnings: tuple[str, ...]
+    #: None from swarmlet 0.4 and older.
+    dropped_guards: tuple[DroppedGuard, ...] | None = None
+
+    def services(self, *actions: str) -> list[str]:
+        """The names of the services with one of these actions."""
+        return [step.service for step in self.steps if step.action in actions]
+
+
+class DeniedSetting(_Report, frozen=True):
+    path: str
+    reason: str
+    remedy: str
+
+
+class StackCheck(_Report, frozen=True):
+    """Whether a deployer may deploy a stack. ``denials`` are the first of ``denial_count``.
+
+    ``services`` has each spec as it would be stored; an admin gets none. ``warnings`` and
+    ``limits`` say what the services lose.
+    """
+
+    denials: tuple[DeniedSetting, ...] = ()
+    denial_count: int = 0
+    services: tuple[Json, ...] = ()
+    warnings: tuple[str, ...] = ()
+    limits: str = ""
