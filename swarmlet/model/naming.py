@@ -71,5 +71,3 @@ def docker_name(field: str) -> str:
 
 #: The status message of a node that signed off: it left the cluster, or its host shut down.
 NODE_SHUT_DOWN: Final = "the node shut down"
-#: In the line about a volume that must move, and that no node can take.
-NO_VOLUME_TARGET: Final = "waiting for a node"

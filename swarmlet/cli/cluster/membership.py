@@ -17,7 +17,7 @@ from swarmlet.cli.cluster.settings import CERT_EXPIRY, HEARTBEAT, HISTORY, spec_
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.options import AUTOLOCK, FORMAT, YES
 from swarmlet.cli.errors import BadValue
-from swarmlet.cli.node.change import node_report
+from swarmlet.cli.node.reports import volume_losses
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks
@@ -276,8 +276,8 @@ def leave(app: App, *, force: bool, yes: bool) -> None:
     if swarm_info.get("ControlAvailable"):
         if int(swarm_info.get("Managers") or 0) > 1:
             with suppress(RemoteError):  # it may have no quorum
-                for loss in node_report(app, swarm_info["NodeID"], "volume-losses"):
-                    app.warn(f"{loss['Message']}; that data leaves the cluster with it")
+                for loss in volume_losses(app, swarm_info["NodeID"]):
+                    app.warn(f"{loss.message}; that data leaves the cluster with it")
         app.confirm(_effect(swarm_info), assume_yes=yes)
     with app.note_if_slow("waiting until the tasks of this node have stopped …"):
         app.client_with_timeout(timeout=FORMING).post(

@@ -1,10 +1,10 @@
 """Services, tasks and nodes as the API answers, with the fields that commands read.
 
-A command that prints an object whole, or writes it back, keeps its JSON instead: these types drop
+A command that prints an object whole, or writes it back, keeps its JSON for that: these types drop
 the fields that they do not know.
 """
 
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 from msgspec import field
@@ -20,6 +20,23 @@ T = TypeVar("T")
 
 class _Part(msgspec.Struct, frozen=True, rename=docker_name):
     pass
+
+
+class _Named(_Part, frozen=True):
+    name: str = ""
+    labels: dict[str, str] = {}
+
+
+class _Version(_Part, frozen=True):
+    index: int = 0
+
+
+class ApiObject(_Part, frozen=True):
+    """What services, secrets and configs have in common."""
+
+    id: str
+    version: _Version = _Version()
+    spec: _Named = field(default_factory=_Named)
 
 
 class ApiRoute(_Part, frozen=True):
@@ -56,6 +73,10 @@ class _Status(_Part, frozen=True):
     addr: str = ""
 
 
+class _JobStatus(_Part, frozen=True):
+    stopped: bool = False
+
+
 class ApiService(_Part, frozen=True):
     """``service_status`` and ``health`` are filled only if the request asked for them."""
 
@@ -64,6 +85,7 @@ class ApiService(_Part, frozen=True):
     previous_spec: ServiceSpec = field(default_factory=ServiceSpec)
     endpoint: _Endpoint = _Endpoint()
     update_status: _Status = _Status()
+    job_status: _JobStatus | None = None
     service_status: _TaskCounts = _TaskCounts()
     health: HealthReport = HealthReport()
 
@@ -76,6 +98,21 @@ class ApiService(_Part, frozen=True):
         """The number of tasks that a job must complete; ``default`` if its spec names none."""
         job = self.spec.mode.replicated_job
         return default if job is None or job.total_completions is None else job.total_completions
+
+
+class EditableService(NamedTuple):
+    """A service to decide on, and its whole JSON to compare and to write back."""
+
+    details: ApiService
+    document: Json
+
+    @classmethod
+    def of(cls, document: Json) -> "EditableService":
+        return cls(decode(document, ApiService), document)
+
+    @property
+    def spec_json(self) -> Json:
+        return self.document["Spec"]
 
 
 class _ContainerStatus(_Part, frozen=True):
@@ -93,17 +130,13 @@ class _TaskStatus(_Status, frozen=True):
     port_status: _Endpoint = _Endpoint()
 
 
-class _Named(_Part, frozen=True):
-    name: str = ""
-
-
 class _Network(_Part, frozen=True):
     id: str = ""
-    spec: _Named = _Named()
+    spec: _Named = field(default_factory=_Named)
 
 
 class _Attachment(_Part, frozen=True):
-    network: _Network = _Network()
+    network: _Network = field(default_factory=_Network)
     addresses: tuple[str, ...] = ()
 
 
@@ -157,6 +190,7 @@ class _Connectivity(_Part, frozen=True):
 
 class ApiNode(_Part, frozen=True):
     id: str
+    version: _Version = _Version()
     spec: _NodeSpec = field(default_factory=_NodeSpec)
     description: _Host = _Host()
     status: _Status = _Status()

@@ -34,11 +34,6 @@ def node_condition(node: ApiNode) -> NodeCondition:
     }.get(message, NodeCondition.COPIED if is_copied else NodeCondition.NONE)
 
 
-def lacks_target(line: str) -> bool:
-    """Whether a line about a drain says that no node can take a volume."""
-    return naming.NO_VOLUME_TARGET in line
-
-
 def is_aborted_release(update_message: str) -> bool:
     """Whether an update's status message, as 0.2 words it, reports an aborted canary release."""
     return update_message.startswith("update rolled back in ")
@@ -54,11 +49,6 @@ def lacks_room(task_error: str) -> bool:
     """Whether the scheduler rejected a node because of the tasks that already run there."""
     phrases = ("insufficient resources", "host-mode port", "max replicas", "anti-affinity")
     return any(phrase in task_error for phrase in phrases)
-
-
-def blames_service(deployment_message: str, service: str) -> bool:
-    """Whether the message of a failed deployment names this service as the cause."""
-    return deployment_message.startswith((f"{service}:", f"{service} "))
 
 
 def is_only_exit_code(run: Json) -> bool:

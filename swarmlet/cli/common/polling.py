@@ -4,6 +4,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiNode, ApiTask, decode
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.display.cells import ENDED
@@ -18,9 +19,11 @@ POLL: Final = 0.2
 
 def count_unended(client: Client, service_ids: Collection[str]) -> int:
     """The tasks that run or may still start, except on lost nodes; also of removed services."""
-    up = {node["ID"] for node in client.get("/nodes") if node["Status"]["State"] != "down"}
-    tasks = (task for task in client.get("/tasks") if task.get("ServiceID") in service_ids)
-    return sum(t.get("NodeID") in up and t["Status"]["State"] not in ENDED for t in tasks)
+    nodes = decode(client.get("/nodes"), list[ApiNode])
+    up = {node.id for node in nodes if node.status.state != "down"}
+    tasks = decode(client.get("/tasks"), list[ApiTask])
+    own = (task for task in tasks if task.service_id in service_ids)
+    return sum(task.node_id in up and task.status.state not in ENDED for task in own)
 
 
 def wait_until_gone(

@@ -79,11 +79,6 @@ def _row(service: ApiService, *, no_trunc: bool) -> TableRow:
     }
 
 
-def has_mode(spec: Json, *modes: str) -> bool:
-    """Whether a service spec has one of these modes, named as in the API: ``GlobalJob``."""
-    return any((spec.get("Mode") or {}).get(mode) is not None for mode in modes)
-
-
 def format_replicas(service: ApiService) -> str:
     """Format the REPLICAS column: ``2/3``, with completions, autoscaling or a limit per node."""
     spec, counts = service.spec, service.service_status

@@ -6,7 +6,7 @@ from typing import NamedTuple, TypeVar
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiRoute, ApiService, decode
+from swarmlet.cli.common.api_objects import ApiRoute, ApiService
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.model.https.options import PASSWORD, password_digests
@@ -16,7 +16,6 @@ from swarmlet.model.https.routes import (
     declared_routes,
     published_proxy_port,
 )
-from swarmlet.model.json_types import Json
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.security.https.pem_bundles import BundleError, read_bundle
 from swarmlet.stack.plan import Stack
@@ -54,11 +53,14 @@ class _Conflict(NamedTuple):
 
 
 def plan_routes(
-    app: App, stack: str, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
+    app: App,
+    stack: str,
+    desired: Mapping[str, ServiceSpec],
+    current: Mapping[str, ServiceSpec],
+    *,
+    prune: bool,
 ) -> RouteMoves:
     """Order the changes of routes. Raises InvalidSpec if a name or a port would stay taken."""
-    desired = {spec["Name"]: decode(spec, ServiceSpec) for spec in specs}
-    current = {name: decode(service, ApiService).spec for name, service in existing.items()}
     changed = [
         spec
         for name, spec in desired.items()
@@ -75,8 +77,8 @@ def plan_routes(
         )
     refusals = []
     for conflict in _conflicts(changed, services.list_services(app)):
-        if conflict.other not in desired and not (prune and conflict.other in existing):
-            hint = ", which --prune would remove" if conflict.other in existing else ""
+        if conflict.other not in desired and not (prune and conflict.other in current):
+            hint = ", which --prune would remove" if conflict.other in current else ""
             refusals.append(conflict.message + hint)
         elif conflict.is_port:
             moves.port_holders.setdefault(conflict.service, []).append(conflict.other)

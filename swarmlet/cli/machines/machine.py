@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.errors import CliError, PartialFailure, render_error
 from swarmlet.cli.machines import bundle, ssh
 from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts, parse_system_facts
@@ -246,22 +247,23 @@ class Machine:
 
 
 def parse_nodes(documents: Json) -> list[ClusterNode]:
-    return [
-        ClusterNode(
-            id=node["ID"],
-            hostname=(node.get("Description") or {}).get("Hostname", ""),
-            address=node["Status"].get("Addr", ""),
-            is_ready=node["Status"]["State"] == "ready",
-            manager_address=manager.get("Addr", ""),
-            is_leader=bool(manager.get("Leader")),
-            is_reachable=not manager or manager.get("Reachability") == "reachable",
-            reboot=PROGRESS.read(node["Spec"].get("Labels") or {}),
-            is_active=node["Spec"].get("Availability", "active") == "active",
-            is_behind_nat=bool((node.get("Connectivity") or {}).get("BehindNAT")),
-        )
-        for node in documents
-        for manager in [node.get("ManagerStatus") or {}]
-    ]
+    return list(map(cluster_node, decode(documents, list[ApiNode])))
+
+
+def cluster_node(node: ApiNode) -> ClusterNode:
+    manager = node.manager_status
+    return ClusterNode(
+        id=node.id,
+        hostname=node.description.hostname,
+        address=node.status.addr,
+        is_ready=node.status.state == "ready",
+        manager_address=manager.addr,
+        is_leader=manager.leader,
+        is_reachable=manager.reachability in ("", "reachable"),  # a worker has none
+        reboot=PROGRESS.read(node.spec.labels),
+        is_active=node.spec.availability in ("", "active"),
+        is_behind_nat=node.connectivity is not None and node.connectivity.behind_nat,
+    )
 
 
 def try_each(items: Sequence[T], step: Callable[[T], object]) -> list[tuple[T, SwarmletError]]:

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 import click
 from msgspec.structs import replace
@@ -26,13 +26,16 @@ from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run_on_each
 from swarmlet.cli.machines.rolling_upgrade import CONTINUE, PAUSE, require_up, wait_until_up
 from swarmlet.cli.machines.ssh import LoginFailed, last_line
-from swarmlet.cli.node.change import edit_node, node_report, wait_until_drained
-from swarmlet.cli.node.show import resolve_node
+from swarmlet.cli.node.change import edit_node, wait_until_drained
+from swarmlet.cli.node.reports import reboot_outlook
+from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
-from swarmlet.model.reboots import PROGRESS, Reboot
+from swarmlet.model.reboots import PROGRESS, Outlook, Reboot
 from swarmlet.runtime.plain_text import one_line
+
+T = TypeVar("T")
 
 #: Seconds for which a repeated command skips a rebooted node. Later, there may be new patches.
 _DONE_FOR: Final = 24 * 3600
@@ -123,8 +126,8 @@ class RollingReboot:
     def plan(self, names: Sequence[str], skip: Sequence[str]) -> None:
         """Choose the nodes, and print what their reboots would do. Changes nothing."""
         app = self._app
-        named = {resolve_node(app, name)["ID"] for name in names}
-        self._skipped = {resolve_node(app, name)["ID"] for name in skip}
+        named = {get_node(app, name).id for name in names}
+        self._skipped = {get_node(app, name).id for name in skip}
         nodes = self._nodes = parse_nodes(app.client.get("/nodes"))
         chosen = (named or {node.id for node in nodes}) - self._skipped
         self._wanted = [node for node in nodes if node.id in chosen]
@@ -133,15 +136,24 @@ class RollingReboot:
         for node in filter(_is_done, self._wanted):
             app.out(one_line(f"{node.hostname}: was rebooted already, by a run that did not end"))
         for node in self._pending:
-            outlook = self._outlook(node)
-            lines = [f"interrupts {text}" for text in outlook["Interrupted"]]
-            lines = (lines or ["interrupts no service"]) + outlook["Waiting"] + outlook["Warnings"]
-            if _is_in_turn(node):
-                lines = ["goes on where an earlier run stopped", *lines[not outlook["Serving"] :]]
-            if node.manager_address and sum(bool(n.manager_address) for n in nodes) < 3:
-                lines.append("no quorum while it reboots: tasks run on, but nothing can change")
-            for line in lines:
+            for line in self._effects(node):
                 app.out(one_line(f"{node.hostname}: {line}"))
+
+    def _effects(self, node: ClusterNode) -> list[str]:
+        """The lines of the plan for one node."""
+        outlook = self._outlook(node)
+        lines = [f"interrupts {text}" for text in outlook.interrupted] or ["interrupts no service"]
+        if _is_in_turn(node):
+            if not outlook.serving:
+                # The earlier run has drained it, so "no service" would hide what is down already.
+                del lines[0]
+            lines.insert(0, "goes on where an earlier run stopped")
+        lines += outlook.waiting
+        lines += outlook.warnings
+        managers = sum(bool(other.manager_address) for other in self._nodes)
+        if node.manager_address and managers < 3:
+            lines.append("no quorum while it reboots: tasks run on, but nothing can change")
+        return lines
 
     def run(self, logins: Sequence[str], *, assume_yes: bool) -> None:
         """Carry out the plan, after a check of all machines and a confirmation."""
@@ -187,7 +199,8 @@ class RollingReboot:
 
     def _check_cluster(self, within: float = 0) -> list[ClusterNode]:
         """Return the pending nodes in reboot order. Raises if the next reboot may not begin."""
-        wanted, pending = ({node.id for node in part} for part in (self._wanted, self._pending))
+        wanted = {node.id for node in self._wanted}
+        pending = {node.id for node in self._pending}
         nodes = wait_until_up(
             self._app, self._get, lambda node: node.id in wanted and not _is_in_turn(node), within
         )
@@ -237,7 +250,7 @@ class RollingReboot:
     def _take_turn(self, node: ClusterNode, machine: Machine) -> None:
         turn = node.reboot if node.reboot and _is_in_turn(node) else Reboot()
         drained = f"It stays drained; to use it as it is: swarmlet node activate {node.hostname}."
-        is_drained = resolve_node(self._app, node.id)["Spec"]["Availability"] == "drain"
+        is_drained = get_node(self._app, node.id).spec.availability == "drain"
         self._state = drained if turn.availability and is_drained else ""
         self._wait_until_well(node, machine)
         if turn.boot_id in {"", machine.system.boot_id}:
@@ -246,7 +259,7 @@ class RollingReboot:
             machine.report("draining", done=False)
             self._record(node, turn, "drain")
             wait_until_drained(self._app, plan.unique_name(node, self._nodes), self._limit)
-            self._wait_for(node, machine, "Moving")
+            self._wait_for(node, machine, lambda outlook: _waiting_for(outlook.moving))
             if self._command:
                 machine.report(f"running {self._command}", done=False)
                 machine.run("the command", _RUN.format(shlex.quote(self._command)), _RUN_WITHIN)
@@ -256,10 +269,10 @@ class RollingReboot:
             self._reboot(node, machine, turn)
             self._wait_until_well(node, machine, turn.boot_id)
         # A paused node takes no task, not even one that waits for it.
-        if turn.availability == "active" or self._outlook(node)["Lacking"]:
+        if turn.availability == "active" or self._outlook(node).lacking:
             self._record(node, turn, "active")
             self._state = "It has rebooted, and is active."
-        self._wait_for(node, machine, "Lacking")
+        self._wait_for(node, machine, lambda outlook: _waiting_for(outlook.lacking))
         self._record(node, Reboot(done_at=_now()), turn.availability)
         machine.report("rebooted; all serves again")
 
@@ -267,24 +280,24 @@ class RollingReboot:
         """Wait until the budgets allow the drain; return the progress to store with the drain."""
         self._record(node, turn)  # from now on, a person can override
         try:
-            outlook = self._wait_for(node, machine, "Waiting")
+            outlook = self._wait_for(node, machine, lambda outlook: "; ".join(outlook.waiting))
         except (SwarmletError, KeyboardInterrupt):
             if not turn.availability:
                 with suppress(SwarmletError):
                     self._record(node, None)
             raise
-        availability = resolve_node(self._app, node.id)["Spec"]["Availability"]
+        availability = get_node(self._app, node.id).spec.availability
         if availability == "drain":  # by an earlier run, or by a person: then no task returns
             return turn if turn.availability else Reboot(availability=availability)
-        held = outlook["Held"] | {
-            service: sorted({*slots, *outlook["Held"].get(service, ())})
+        held = outlook.held | {
+            service: sorted({*slots, *outlook.held.get(service, ())})
             for service, slots in turn.held.items()
         }
-        return Reboot(availability=availability, held=held, serving=outlook["Serving"])
+        return Reboot(availability=availability, held=held, serving=outlook.serving)
 
     def _reboot(self, node: ClusterNode, machine: Machine, turn: Reboot) -> None:
         self._read_unlock_key()
-        if resolve_node(self._app, node.id)["Spec"]["Availability"] != "drain":
+        if get_node(self._app, node.id).spec.availability != "drain":
             self._state = ""
             raise CliError(
                 f"somebody has ended the drain of {node.hostname}",
@@ -316,14 +329,16 @@ class RollingReboot:
 
         self._retry(machine, check, _QUIET_FOR)
 
-    def _wait_for(self, node: ClusterNode, machine: Machine, key: str) -> Json:
-        """Poll the node's reboot report until its list ``key`` is empty; return the report."""
+    def _wait_for(
+        self, node: ClusterNode, machine: Machine, obstacle: Callable[[Outlook], str]
+    ) -> Outlook:
+        """Poll the node's outlook until ``obstacle`` finds none in it; return that outlook."""
 
-        def check() -> Json:
+        def check() -> Outlook:
             outlook = self._outlook(node)
-            if lines := outlook[key]:
+            if message := obstacle(outlook):
                 raise DidNotConverge(
-                    "; ".join(lines) if key == "Waiting" else f"waiting for {', '.join(lines)}",
+                    message,
                     why=f"the timeout of {self._limit:g} s has passed",
                     advice="swarmlet service why SERVICE shows the cause",
                 )
@@ -331,9 +346,10 @@ class RollingReboot:
 
         return self._retry(machine, check)
 
-    def _retry(self, machine: Machine, step: Callable[[], Json], quiet_for: float = 0) -> Json:
+    def _retry(self, machine: Machine, step: Callable[[], T], quiet_for: float = 0) -> T:
         """Repeat a step until it succeeds, and print its errors; raises the last at the limit."""
-        start, shown = self._app.monotonic(), ""
+        start = self._app.monotonic()
+        shown = ""
         while True:
             try:
                 return step()
@@ -342,7 +358,8 @@ class RollingReboot:
                 if waited > self._limit:
                     raise
                 if waited >= quiet_for and error.message != shown:
-                    machine.report(shown := error.message, done=False)
+                    shown = error.message
+                    machine.report(shown, done=False)
             self._app.sleep(PAUSE)
 
     def _get(self, path: str) -> Json:
@@ -354,9 +371,10 @@ class RollingReboot:
             self._unlock_key = self._get("/swarm/unlockkey")["UnlockKey"]
         return self._unlock_key
 
-    def _outlook(self, node: ClusterNode) -> Json:
-        if not (outlook := node_report(self._app, node.id, "reboot")):
-            resolve_node(self._app, node.id)
+    def _outlook(self, node: ClusterNode) -> Outlook:
+        outlook = reboot_outlook(self._app, node.id)
+        if outlook is None:
+            get_node(self._app, node.id)  # raises if it is the node that is missing
             raise CliError("this manager is too old for that", advice="run swarmlet upgrade first")
         return outlook
 
@@ -370,6 +388,10 @@ class RollingReboot:
             return True
 
         next(polling.poll(self._app, lambda: edit_node(self._app, node.id, edit)))
+
+
+def _waiting_for(services: Sequence[str]) -> str:
+    return f"waiting for {', '.join(services)}" if services else ""
 
 
 def _runs_here(node: ClusterNode) -> CliError:

@@ -3,31 +3,58 @@
 The node's record is deleted last, so that a repeated command can finish an interrupted one.
 """
 
-from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from typing import Final
 
 import click
+import msgspec
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context
+from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.common.removal import note_removal
 from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
 from swarmlet.cli.machines.core import plan
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
-from swarmlet.cli.machines.machine import Machine, closing_all, connect_all, parse_nodes
+from swarmlet.cli.machines.machine import (
+    Machine,
+    closing_all,
+    cluster_node,
+    connect_all,
+    parse_nodes,
+)
 from swarmlet.cli.machines.ssh import parse_destination
-from swarmlet.cli.node.change import NODES, node_report, set_spec, wait_until_drained
-from swarmlet.cli.node.show import resolve_node
+from swarmlet.cli.node import reports
+from swarmlet.cli.node.change import NODES, set_spec, wait_until_drained
+from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model import older_texts_commands
 from swarmlet.model.ids import ENGINE_ID
+from swarmlet.model.reboots import GapKind, Outlook
 from swarmlet.runtime.plain_text import one_line
 
 _FORCE: Final = "--force goes on without that data, which stays on the machine's disk"
 _FATE: Final = "tasks, logs and pushed images go; the engine with its images and volumes stays"
+
+
+class _Removal(msgspec.Struct, frozen=True, rename="pascal"):
+    warnings: tuple[str, ...] = ()
+
+
+class _Volume(msgspec.Struct, frozen=True, rename="pascal"):
+    """A volume or a copy of one, on one node."""
+
+    name: str
+    node_id: str = msgspec.field(name="NodeID")
+    role: str
+
+
+class _VolumeList(msgspec.Struct, frozen=True, rename="pascal"):
+    volumes: tuple[_Volume, ...] = ()
 
 
 @click.command(epilog=example("swarmlet node rm wrk-2", "swarmlet node rm --uninstall mgr-3"))
@@ -47,9 +74,10 @@ def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bo
         raise UsageError("--uninstall takes one node")
 
     def remove(name: str) -> None:
-        document = resolve_node(app, name)
-        [found] = parse_nodes([document])
-        if document["Spec"]["Role"] == "manager" and document["Status"]["State"] == "down":
+        details = get_node(app, name)
+        found = cluster_node(details)
+        if details.spec.role == "manager" and details.status.state == "down":
+            # The data is checked first: a refused removal must not leave the manager demoted.
             check_losses(app, found, force=force)
             set_spec(app, found.id, "Role", "worker")
             app.note(f"Now {plan.describe_quorum(parse_nodes(app.client.get('/nodes')))}.")
@@ -67,15 +95,17 @@ def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bo
 
 def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
     answer = app.client.delete(f"/nodes/{quote_segment(node.id)}", {"force": str(int(force))})
-    for warning in (answer or {}).get("Warnings", ()):
+    for warning in decode(answer or {}, _Removal).warnings:
         app.warn(warning)
     current_context.record_role(app, node.id, None)
 
 
 def _losses(app: App, node: ClusterNode, *, images: bool = True) -> list[str]:
     """Fetch a line for each volume and for the images that only this node has."""
-    topics = ("volume-losses", "image-losses") if images else ("volume-losses",)
-    return [loss["Message"] for topic in topics for loss in node_report(app, node.id, topic)]
+    lines = [loss.message for loss in reports.volume_losses(app, node.id)]
+    if images:
+        lines += (loss.message for loss in reports.image_losses(app, node.id))
+    return lines
 
 
 def check_losses(app: App, node: ClusterNode, *, force: bool) -> None:
@@ -149,29 +179,57 @@ def _check_managers(app: App, node: ClusterNode, nodes: list[ClusterNode]) -> No
 def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force: bool) -> None:
     """Print what the removal does to data and services. Refuse it if a service cannot move."""
     lines: list[str] = []
-    if not node.is_ready:
-        check_losses(app, node, force=force)
-    else:
-        outlook = defaultdict[str, list[str]](list, node_report(app, node.id, "reboot"))
-        if (staying := sorted(outlook["Staying"])) and not force:
+    if node.is_ready:
+        outlook = reports.reboot_outlook(app, node.id) or Outlook()
+        if outlook.staying and not force:
             raise FailedPrecondition(
-                f"data or constraints keep {', '.join(staying)} on {node.hostname}",
+                f"data or constraints keep {', '.join(sorted(outlook.staying))} on {node.hostname}",
                 advice="let volumes follow with swarmlet service update --volume-policy move "
                 f"SERVICE, or change the constraints; {_FORCE}",
             )
-        lines += (f"{loss}, until the drain has copied it" for loss in _losses(app, node))
-        lines += (f"{name} stops, or starts without its data" for name in staying)
-        gaps = (text for text in outlook["Interrupted"] if not text.endswith("the node is back"))
-        lines += (*(f"interrupts {text}" for text in gaps), *outlook["Waiting"])
-        lines += outlook["Warnings"]
-        volumes = (app.client.find("/swarmlet/volumes") or {}).get("Volumes", ())
-        own = (v for v in volumes if v["NodeID"] == node.id and v["Role"] != "primary")
-        if names := [f"{v['Name']} ({v['Role']})" for v in own if not ENGINE_ID.match(v["Name"])]:
-            lines.append(f"these volumes leave the cluster with it: {', '.join(names)}")
+        lines += _effects_of_drain(app, node, outlook)
+    else:
+        # No drain can save the data of a node that is down.
+        check_losses(app, node, force=force)
     if node.manager_address:
         lines.append(f"without it, {plan.describe_quorum([n for n in nodes if n != node])}")
     for line in lines:
         app.note(one_line(f"{node.hostname}: {line}"))
+
+
+def _effects_of_drain(app: App, node: ClusterNode, outlook: Outlook) -> Iterator[str]:
+    for loss in _losses(app, node):
+        yield f"{loss}, until the drain has copied it"
+    for name in sorted(outlook.staying):
+        yield f"{name} stops, or starts without its data"
+    for gap in _gaps_of_removal(outlook):
+        yield f"interrupts {gap}"
+    yield from outlook.waiting
+    yield from outlook.warnings
+    if names := _volumes_left_behind(app, node):
+        yield f"these volumes leave the cluster with it: {', '.join(names)}"
+
+
+def _gaps_of_removal(outlook: Outlook) -> list[str]:
+    """The interruptions of a reboot, except those that last until the node is back.
+
+    A removed node does not come back, so such a line would promise an end that never comes.
+    """
+    if outlook.gaps:
+        return [gap.text for gap in outlook.gaps if gap.kind != GapKind.UNTIL_RETURN]
+    is_until_return = older_texts_commands.is_gap_until_return
+    return [text for text in outlook.interrupted if not is_until_return(text)]
+
+
+def _volumes_left_behind(app: App, node: ClusterNode) -> list[str]:
+    """The named volumes and copies on a node that no drain moves, each with its role."""
+    listing = decode(app.client.find("/swarmlet/volumes") or {}, _VolumeList)
+    names = []
+    for volume in listing.volumes:
+        is_anonymous = ENGINE_ID.match(volume.name)
+        if volume.node_id == node.id and volume.role != "primary" and not is_anonymous:
+            names.append(f"{volume.name} ({volume.role})")
+    return names
 
 
 def _log_in(
@@ -192,7 +250,7 @@ def _log_in(
         return machine, own
     way = "name the machine by its login: swarmlet node rm --uninstall USER@HOST"
     try:
-        [node] = parse_nodes([resolve_node(app, reference)])
+        node = cluster_node(get_node(app, reference))
         machine = finder.find([node], [])[node.id]
     except SwarmletError as error:
         error.advice = f"{way}; if the machine is gone, leave out --uninstall"

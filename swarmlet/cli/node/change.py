@@ -1,7 +1,7 @@
 """``node update``, ``promote``, ``demote``, ``lead``, ``drain`` and ``activate``."""
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -9,14 +9,16 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
-from swarmlet.cli.common.message_codes import NodeCondition, lacks_target, node_condition
+from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, DidNotConverge, UsageError
-from swarmlet.cli.node.show import resolve_node
+from swarmlet.cli.node import reports
+from swarmlet.cli.node.show import get_node, resolve_node
 from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.json_types import Json
+from swarmlet.model.volumes.reports import DrainWait
 from swarmlet.runtime.plain_text import one_line
 
 NODES: Final = click.argument("node", nargs=-1, required=True, type=NODE)
@@ -26,15 +28,15 @@ def edit_node(app: App, name: str, edit: Callable[[Json], bool]) -> bool:
     """Read a node, edit its spec, and write it back if ``edit`` returns True."""
 
     def update() -> bool:
-        node = resolve_node(app, name)
-        spec = node["Spec"]
-        role = spec.get("Role")
-        if not edit(spec):
+        document = resolve_node(app, name)
+        node = decode(document, ApiNode)
+        if not edit(document["Spec"]):
             return False
-        query = {"version": str(node["Version"]["Index"])}
-        app.client.post(f"/nodes/{quote_segment(node['ID'])}/update", spec, query)
-        if spec.get("Role") != role:
-            current_context.record_role(app, node["ID"], spec["Role"])
+        query = {"version": str(node.version.index)}
+        app.client.post(f"/nodes/{quote_segment(node.id)}/update", document["Spec"], query)
+        new_role = decode(document, ApiNode).spec.role
+        if new_role != node.spec.role:
+            current_context.record_role(app, node.id, new_role)
         return True
 
     return polling.retry_on_conflict(update)
@@ -82,7 +84,8 @@ def set_spec(app: App, name: str, key: str, value: str) -> bool:
 
     def edit(spec: Json) -> bool:
         nonlocal has_changed
-        has_changed, spec[key] = spec.get(key) != value, value
+        has_changed = spec.get(key) != value
+        spec[key] = value
         return has_changed or key == "Role"  # the daemon then waits for an earlier change too
 
     edit_node(app, name, edit)
@@ -118,7 +121,7 @@ def demote(app: App, node: tuple[str, ...]) -> None:
 @pass_app
 def lead(app: App, node: str) -> None:
     """Make a manager the leader, for example before you stop the present leader."""
-    app.client.post(f"/swarmlet/nodes/{quote_segment(resolve_node(app, node)['ID'])}/lead")
+    app.client.post(f"/swarmlet/nodes/{quote_segment(get_node(app, node).id)}/lead")
     app.out(f"Node {node} is the leader.")
 
 
@@ -146,91 +149,125 @@ def wait_until_drained(app: App, name: str, limit: float | None, *, patient: boo
 
     Unless it is ``patient``, it gives up on volumes that no other node can take.
     """
-    node_id = resolve_node(app, name)["ID"]
+    node_id = get_node(app, name).id
     _wait_empty(app, name, node_id, limit, patient=patient)
-    for loss in node_report(app, node_id, "volume-losses"):
-        if loss["LastCopyFailed"]:
+    for loss in reports.volume_losses(app, node_id):
+        if loss.last_copy_failed:
             raise DidNotConverge(
-                f"{name} runs no tasks, but {loss['Message']}; "
-                f"there is no last copy: {loss['LastCopyFailed']}",
+                f"{name} runs no tasks, but {loss.message}; "
+                f"there is no last copy: {loss.last_copy_failed}",
                 advice=f"keep the disk of {name}: the tasks wait for it, and no copy takes over",
             )
-        app.warn(f"{loss['Message']}; it stays there")
+        app.warn(f"{loss.message}; it stays there")
     _wait_for_image_copies(app, name, node_id, limit)
 
 
-def node_report(app: App, node_id: str, topic: str) -> Json:
-    """Fetch ``/swarmlet/nodes/ID/TOPIC``. The answer of a manager that is too old is empty."""
-    return app.client.find(f"/swarmlet/nodes/{quote_segment(node_id)}/{topic}") or {}
-
-
 def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
-    budgets = node_report(app, resolve_node(app, name)["ID"], "budgets")
-    for line in budgets.get("Warnings", []) + ([] if waits else budgets.get("Waiting", [])):
+    budgets = reports.drain_budgets(app, get_node(app, name).id)
+    for line in budgets.warnings:
         app.warn(line)
+    if not waits:  # the wait prints these lines itself
+        for line in budgets.waiting:
+            app.warn(line)
 
 
 def _wait_for_image_copies(app: App, name: str, node_id: str, limit: float | None) -> None:
     """Wait until the images stored on a drained node have been copied to active nodes."""
     start = app.monotonic()
     with app.note_if_slow(f"{name}: copying its images to other nodes"):
-        while (progress := node_report(app, node_id, "image-copies")).get("Pending"):
+        while (progress := reports.image_copies(app, node_id)).pending:
             if limit is not None and app.monotonic() - start > limit:
                 raise DidNotConverge(
                     f"{name} runs no tasks, but its images are still being copied",
                     advice="keep it running, and repeat the command",
                 )
-    if progress.get("Failed"):
+    if progress.failed:
         raise DidNotConverge(
-            f"{name} runs no tasks, but {progress['Problem']}",
+            f"{name} runs no tasks, but {progress.problem}",
             advice=f"keep the disk of {name} and repeat the command, or push the images again",
         )
-    if progress.get("Problem"):
-        app.warn(progress["Problem"])
+    if progress.problem:
+        app.warn(progress.problem)
+
+
+class _Drain(NamedTuple):
+    """What a drained node still has, at one poll."""
+
+    node: ApiNode
+    live_tasks: int
+    volumes: list[DrainWait]
+    #: A line for each task that a budget keeps on the node.
+    budget_waits: tuple[str, ...]
+
+    @property
+    def left(self) -> int:
+        # The last changes of a volume are copied after its tasks have stopped.
+        return self.live_tasks or len(self.volumes)
+
+    @property
+    def lacks_targets(self) -> bool:
+        """Whether all that the drain waits for is volumes that no node can take."""
+        if self.budget_waits or not self.volumes:
+            return False
+        return all(volume.lacks_target for volume in self.volumes)
+
+
+def _read_drain(app: App, node_id: str) -> _Drain:
+    node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
+    live_tasks = sum(task.status.state in LIVE for task in node_tasks)
+    volumes = reports.moving_volumes(app, node_id)
+    budget_waits = reports.drain_budgets(app, node_id).waiting if live_tasks else ()
+    return _Drain(get_node(app, node_id), live_tasks, volumes, budget_waits)
 
 
 def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patient: bool) -> None:
-    moved: set[str] = set()
-    held: list[str] = []
+    volume_lines: set[str] = set()
+    budget_lines: tuple[str, ...] = ()
     start = last_hope = app.monotonic()
     before = 0
-
-    def read() -> tuple[ApiNode, int, Json, Json]:
-        node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
-        count = sum(task.status.state in LIVE for task in node_tasks)
-        # The last changes of a volume are copied after its tasks have stopped.
-        moving = node_report(app, node_id, "moving-volumes")
-        waiting = node_report(app, node_id, "budgets").get("Waiting", []) if count else []
-        return decode(resolve_node(app, node_id), ApiNode), count or len(moving), moving, waiting
-
-    for node, left, moving, waiting in polling.poll(app, read):
-        for line in (line for line in (*moving, *waiting) if line not in {*moved, *held}):
-            app.note(one_line(line))
-        moved.update(moving)
-        held = waiting
-        if not left:
+    for drain in polling.poll(app, lambda: _read_drain(app, node_id)):
+        moving = [volume.message for volume in drain.volumes]
+        for line in (*moving, *drain.budget_waits):
+            if line not in volume_lines and line not in budget_lines:
+                app.note(one_line(line))
+        volume_lines.update(moving)
+        budget_lines = drain.budget_waits
+        if not drain.left:
             return
         # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
-        if not moved and node_condition(node) is NodeCondition.SHUT_DOWN:
+        if not volume_lines and node_condition(drain.node) is NodeCondition.SHUT_DOWN:
             app.note(f"{name} has left the cluster or shut down")
             return
-        if left != before:
-            app.note(f"{name}: {count_of(before := left, 'task')} still running")
-        if limit is not None and app.monotonic() - start > limit:
+        if drain.left != before:
+            before = drain.left
+            app.note(f"{name}: {count_of(drain.left, 'task')} still running")
+        if limit is None:
+            # Without a time limit, a drain that cannot end would be waited for for ever.
+            obstacle = _obstacle(name, drain, patient=patient)
+            if obstacle is None:
+                last_hope = app.monotonic()
+            elif app.monotonic() - last_hope > polling.SILENCE:
+                raise obstacle
+        elif app.monotonic() - start > limit:
             raise DidNotConverge(
-                "; ".join((f"{name} still runs {left} tasks", *map(one_line, held[:1]))),
+                "; ".join(
+                    (f"{name} still runs {drain.left} tasks", *map(one_line, budget_lines[:1]))
+                ),
                 advice=f"swarmlet node ps {name}",
             )
-        is_stuck = moving and not waiting and all(map(lacks_target, moving))
-        if limit is not None or (node.status.state != "down" and (patient or not is_stuck)):
-            last_hope = app.monotonic()
-        elif app.monotonic() - last_hope > polling.SILENCE:
-            gone = DidNotConverge(
-                f"{name} is drained, but it is down and its tasks may still run there",
-                advice=f"start it again, or switch it off and run swarmlet node rm {name}",
-            )
-            advice = "change the constraints, or add --force"
-            raise gone if node.status.state == "down" else DidNotConverge(moving[0], advice=advice)
+
+
+def _obstacle(name: str, drain: _Drain, *, patient: bool) -> DidNotConverge | None:
+    """The error for a drain that cannot end as things are; None if waiting may help."""
+    if drain.node.status.state == "down":
+        return DidNotConverge(
+            f"{name} is drained, but it is down and its tasks may still run there",
+            advice=f"start it again, or switch it off and run swarmlet node rm {name}",
+        )
+    if drain.lacks_targets and not patient:
+        advice = "change the constraints, or add --force"
+        return DidNotConverge(drain.volumes[0].message, advice=advice)
+    return None
 
 
 #: States of a task that has a container, or soon will.

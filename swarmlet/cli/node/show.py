@@ -76,13 +76,18 @@ def ps(app: App, node: tuple[str, ...], wanted: FilterValues, *, no_resolve: boo
     """List the tasks of nodes (default: this node)."""
     node_tasks = []
     for name in node or ("self",):
-        node_id = resolve_node(app, name)["ID"]
+        node_id = get_node(app, name).id
         node_tasks += tasks.fetch_tasks(app, encode_filters(**wanted, node=[node_id]))
     tasks.print_tasks(app, node_tasks, no_resolve=no_resolve)
 
 
-def resolve_node(app: App, name: str) -> Json:
+def get_node(app: App, name: str) -> ApiNode:
     """Fetch a node by name, ID or unique ID prefix; ``self`` is the daemon's own node."""
+    return decode(resolve_node(app, name), ApiNode)
+
+
+def resolve_node(app: App, name: str) -> Json:
+    """Fetch a node as :func:`get_node` does, with all its fields, to print it or write it back."""
     if name == "self":
         name = app.client.node_id() or name
     return app.client.get(f"/nodes/{quote_segment(name)}")

@@ -107,7 +107,7 @@ def _renew_login(app: App, name: str) -> None:
     if not (headers := registry.auth_header(image)):
         server = registry.registry_of(image)
         raise BadValue(f"you have no login for {server}", advice=f"docker login {server}")
-    registry.send_login(app, service, headers)
+    registry.send_login(app, service["ID"], headers)
     app.out(name)
     app.note(f"service {name}: login renewed")
 

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
 from swarmlet.model.images.store import FROM_STORE
@@ -198,21 +199,21 @@ def registry_of(image: str) -> str:
     return first if has_registry and first != "docker.io" else HUB
 
 
-def send_login(app: App, service: Json, headers: RegistryHeaders) -> None:
+def send_login(app: App, service_id: str, headers: RegistryHeaders) -> None:
     """Give a service the login in ``headers``, and change nothing else. Raises RemoteError."""
-    app.client.post(f"/swarmlet/services/{quote_segment(service['ID'])}/login", headers=headers)
+    app.client.post(f"/swarmlet/services/{quote_segment(service_id)}/login", headers=headers)
 
 
-def renew_login(app: App, service: Json, headers: RegistryHeaders) -> bool:
+def renew_login(app: App, service: ApiService, headers: RegistryHeaders) -> bool:
     """Send a login to a service; return whether that happened. Older managers may refuse."""
     try:
         if headers:
-            send_login(app, service, headers)
+            send_login(app, service.id, headers)
     except RemoteError as error:
         if error.status not in {400, 404}:
             raise
         app.warn(
-            f"service {service['Spec']['Name']} keeps its old login until it is updated, or "
+            f"service {service.spec.name} keeps its old login until it is updated, or "
             "until swarmlet is upgraded on all managers"
         )
         return False

@@ -10,7 +10,7 @@ from math import ceil, inf
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common import ago, message_codes
+from swarmlet.cli.common import ago
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.output import count_of
@@ -46,7 +46,15 @@ UPDATE_DEADLINE: Final = 600.0
 CRASH_LOOP: Final = 3
 
 
-class StillStarting(DidNotConverge):
+class ServiceDidNotConverge(DidNotConverge):
+    """A wait has failed because of the service with this name; "" if no single one is the cause."""
+
+    def __init__(self, service: str, message: str, *, why: str = "", advice: str = "") -> None:
+        super().__init__(message, why=why, advice=advice)
+        self.service = service
+
+
+class StillStarting(ServiceDidNotConverge):
     """The time of a wait ran out for a service that is only slow: none of its tasks has failed."""
 
 
@@ -322,18 +330,20 @@ class _ConvergenceWatcher:
         """Run the ``check`` callback; if it fails for a service, add that service's task error."""
         try:
             check()
-        except DidNotConverge as error:
+        except ServiceDidNotConverge as error:
             for status in statuses:
-                if message_codes.blames_service(error.message, status.name):
-                    reason = _reason(status, self._problems.get(status.name))
-                    error.why = "" if reason in error.message else reason
+                earlier = self._problems.get(status.name)
+                # Without a task's error, the cluster's message has said what the update waits for.
+                if status.name == error.service and (status.troubles or earlier):
+                    error.why = _reason(status, earlier)
             raise
 
     def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:
             if seconds := self._deadlines[status.name].exceeded:
                 self._culprit = status.name
-                error = DidNotConverge(
+                error = ServiceDidNotConverge(
+                    status.name,
                     f"{status.name} made no progress for {seconds:.0f} s: {status.summary}",
                     why=status.step or _reason(status, None),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
@@ -342,8 +352,8 @@ class _ConvergenceWatcher:
                 raise self._marked_if_slow(error, [status])
 
     def _marked_if_slow(
-        self, error: DidNotConverge, statuses: Sequence[ServiceProgress]
-    ) -> DidNotConverge:
+        self, error: ServiceDidNotConverge, statuses: Sequence[ServiceProgress]
+    ) -> ServiceDidNotConverge:
         """The error as StillStarting, if one of the services needs nothing but more time.
 
         One is enough, because the others may fail only for lack of it, as without their database.
@@ -353,7 +363,7 @@ class _ConvergenceWatcher:
         else:  # a task that keeps crashing also runs for a moment
             is_slow = not self._problems
         if is_slow:
-            return StillStarting(error.message, why=error.why, advice=error.advice)
+            return StillStarting(error.service, error.message, why=error.why, advice=error.advice)
         return error
 
     def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
@@ -451,8 +461,9 @@ def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
 
 def _failure_error(
     status: ServiceProgress, failed: str, earlier: TaskProblem | None
-) -> DidNotConverge:
-    return DidNotConverge(
+) -> ServiceDidNotConverge:
+    return ServiceDidNotConverge(
+        status.name,
         f"{status.name} did not converge: {failed}",
         why=_reason(status, earlier),
         advice=f"swarmlet service why {status.name}",
@@ -473,10 +484,11 @@ def _timeout_error(
     culprit: ServiceProgress | None,
     timeout: float,
     problem: TaskProblem | None,
-) -> DidNotConverge:
+) -> ServiceDidNotConverge:
     limit = ceil(timeout)
     if culprit is None:
-        return DidNotConverge(
+        return ServiceDidNotConverge(
+            "",
             f"all tasks run, but {limit} s were too short to check that they keep running",
             advice="use a longer --timeout",
         )
@@ -490,7 +502,8 @@ def _timeout_error(
         if culprit.updating and culprit.running >= culprit.desired > culprit.health.updated_tasks:
             count = f"{culprit.health.updated_tasks} of {culprit.desired} tasks were replaced"
         message = f"{name} did not converge within {limit} s: {count}{rest}"
-    return DidNotConverge(
+    return ServiceDidNotConverge(
+        name,
         message,
         why=_reason(culprit, problem) or culprit.line,
         advice=f"swarmlet service why {name}; the cluster keeps trying",

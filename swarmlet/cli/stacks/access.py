@@ -4,6 +4,7 @@ import copy
 from collections.abc import Mapping, Sequence
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiObject, decode
 from swarmlet.cli.common.limited_access import ask_first, is_limited
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.stacks import config, secrets
@@ -12,6 +13,8 @@ from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.history import stack_path
 from swarmlet.errors import NotAllowed
 from swarmlet.model.json_types import Json
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_reports import DeniedSetting, StackCheck
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -24,34 +27,38 @@ def check_stack(app: App, loaded: LoadedStack, name: str, *, prune: bool) -> dic
     files = config.desired_files(stack.files, loaded.data)
     references = {(file.kind, file.stack_key): file.reference("") for file in files}
     specs = secrets.with_file_references(stack.services, references)
-    existing = {s["Spec"]["Name"] for s in (list_stack_services(app, name) if prune else ())}
+    deployed = decode(list_stack_services(app, name), list[ApiObject]) if prune else []
+    names = [decode(spec, ServiceSpec).name for spec in specs]
     body: dict[str, list[Json]] = {
         "Services": specs,
         "Networks": [network.body for network in stack.networks if network.body],
         "Images": [tag for image, build in loaded.builds.items() for tag in (image, *build.tags)],
-        "Obsolete": sorted(existing - {spec["Name"] for spec in specs}),
+        "Obsolete": sorted({service.spec.name for service in deployed} - set(names)),
     }
     for file in files:
         if file.body:
             body.setdefault(f"{file.kind.noun.title()}s", []).append(file.body | {"Data": ""})
     if (reply := ask_first(app, stack_path(name, "check"), body)) is None:
         return {}
-    _raise_denials(name, reply["Denials"], reply["DenialCount"])
-    for warning in reply.get("Warnings", ()):
+    check = decode(reply, StackCheck)
+    _raise_denials(name, check.denials, check.denial_count)
+    for warning in check.warnings:
         app.warn(warning)
-    if reply.get("Limits"):
-        app.note(reply["Limits"])
-    return {
-        sent["Name"]: stored | {"Labels": dict(stored["Labels"].items() - sent["Labels"].items())}
-        for sent, stored in zip(specs, reply["Services"], strict=False)  # an admin gets none
-    }
+    if check.limits:
+        app.note(check.limits)
+    confined = zip(names, specs, check.services, strict=False)  # an admin gets no services
+    return {service: _without_sent_labels(stored, sent) for service, sent, stored in confined}
 
 
-def _raise_denials(stack: str, denials: Sequence[Json], count: int) -> None:
+def _without_sent_labels(stored: Json, sent: Json) -> Json:
+    return stored | {"Labels": dict(stored["Labels"].items() - sent["Labels"].items())}
+
+
+def _raise_denials(stack: str, denials: Sequence[DeniedSetting], count: int) -> None:
     """Print each denial with its remedy, then raise NotAllowed if there are any."""
     for denial in denials:
-        console.echo(one_line(f"{denial['Path']}: {denial['Reason']}"), err=True)
-        console.echo(f"  {one_line(denial['Remedy'])}", err=True)
+        console.echo(one_line(f"{denial.path}: {denial.reason}"), err=True)
+        console.echo(f"  {one_line(denial.remedy)}", err=True)
     if count:
         first = f"the first {len(denials)}" if count > len(denials) else "them"
         raise NotAllowed(
@@ -63,10 +70,13 @@ def _raise_denials(stack: str, denials: Sequence[Json], count: int) -> None:
 
 def with_confined_fields(specs: Sequence[Json], stored: Mapping[str, Json]) -> list[Json]:
     """Add the restrictions that an older manager stores, so that unchanged specs compare equal."""
-    confined = copy.deepcopy(list(specs)) if stored else list(specs)
-    for spec in confined if stored else ():
+    if not stored:
+        return list(specs)
+    confined = copy.deepcopy(list(specs))
+    for spec in confined:
         spec["Labels"] |= stored[spec["Name"]]["Labels"]
-        own, judged = spec["TaskTemplate"], stored[spec["Name"]]["TaskTemplate"]
+        own = spec["TaskTemplate"]
+        judged = stored[spec["Name"]]["TaskTemplate"]
         if constraints := judged.get("Placement", {}).get("Constraints"):
             own.setdefault("Placement", {})["Constraints"] = constraints
         for network, other in zip(own.get("Networks", ()), judged.get("Networks", ()), strict=True):

@@ -4,12 +4,10 @@ from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import EditableService, decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.older_managers import require_support
-from swarmlet.cli.common.services import has_mode
 from swarmlet.cli.service import edit, registry
-from swarmlet.cli.service.edit import image_of
 from swarmlet.display.cells import HALTED
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
@@ -29,18 +27,26 @@ class DesiredService(NamedTuple):
     run has skipped the build of the image.
     """
 
-    spec: Json
-    existing: Json
+    spec_json: Json
+    existing: EditableService | None
     digest: registry.DigestResult | None
     headers: Mapping[str, str]
     is_unbuilt: bool = False
 
     @property
+    def spec(self) -> ServiceSpec:
+        return decode(self.spec_json, ServiceSpec)
+
+    @property
     def changed(self) -> Json:
-        """The spec to send to the existing service; None if the update would change nothing."""
-        before = comparable(self.existing["Spec"])
-        desired = preserve_unmanaged_fields(self.spec, self.existing["Spec"], self.digest)
-        return None if desired == before and not (self.paused or self.runs_again) else desired
+        """The spec to send to the existing service; None if there is none or nothing changes."""
+        if self.existing is None:
+            return None
+        desired = preserve_unmanaged_fields(self.spec_json, self.existing.spec_json, self.digest)
+        is_same = desired == comparable(self.existing.spec_json)
+        if is_same and not self.paused and not self.runs_again:
+            return None
+        return desired
 
     @property
     def runs_again(self) -> bool:
@@ -50,15 +56,33 @@ class DesiredService(NamedTuple):
     @property
     def paused(self) -> bool:
         """Whether an update or a job stopped half-way. Sending the same spec resumes it."""
-        if (self.existing.get("JobStatus") or {}).get("Stopped"):
-            return True
-        return (self.existing.get("UpdateStatus") or {}).get("State") in HALTED
+        if self.existing is None:
+            return False
+        service = self.existing.details
+        is_stopped_job = service.job_status is not None and service.job_status.stopped
+        return is_stopped_job or service.update_status.state in HALTED
+
+    @property
+    def has_same_image(self) -> bool:
+        """Whether the existing service runs the image that the file names."""
+        return self.existing is not None and keeps_image(self.spec, self.existing.details.spec)
+
+    @property
+    def has_digest(self) -> bool:
+        """Whether the existing service is pinned to a digest of the image that the file names."""
+        if self.existing is None or not self.has_same_image:
+            return False
+        return registry.is_pinned(_image(self.existing.details.spec))
+
+
+def _image(spec: ServiceSpec) -> str:
+    return spec.task_template.container.image
 
 
 def desired_services(
     app: App,
     specs: Sequence[Json],
-    existing: Mapping[str, Json],
+    existing: Mapping[str, EditableService],
     built: Mapping[str, registry.PinnedImage | None],
     *,
     when: str,
@@ -69,58 +93,72 @@ def desired_services(
     ``built`` has the images of ``--build`` by name and tag, each None in a dry run. ``when`` is the
     value of ``--resolve-image``.
     """
-    headers = {
-        image: edit.registry_headers(image, with_auth=auth) for image in map(image_of, specs)
-    }
+    headers: dict[str, Mapping[str, str]] = {}
     desired: dict[str, DesiredService] = {}
-    to_resolve: dict[str, str] = {}
-    # For each image, whether all its services already have a digest to fall back on.
-    keeps_digest: dict[str, bool] = {}
-    for spec in specs:
-        name, image = spec["Name"], image_of(spec)
-        current, tag = existing.get(name), registry.full_name(image)
+    # By image, the names of the services that need its digest.
+    users: dict[str, list[str]] = {}
+    for spec_json in specs:
+        spec = decode(spec_json, ServiceSpec)
+        image = _image(spec)
+        tag = registry.full_name(image)
+        headers[image] = edit.registry_headers(image, with_auth=auth)
         is_unbuilt = tag in built and built[tag] is None
-        desired[name] = DesiredService(spec, current, built.get(tag), headers[image], is_unbuilt)
-        same_image = current is not None and keeps_image(spec, current["Spec"])
-        if tag in built or when == "never" or (when == "changed" and same_image):
-            continue
-        if registry.is_pinned(image) and (current is None or same_image):
-            continue  # only its platforms are unknown, and they matter before a task stops
-        to_resolve[name] = image
-        keeps_digest[image] = keeps_digest.get(image, True) and _has_digest(desired[name])
-    answers = registry.resolve_digests(
-        app, {image: headers[image] for image in to_resolve.values()}
-    )
-    for name, image in to_resolve.items():
-        answer = answers.get(image)
-        if isinstance(answer, registry.UnresolvedImage) and not _has_digest(desired[name]):
-            answer = answer.cached or answer
-        desired[name] = desired[name]._replace(digest=answer)
+        service = DesiredService(
+            spec_json, existing.get(spec.name), built.get(tag), headers[image], is_unbuilt
+        )
+        desired[spec.name] = service
+        if tag not in built and _needs_registry(service, when):
+            users.setdefault(image, []).append(spec.name)
+    answers = registry.resolve_digests(app, {image: headers[image] for image in users})
     for image, answer in answers.items():
-        registry.report(app, image, answer, keeps_digest=keeps_digest[image])
+        for name in users[image]:
+            desired[name] = _with_digest(desired[name], answer)
+        all_have_digest = all(desired[name].has_digest for name in users[image])
+        registry.report(app, image, answer, keeps_digest=all_have_digest)
     return desired
 
 
-def _has_digest(service: DesiredService) -> bool:
-    """Whether a service is pinned to a digest of the image that the file names."""
-    before = (service.existing or {}).get("Spec")
-    return (
-        bool(before) and keeps_image(service.spec, before) and registry.is_pinned(image_of(before))
-    )
+def _needs_registry(service: DesiredService, when: str) -> bool:
+    """Whether to ask the registry about a service's image, given ``--resolve-image``."""
+    if when == "never" or (when == "changed" and service.has_same_image):
+        return False
+    if registry.is_pinned(_image(service.spec)):
+        # Only its platforms are unknown. Without them, an update could stop running tasks for an
+        # image that no node can run.
+        return service.existing is not None and not service.has_same_image
+    return True
+
+
+def _with_digest(service: DesiredService, answer: registry.DigestResult) -> DesiredService:
+    # The cluster's cache may be older than a service's own digest, and would take the service back.
+    if isinstance(answer, registry.UnresolvedImage) and answer.cached and not service.has_digest:
+        return service._replace(digest=answer.cached)
+    return service._replace(digest=answer)
 
 
 def require_platforms(app: App, changes: Mapping[str, DesiredService], *, detach: bool) -> None:
     """Refuse an image that no node can run, before any service changes. Raises RemoteError."""
     for change in changes.values():
-        image = change.digest
-        if change.existing is not None:  # it may keep its image, and get other constraints
-            spec = None if change.is_unbuilt else change.changed
-            placement = spec and spec["TaskTemplate"].get("Placement")
-            image = placement and registry.PinnedImage(
-                image_of(spec), placement.get("Platforms", [])
-            )
+        image = _image_to_check(change)
         if isinstance(image, registry.PinnedImage):
-            registry.require_platform(app, change.spec, image, waits=not detach)
+            registry.require_platform(app, change.spec_json, image, waits=not detach)
+
+
+def _image_to_check(change: DesiredService) -> registry.DigestResult | None:
+    """The image with its platforms that a service will have; None if unchanged or unknown."""
+    if change.existing is None:
+        return change.digest
+    changed = None if change.is_unbuilt else change.changed
+    if changed is None:
+        return None
+    # A service may keep its image, and get constraints that only nodes of another platform meet.
+    return _pinned_image(changed)
+
+
+def _pinned_image(spec_json: Json) -> registry.PinnedImage:
+    """A spec's image, with its platforms as JSON so that they can be written back unchanged."""
+    placement = (spec_json.get("TaskTemplate") or {}).get("Placement") or {}
+    return registry.PinnedImage(edit.image_of(spec_json), placement.get("Platforms") or [])
 
 
 # --- dry runs -----------------------------------------------------------------------------------
@@ -138,7 +176,7 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
             effect = _IF_BUILT if change.is_unbuilt else "unchanged"
             app.out(f"service {name}  {effect}{login}")
         else:
-            before = comparable(change.existing["Spec"])
+            before = comparable(change.existing.spec_json)
             replaced = change.paused or replaces_tasks(before, changed)
             tasks = "its tasks" if replaced else "no task"
             effect = f"be updated, {tasks} would be replaced"
@@ -153,10 +191,11 @@ def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
     """Warn of services that get other volumes or another namespace. Raises FailedPrecondition."""
     for name, change in changes.items():
         if change.existing is None:
-            require_support(app, change.spec, {})
+            require_support(app, change.spec_json, {})
             continue
-        old, new = decode(change.existing, ApiService).spec, decode(change.spec, ServiceSpec)
-        require_support(app, change.spec, old.labels)
+        old = change.existing.details.spec
+        new = change.spec
+        require_support(app, change.spec_json, old.labels)
         warnings = (
             *changed_volume_warnings(old, new),
             change_warning(name, old.labels, new.labels),
@@ -172,17 +211,20 @@ def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
 _PLACEMENT: Final = "TaskTemplate.Placement"
 
 
-def runs_again(spec: Json) -> bool:
+def runs_again(spec: ServiceSpec) -> bool:
     """Whether the service is a job that any update runs again, even with the same spec."""
-    is_job, labels = has_mode(spec, "ReplicatedJob", "GlobalJob"), spec.get("Labels") or {}
-    return is_job and not has_schedule(labels) and labels.get(RERUN.name) != ON_CHANGE
+    if not spec.is_job or has_schedule(spec.labels):
+        return False
+    return spec.labels.get(RERUN.name) != ON_CHANGE
 
 
 def replaces_tasks(before: Json, after: Json) -> bool:
     """Whether an update between two specs replaces running tasks; never for a scheduled job."""
-    if SCHEDULE.name in (after.get("Labels") or {}):
+    old_labels = decode(before, ServiceSpec).labels
+    new_labels = decode(after, ServiceSpec).labels
+    if SCHEDULE.name in new_labels:
         return False
-    if main_name_in(before.get("Labels") or {}) != main_name_in(after.get("Labels") or {}):
+    if main_name_in(old_labels) != main_name_in(new_labels):
         return True
     paths = [difference.path for difference in diff_specs(before, after)]
     ports = any(path.startswith("EndpointSpec.Ports") for path in paths)
@@ -199,34 +241,32 @@ def preserve_unmanaged_fields(
     Without a new digest, an unchanged image keeps its old one, as in Docker. The counter of forced
     updates and the autoscaler's replicas are kept too.
     """
+    new = decode(spec, ServiceSpec)
+    old = decode(before, ServiceSpec)
     desired = comparable(spec)
-    template, old = desired["TaskTemplate"], before.get("TaskTemplate") or {}
     if isinstance(answer, registry.PinnedImage):
         registry.pin_image(desired, answer)
-    elif keeps_image(spec, before):
-        platforms = (old.get("Placement") or {}).get("Platforms") or []
-        registry.pin_image(desired, registry.PinnedImage(image_of(before), platforms))
-    if old.get("ForceUpdate"):
-        template["ForceUpdate"] = old["ForceUpdate"]
-    current = (before.get("Labels") or {}).get(CURRENT_LABEL)
-    if current and replica_range(desired["Labels"]):  # the autoscaler's number stays
-        desired["Labels"] = desired["Labels"] | {CURRENT_LABEL: current}
+    elif keeps_image(new, old):
+        registry.pin_image(desired, _pinned_image(before))
+    if old.task_template.force_update:  # a counter that went back to 0 would replace all tasks
+        desired["TaskTemplate"]["ForceUpdate"] = old.task_template.force_update
+    scaled_to = old.labels.get(CURRENT_LABEL)
+    stays_autoscaled = bool(scaled_to and replica_range(new.labels))
+    if stays_autoscaled:
+        desired["Labels"] = new.labels | {CURRENT_LABEL: scaled_to}
+    # A sidecar has the number of replicas of its main service, whatever the file says.
+    stays_replicated = old.mode.replicated is not None and new.mode.replicated is not None
+    if stays_autoscaled or (main_name_in(new.labels) and stays_replicated):
         desired["Mode"] = comparable(before["Mode"])
-    if (
-        main_name_in(desired["Labels"])
-        and has_mode(before, "Replicated")
-        and has_mode(spec, "Replicated")
-    ):
-        desired["Mode"] = comparable(before["Mode"])  # the number of its main service
     return desired
 
 
-def keeps_image(spec: Json, before: Json) -> bool:
+def keeps_image(spec: ServiceSpec, before: ServiceSpec) -> bool:
     """Whether a service still runs the image that its stack file names, as at the last deploy."""
-    file_image = spec["Labels"][IMAGE_LABEL]
-    if (before.get("Labels") or {}).get(IMAGE_LABEL) != file_image:
+    file_image = spec.labels[IMAGE_LABEL]
+    if before.labels.get(IMAGE_LABEL) != file_image:
         return False
-    current = image_of(before)
-    return current == file_image or (
-        not registry.is_pinned(file_image) and registry.same_name(current, file_image)
-    )
+    # The label alone is not enough: ``service update --image`` leaves it as it is.
+    if registry.is_pinned(file_image):
+        return _image(before) == file_image
+    return registry.same_name(_image(before), file_image)

@@ -7,7 +7,7 @@ import click
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common import services as listing
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService, decode
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, list_options
 from swarmlet.cli.common.output import count_of
@@ -18,12 +18,19 @@ from swarmlet.cli.stacks import idempotent, networks, secrets
 from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.volumes.reports import VolumeRemoval
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
 
 
 def list_stack_services(app: App, name: str) -> list[Json]:
     return listing.fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
+
+
+def editable_services(app: App, name: str) -> dict[str, EditableService]:
+    """The services of a stack by name, ready to be compared and updated."""
+    members = map(EditableService.of, list_stack_services(app, name))
+    return {service.details.spec.name: service for service in members}
 
 
 def require_stack_services(app: App, name: str) -> list[Json]:
@@ -63,7 +70,7 @@ def services(app: App, /, stack: str, wanted: FilterValues) -> None:
 @pass_app
 def ps(app: App, stack: str, wanted: FilterValues, *, no_resolve: bool) -> None:
     """List the tasks of a stack."""
-    ids = [str(s["ID"]) for s in require_stack_services(app, stack)]
+    ids = [service.id for service in decode(require_stack_services(app, stack), list[ApiObject])]
     stack_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
     tasks.print_tasks(app, stack_tasks, no_resolve=no_resolve)
 
@@ -89,23 +96,22 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     limit = parse_timeout(timeout)
 
     def remove_stack(name: str) -> None:
-        nets, files = networks.list_stack_networks(app, name), secrets.list_stack_files(app, name)
-        rest = nets or files or how["volumes"]
-        stack_services = (
-            list_stack_services(app, name) if rest else require_stack_services(app, name)
-        )
+        nets = networks.list_stack_networks(app, name)
+        files = secrets.list_stack_files(app, name)
+        # After an interrupted removal, a stack has no services but still has other objects.
+        may_have_leftovers = nets or files or how["volumes"]
+        fetch = list_stack_services if may_have_leftovers else require_stack_services
+        stack_services = decode(fetch(app, name), list[ApiObject])
         count = count_of(len(stack_services), "service")
         data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{data}."
         secrets.warn_of_backup_secrets(app, files, stack_services)
         app.confirm(question, assume_yes=how["yes"])
         for service in stack_services:
-            if idempotent.remove_if_present(
-                app.client, f"/services/{quote_segment(service['ID'])}"
-            ):
-                app.note(f"Removing service {service['Spec']['Name']}")
+            if idempotent.remove_if_present(app.client, f"/services/{quote_segment(service.id)}"):
+                app.note(f"Removing service {service.spec.name}")
         if how["wait"] or how["volumes"]:
-            _wait_for_removal(app, [str(s["ID"]) for s in stack_services], name, limit)
+            _wait_for_removal(app, [service.id for service in stack_services], name, limit)
         history = f"/swarmlet/stacks/{quote_segment(name)}/deployments"
         idempotent.remove_if_present(app.client, history)
         secrets.remove_files(app, files)
@@ -141,26 +147,25 @@ _POLL: Final = 0.5
 def remove_volumes(app: App, stack: str, limit: float | None) -> None:
     """Remove a stack's volumes on all nodes. Raises PartialFailure if some remain in the end."""
     client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
-    start = app.monotonic()
+    path = f"/swarmlet/stacks/{quote_segment(stack)}/volumes"
+    deadline = app.monotonic() + (VOLUME_REMOVAL_TIMEOUT if limit is None else limit)
     while True:
         failed = []
-        for outcome in client.delete(f"/swarmlet/stacks/{quote_segment(stack)}/volumes"):
-            if outcome["Error"]:
+        for outcome in decode(client.delete(path), list[VolumeRemoval]):
+            if outcome.error:
                 failed.append(outcome)
             else:
-                app.note(f"Removing volume {outcome['Name']} on {outcome['Node']}")
-        in_use = [outcome for outcome in failed if outcome["Name"]]
-        if not in_use or app.monotonic() - start > (
-            VOLUME_REMOVAL_TIMEOUT if limit is None else limit
-        ):
+                app.note(f"Removing volume {outcome.name} on {outcome.node}")
+        # A volume becomes free when its last container is gone. A silent node is not waited for.
+        may_become_free = any(outcome.name for outcome in failed)
+        if not may_become_free or app.monotonic() > deadline:
             break
         app.sleep(_POLL)
     if failed:
         first = failed[0]
-        subject = f"volume {first['Name']} on {first['Node']}" if first["Name"] else first["Node"]
+        subject = f"volume {first.name} on {first.node}" if first.name else first.node
         raise PartialFailure(
-            f"volumes of {stack} may be left on {len({outcome['Node'] for outcome in failed})} "
-            "nodes",
-            why=f"{subject}: {first['Error']}",
+            f"volumes of {stack} may be left on {len({outcome.node for outcome in failed})} nodes",
+            why=f"{subject}: {first.error}",
             advice=f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}",
         )

@@ -1,7 +1,7 @@
 """``stack deploy``: check what a stack needs, create or update its services, and wait for them."""
 
 import copy
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import CycleError
 from itertools import chain
 
@@ -10,7 +10,7 @@ from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
-from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService, decode
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.common.options import DETACH, ENV_FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
@@ -23,7 +23,7 @@ from swarmlet.cli.stacks import access, changes, config, idempotent, secrets
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks import rollout as stack_rollout
 from swarmlet.cli.stacks.build import build_images
-from swarmlet.cli.stacks.commands import list_stack_services
+from swarmlet.cli.stacks.commands import editable_services, list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.client.api import quote_segment
@@ -31,6 +31,7 @@ from swarmlet.display.ports import port_ranges
 from swarmlet.model import host_access
 from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
@@ -85,16 +86,20 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     Services that others depend on start first; the command waits for them even with --detach.
     """
     limit = parse_timeout(timeout)
-    start, source = app.monotonic(), click.get_current_context().get_parameter_source("timeout")
+    start = app.monotonic()
+    source = click.get_current_context().get_parameter_source("timeout")
     is_default_timeout = source is ParameterSource.DEFAULT
     dry = how["dry_run"] or how["diff"]
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
     loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
-    stack, confined = loaded.stack, access.check_stack(app, loaded, name, prune=how["prune"])
+    stack = loaded.stack
+    confined = access.check_stack(app, loaded, name, prune=how["prune"])
     built = build_images(app, loaded, dry=dry)
-    existing = {s["Spec"]["Name"]: s for s in list_stack_services(app, name)}
-    moves = plan_routes(app, name, stack.services, existing, prune=how["prune"])
-    ports = moves.with_holders(port_holders(app, stack.services, existing, prune=how["prune"]))
+    existing = editable_services(app, name)
+    in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
+    current = {key: service.details.spec for key, service in existing.items()}
+    moves = plan_routes(app, name, in_file, current, prune=how["prune"])
+    ports = moves.with_holders(port_holders(app, in_file, current, prune=how["prune"]))
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
     desired = changes.desired_services(
         app,
@@ -112,15 +117,20 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     changes.check_changes(app, desired)
     if dry:
         changes.print_plan(app, desired, fields=how["diff"])
-        for service_name in obsolete if how["prune"] else ():
-            app.out(f"service {service_name}  would be removed")
+        if how["prune"]:
+            for service_name in obsolete:
+                app.out(f"service {service_name}  would be removed")
         return
+    # An obsolete service must give up its port before another one can publish it.
     port_owners = sorted(set(chain(*ports.values())) & obsolete.keys())
     first = {service_name: obsolete.pop(service_name) for service_name in port_owners}
     atomic = stack.atomic if how["atomic"] is None else how["atomic"]
     record = RecordedDeployment(app, name, atomic=atomic)
-    # A service that is created again may not find its data, so an atomic deployment prunes last.
-    last, obsolete = (obsolete, {}) if atomic and how["prune"] else ({}, obsolete)
+    last: dict[str, EditableService] = {}
+    if atomic and how["prune"]:
+        # A service that a rollback creates again may not find its data, so it is removed last.
+        last = obsolete
+        obsolete = {}
     record.begin([*desired], [*last], limit)
     rollout = stack_rollout.Rollout(
         app,
@@ -174,10 +184,11 @@ def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> li
 
 
 def _without_ipv6_address(app: App, spec: Json, older: Mapping[str, dict[str, str]]) -> Json:
-    if (labels := older.get(spec["Name"])) is None:
+    name = decode(spec, ServiceSpec).name
+    if (labels := older.get(name)) is None:
         return spec
     app.warn(
-        f"service {spec['Name']} is published at {labels.get(ADDRESS.name, 'every IPv4 address')}"
+        f"service {name} is published at {labels.get(ADDRESS.name, 'every IPv4 address')}"
         ": a manager with an older release of swarmlet cannot publish ports at an IPv6 address; "
         "upgrade all managers, then deploy again"
     )
@@ -185,17 +196,15 @@ def _without_ipv6_address(app: App, spec: Json, older: Mapping[str, dict[str, st
 
 
 def _remove_obsolete(
-    app: App, record: RecordedDeployment, obsolete: Mapping[str, Json], *, prune: bool
+    app: App, record: RecordedDeployment, obsolete: Mapping[str, EditableService], *, prune: bool
 ) -> None:
     """Remove the services that the files no longer have, or without ``prune`` list them."""
     for name, service in obsolete.items():
-        if prune:
-            if idempotent.remove_if_present(
-                app.client, f"/services/{quote_segment(service['ID'])}", record.query
-            ):
-                app.note(f"service {name}  removed")
-        else:
+        path = f"/services/{quote_segment(service.details.id)}"
+        if not prune:
             app.note(f"service {name}  is not in the file; --prune would remove it")
+        elif idempotent.remove_if_present(app.client, path, record.query):
+            app.note(f"service {name}  removed")
 
 
 # --- external objects ---------------------------------------------------------------------------
@@ -216,14 +225,16 @@ def resolve_externals(
         if network.body is None:
             path = f"/networks/{quote_segment(network.name)}"
             if existing := app.client.find(path, {"scope": "swarm"}):
-                ids[network.name] = str(existing["Id"])
+                ids[network.name] = decode(existing, stack_networks.ApiNetwork).id
             else:
                 missing[f"network {network.name}"] = f"swarmlet network create {network.name}"
     references: dict[tuple[FileObjectKind, str], Json] = {}
     for file in files:
         if file.body is None:
             if existing := app.client.find(f"{file.kind.path}/{quote_segment(file.name)}"):
-                references[file.kind, file.stack_key] = file.reference(existing["ID"])
+                references[file.kind, file.stack_key] = file.reference(
+                    decode(existing, ApiObject).id
+                )
             else:
                 noun = file.kind.noun
                 missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"
@@ -247,28 +258,25 @@ def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
     without. Privileges in a service's own labels are meant for swarmlet: they stay, and are
     refused.
     """
-    privileged = {spec["Name"]: _privileged_labels(spec) for spec in specs}
-    if not any(privileged.values()) or _allows_privileges(app):
+    if not any(map(_privileged_labels, specs)) or _allows_privileges(app):
         return list(specs)
     permitted_specs = copy.deepcopy(list(specs))
     for spec in permitted_specs:
-        for label in privileged[spec["Name"]]:
+        labels = _privileged_labels(spec)
+        for label in labels:
             del spec["TaskTemplate"]["ContainerSpec"]["Labels"][label]
-        if privileged[spec["Name"]]:
-            requested = ", ".join(
-                label.removeprefix("swarmlet.") for label in privileged[spec["Name"]]
-            )
+        if labels:
+            requested = ", ".join(label.removeprefix("swarmlet.") for label in labels)
             app.warn(
-                f"service {spec['Name']} runs without {requested}, as in Docker Swarm; "
-                "swarmlet update --allow-privileged allows it"
+                f"service {decode(spec, ServiceSpec).name} runs without {requested}, as in Docker "
+                "Swarm; swarmlet update --allow-privileged allows it"
             )
     return permitted_specs
 
 
 def _privileged_labels(spec: Json) -> list[str]:
-    return host_access.parse_host_access(
-        spec["TaskTemplate"]["ContainerSpec"]["Labels"]
-    ).privileged_labels
+    container = decode(spec, ServiceSpec).task_template.container
+    return host_access.parse_host_access(container.labels).privileged_labels
 
 
 def _allows_privileges(app: App) -> bool:
@@ -282,39 +290,24 @@ ProtocolPort = tuple[str, int]
 
 
 def port_holders(
-    app: App, specs: Sequence[Json], existing: Mapping[str, Json], *, prune: bool
+    app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec], *, prune: bool
 ) -> dict[str, list[str]]:
     """Map each service to the services of its stack that still publish a port that it needs.
 
-    ``existing`` has the stack's services by name. Raises InvalidSpec if a port would stay taken.
+    The specs are those of the file and of the stack's services, by name. Raises InvalidSpec if a
+    port would stay taken.
     """
-    desired = {spec["Name"]: dict(_published_ports(spec.get("EndpointSpec"))) for spec in specs}
-    current = {
-        name: dict(_published_ports(service["Spec"].get("EndpointSpec")))
-        for name, service in existing.items()
-    }
-    if all(ports.items() <= current.get(name, {}).items() for name, ports in desired.items()):
-        return {}  # the usual case: no service gets a new port
-    owners: dict[ProtocolPort, list[tuple[str, str]]] = {}
-    for other in services.fetch_services(app):
-        for port, mode in _published_ports(
-            other.get("Endpoint") or other["Spec"].get("EndpointSpec")
-        ):
-            owners.setdefault(port, []).append((other["Spec"]["Name"], mode))
+    if not any(_gets_new_port(spec, current.get(name)) for name, spec in desired.items()):
+        return {}  # the usual case, which needs no list of all services
     previous_owners: dict[str, list[str]] = {}
     conflicts = []
-    for name, ports in desired.items():
-        for port, mode in ports.items():
-            for other, other_mode in owners.get(port, ()):
-                if other == name or mode == other_mode == "host":
-                    continue
-                if other in desired or (prune and other in existing):
-                    previous_owners.setdefault(name, []).append(other)
-                else:
-                    hint = ", which --prune would remove" if other in existing else ""
-                    conflicts.append(
-                        f"port {port[1]}/{port[0]} of {name} is taken by {other}{hint}"
-                    )
+    for name, (protocol, number), owner in _taken_ports(desired, services.list_services(app)):
+        will_free_it = owner in desired or (prune and owner in current)
+        if will_free_it:
+            previous_owners.setdefault(name, []).append(owner)
+        else:
+            hint = ", which --prune would remove" if owner in current else ""
+            conflicts.append(f"port {number}/{protocol} of {name} is taken by {owner}{hint}")
     if conflicts:
         raise InvalidSpec(
             "; ".join(conflicts),
@@ -322,6 +315,28 @@ def port_holders(
             advice="publish another port, or remove it from the other service first",
         )
     return previous_owners
+
+
+def _gets_new_port(spec: ServiceSpec, before: ServiceSpec | None) -> bool:
+    old_modes = dict(_published_ports(before.ports)) if before else {}
+    return not dict(_published_ports(spec.ports)).items() <= old_modes.items()
+
+
+def _taken_ports(
+    desired: Mapping[str, ServiceSpec], deployed: Sequence[ApiService]
+) -> Iterator[tuple[str, ProtocolPort, str]]:
+    """Yield a service's name, a port that it needs, and the other service that publishes it."""
+    owners: dict[ProtocolPort, list[tuple[str, str]]] = {}
+    for service in deployed:
+        for port, mode in _published_ports(service.ports):
+            owners.setdefault(port, []).append((service.spec.name, mode))
+    for name, spec in desired.items():
+        for port, mode in dict(_published_ports(spec.ports)).items():
+            for owner, owner_mode in owners.get(port, ()):
+                # Two services can have the same host port: their tasks get different nodes.
+                can_share = mode == owner_mode == "host"
+                if owner != name and not can_share:
+                    yield name, port, owner
 
 
 def describe_published_ports(deployed: Sequence[ApiService]) -> Iterator[str]:
@@ -337,11 +352,11 @@ def describe_published_ports(deployed: Sequence[ApiService]) -> Iterator[str]:
             yield f"{service.spec.name} is published on {noun} {ports} of {where}"
 
 
-def _published_ports(endpoint: Json) -> Iterator[tuple[ProtocolPort, str]]:
-    """Yield each published port with its publish mode."""
-    for port in (endpoint or {}).get("Ports") or ():
-        if number := port.get("PublishedPort"):
-            yield (port.get("Protocol") or "tcp", number), port.get("PublishMode") or "ingress"
+def _published_ports(ports: Iterable[PortConfig]) -> Iterator[tuple[ProtocolPort, str]]:
+    """Yield each port that has a published number, with its publish mode."""
+    for port in ports:
+        if port.published_port:
+            yield port.key, port.publish_mode or "ingress"
 
 
 def with_port_dependencies(

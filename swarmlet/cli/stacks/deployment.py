@@ -6,25 +6,36 @@ from datetime import datetime
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.message_codes import blames_service
+from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
-from swarmlet.cli.service.wait import print_failure_log
+from swarmlet.cli.service.wait import ServiceDidNotConverge, print_failure_log
 from swarmlet.cli.stacks import rollback
 from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.history import stack_path
+from swarmlet.cli.stacks.idempotent import Created
 from swarmlet.client.api import RemoteError, encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model.json_types import Json
+from swarmlet.model import older_texts_commands, older_texts_problems
+from swarmlet.model.objects import UpdateState
 from swarmlet.model.paths import name_first
+from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport, RollbackPlan
+from swarmlet.model.stacks import Action, DeploymentState
 
 #: Seconds between heartbeats while services are being sent. The leader tolerates three periods.
 HEARTBEAT: Final = 10.0
 
 #: The maximum number of services that an error names; the others are counted.
 _MAX_NAMES: Final = 20
+
+_ROLLBACK_STATES: Final = frozenset(
+    {UpdateState.ROLLBACK_STARTED, UpdateState.ROLLBACK_PAUSED, UpdateState.ROLLBACK_COMPLETED}
+)
+
+#: The states of a version that is worth returning to.
+_GOOD_STATES: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
 
 
 class RecordedDeployment:
@@ -66,7 +77,7 @@ class RecordedDeployment:
             "Timeout": int((timeout or 0) * 1e9),
         }
         try:
-            self.id = str(self._app.client.post(stack_path(self.stack, "deployments"), body)["ID"])
+            self.id = Created(self._app.client.post(stack_path(self.stack, "deployments"), body)).id
         except RemoteError as error:
             if error.status not in {404, 501}:
                 raise
@@ -80,52 +91,66 @@ class RecordedDeployment:
     def check(self) -> None:
         """Send a heartbeat if due. Raises DidNotConverge if an atomic deployment has failed."""
         if self._is_applying and self._app.monotonic() - self._reported_at > HEARTBEAT:
-            self._report("applying")
+            self._report(DeploymentState.APPLYING)
         record = self._fetch() if self.atomic else None
-        if record is not None and record["State"] == "failed":
-            self._recorded_failure = DidNotConverge(record["Message"])
+        if record is None:
+            return
+        if record.state == DeploymentState.FAILED:
+            self._recorded_failure = self._failure_of(record)
             raise self._recorded_failure
-        if record is not None and record["State"] == "superseded":
+        if record.state == DeploymentState.SUPERSEDED:
             raise DidNotConverge(f"somebody else changed {self.stack} during this deployment")
+
+    def _failure_of(self, record: DeploymentReport) -> ServiceDidNotConverge:
+        return ServiceDidNotConverge(self._failed_service(record), record.message)
+
+    def _failed_service(self, record: DeploymentReport) -> str:
+        if record.failed_service is None:
+            return older_texts_problems.service_blamed_by_deployment(record.message, self._services)
+        return record.failed_service
 
     def mark_sent(self) -> None:
         """Report that all services are written, so the deployment continues without this client."""
         self._is_applying = False
-        self._confirm("converging")
+        self._confirm(DeploymentState.CONVERGING)
 
     def mark_succeeded(self) -> None:
         """Report that all services run. Raises DidNotConverge if the cluster disagrees."""
-        self._confirm("succeeded")
-        if (self._fetch() or {}).get("State") == "superseded":
+        self._confirm(DeploymentState.SUCCEEDED)
+        record = self._fetch()
+        if record is not None and record.state == DeploymentState.SUPERSEDED:
             self._app.warn(
                 f"somebody else changed {self.stack} during this deployment, so it may have "
                 f"services of both; {self._history_advice}"
             )
 
-    def _confirm(self, state: str) -> None:
+    def _confirm(self, state: DeploymentState) -> None:
         if self.id:
             next(poll(self._app, lambda: self._send(state)))
         self.check()
 
-    def _send(self, state: str, message: str = "") -> bool:
+    def _send(self, state: DeploymentState, message: str = "", failed_service: str = "") -> bool:
         """Send the deployment's state to the cluster; return True once it has answered."""
         self._reported_at = self._app.monotonic()
+        body = {"State": state, "Message": message}
+        if failed_service:
+            body["FailedService"] = failed_service
         try:
-            self._app.client.post(self._path, {"State": state, "Message": message})
+            self._app.client.post(self._path, body)
         except RemoteError as error:
             if error.status == 503:
                 raise
         return True
 
-    def _report(self, state: str, message: str = "") -> None:
+    def _report(self, state: DeploymentState, message: str = "", failed_service: str = "") -> None:
         with suppress(SwarmletError):
             if self.id:
-                self._send(state, message)
+                self._send(state, message, failed_service)
 
-    def _fetch(self) -> Json:
+    def _fetch(self) -> DeploymentProgress | None:
         """Fetch the deployment's record; None if it is unavailable."""
         with suppress(SwarmletError):
-            return self._app.client.find(self._path) if self.id else None
+            return rollback.find_deployment(self._app, self.stack, self.id) if self.id else None
         return None
 
     # -- failures ----------------------------------------------------------------------------------
@@ -136,60 +161,74 @@ class RecordedDeployment:
         try:
             yield
         except KeyboardInterrupt:
-            if self._is_applying:
-                self._report("failed", "it was interrupted before it sent all services")
-            if self.atomic:
-                condition = "" if self._is_applying else " if a service fails"
-                self._app.note(f"the cluster takes the deployment back{condition}")
-            elif self._is_applying:
-                undo = f", or undo it: swarmlet stack rollback {self.stack}" if self.id else ""
-                self._app.note(f"not all services were sent; repeat the command{undo}")
+            self._explain_interruption()
             raise
         except SwarmletError as error:
-            record = self._fetch() or {}
-            if record and error is self._recorded_failure:
+            record = self._fetch()
+            if record is not None and error is self._recorded_failure:
                 self._print_failed_log(record)
-            may_go_on = is_default_timeout and not self._is_applying and record.get("InRelease")
-            if self.atomic and may_go_on and isinstance(error, DidNotConverge):
+            if is_default_timeout and self._leaves_release_running(record, error):
+                # A release may take hours. To report a failure now would roll it back, although
+                # the user has set no time limit.
                 _extend(error, "the release goes on, and the cluster takes all back if it fails")
                 raise
-            reason = filter(None, (error.message, error.why))
-            self._report("failed", rewrite_docker_message(": ".join(reason)))
-            if self.atomic and record.get("State") == "failed" and isinstance(error, RemoteError):
-                # The cluster was first: its rollback removed a service, or refused a write.
-                cause = DidNotConverge(record["Message"])
+            self._report_failure(error)
+            is_refused = self.atomic and isinstance(error, RemoteError)
+            if is_refused and record is not None and record.state == DeploymentState.FAILED:
+                # The cluster was first: its rollback removed a service, or refused a write. That
+                # error would hide the failure that began the rollback.
+                cause = self._failure_of(record)
                 self._print_failed_log(record)
                 self._explain(cause)
                 raise cause from error
             self._explain(error)
             raise
 
-    def _print_failed_log(self, record: Json) -> None:
-        """Print the end of the log of a task whose failure the cluster saw before this client.
+    def _explain_interruption(self) -> None:
+        if self._is_applying:
+            self._report(DeploymentState.FAILED, "it was interrupted before it sent all services")
+        if self.atomic:
+            condition = "" if self._is_applying else " if a service fails"
+            self._app.note(f"the cluster takes the deployment back{condition}")
+        elif self._is_applying:
+            undo = f", or undo it: swarmlet stack rollback {self.stack}" if self.id else ""
+            self._app.note(f"not all services were sent; repeat the command{undo}")
 
-        A task that has exited is preferred to one that was stopped for starting too slowly.
-        """
-        blamed = [name for name in self._services if blames_service(record["Message"], name)]
+    def _leaves_release_running(
+        self, record: DeploymentProgress | None, error: SwarmletError
+    ) -> bool:
+        """Whether the wait ended during a release that the cluster can finish on its own."""
+        if record is None or not record.in_release:
+            return False
+        return self.atomic and not self._is_applying and isinstance(error, DidNotConverge)
+
+    def _report_failure(self, error: SwarmletError) -> None:
+        message = rewrite_docker_message(": ".join(filter(None, (error.message, error.why))))
+        service = error.service if isinstance(error, ServiceDidNotConverge) else ""
+        self._report(DeploymentState.FAILED, message, service)
+
+    def _print_failed_log(self, record: DeploymentReport) -> None:
+        """Print the end of the log of a task whose failure the cluster saw before this client."""
+        service = self._failed_service(record)
+        if not service or record.started_at is None:
+            return
+        started_at = datetime.fromisoformat(record.started_at)
         with suppress(SwarmletError):
-            tasks = fetch_tasks(self._app, encode_filters(service=blamed)) if blamed else []
-            ranked = sorted(
-                (task.status.state in ("failed", "complete"), created, task.id)
-                for task in tasks
-                if (task.error or task.desired_state in ENDED)
-                and (created := datetime.fromisoformat(task.created_at))
-                >= datetime.fromisoformat(record["StartedAt"])
-            )
-            print_failure_log(self._app, (task_id for *_, task_id in ranked))
+            tasks = fetch_tasks(self._app, encode_filters(service=[service]))
+            ended = (task for task in tasks if task.error or task.desired_state in ENDED)
+            # The log of an older task would blame the version that worked.
+            own = (task for task in ended if datetime.fromisoformat(task.created_at) >= started_at)
+            print_failure_log(self._app, (task.id for task in sorted(own, key=_log_rank)))
 
     def _explain(self, error: SwarmletError) -> None:
         try:
             if not self.id:
                 self._explain_without_history(error)
                 return
-            record = self._app.client.find(self._path)
-            if record is not None and record["State"] == "failed":
+            record = rollback.find_deployment(self._app, self.stack, self.id)
+            if record is not None and record.state == DeploymentState.FAILED:
                 explain = self._explain_rollback if self.atomic else self._explain_leftovers
-                explain(error, record["Version"])
+                explain(error, record.version)
             elif self.atomic:
                 _extend(error, "nothing was taken back", self._history_advice)
         except SwarmletError:
@@ -197,11 +236,12 @@ class RecordedDeployment:
             _extend(error, f"the state of {self.stack} is not known", advice)
 
     def _explain_without_history(self, error: SwarmletError) -> None:
+        documents = list_stack_services(self._app, self.stack) if self.updated else []
         changed = [
-            service["Spec"]["Name"]
-            for service in (list_stack_services(self._app, self.stack) if self.updated else ())
-            if service["Spec"]["Name"] in self.updated
-            and not service.get("UpdateStatus", {}).get("State", "").startswith("rollback")
+            service.spec.name
+            for service in decode(documents, list[ApiService])
+            if service.spec.name in self.updated
+            and service.update_status.state not in _ROLLBACK_STATES
         ]
         undo = "; ".join(f"swarmlet service rollback {name}" for name in changed)
         _extend(error, _stays_changed(changed), undo and f"to undo that: {undo}")
@@ -211,13 +251,13 @@ class RecordedDeployment:
         return f"see swarmlet stack history {self.stack}"
 
     def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
-        history = self._app.client.get(stack_path(self.stack, "deployments"))
-        good = (e["Version"] for e in history if e["State"] in {"succeeded", "unrecorded"})
+        history = rollback.list_deployments(self._app, self.stack)
+        good = (entry.version for entry in history if entry.state in _GOOD_STATES)
         target = next((number for number in good if number < version), version - 1)
-        steps = rollback.request(self._app, self.stack, target, dry_run=True)["Steps"]
-        changed = rollback.names_of(steps, "update", "create", "remove")
+        plan = rollback.request(self._app, self.stack, target, dry_run=True)
+        changed = plan.services(Action.UPDATE, Action.CREATE, Action.REMOVE)
         if not changed:
-            _extend(error, rollback.describe_jobs(steps))
+            _extend(error, rollback.describe_jobs(plan))
             return
         undo = f"rollback --to {target}" if target else "rm"
         _extend(
@@ -228,33 +268,50 @@ class RecordedDeployment:
 
     def _explain_rollback(self, error: SwarmletError, version: int) -> None:
         """Wait for the rollback of a failed atomic deployment, and add its outcome to the error."""
-        app, stack = self._app, self.stack
+        app = self._app
+        stack = self.stack
         app.note(f"{stack}: version {version} failed; taking it back")
         if isinstance(error, DidNotConverge):  # its advice is for a service that stays as it is
             error.advice = "correct the cause, and deploy again"
         undo = rollback.wait_for_successor(app, stack, version)
-        if undo["ReturnsTo"] is None:
+        target = undo.returns_to
+        if target is None:
             _extend(
                 error, "another deployment began before it was taken back", self._history_advice
             )
             return
-        outcome = rollback.follow(app, stack, undo["ID"], timeout=None)
-        target = undo["ReturnsTo"]
-        if outcome["State"] != "succeeded":
-            failure = outcome["Message"] or "another deployment began"
+        outcome = rollback.follow(app, stack, undo.id, timeout=None)
+        if outcome.state != DeploymentState.SUCCEEDED:
+            failure = outcome.message or "another deployment began"
             _extend(error, f"taking it back failed too: {failure}", self._history_advice)
             return
         plan = rollback.request(app, stack, target, dry_run=True)
-        for warning in plan["Warnings"]:  # unlike this plan, the rollback has kept the guards
-            app.warn(warning.replace("is no longer guarded", "stays guarded"))
-        steps = plan["Steps"]
-        result = f"{stack} is back at version {target}" if target else "its services were removed"
-        rest = (
-            f"swarmlet stack ps {stack} shows the tasks"
-            if target
-            else f"swarmlet stack rm {stack} removes what is left"
-        )
-        _extend(error, f"{result}; {rollback.describe_jobs(steps) or rollback.LIMITS}", rest)
+        for warning in _warnings_with_guards_kept(plan):
+            app.warn(warning)
+        if target:
+            result = f"{stack} is back at version {target}"
+            rest = f"swarmlet stack ps {stack} shows the tasks"
+        else:
+            result = "its services were removed"
+            rest = f"swarmlet stack rm {stack} removes what is left"
+        _extend(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
+
+
+def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:
+    """Order tasks so that the last has the most useful log.
+
+    A task that has exited says more than one that was stopped for starting too slowly.
+    """
+    has_exited = task.status.state in ("failed", "complete")
+    return has_exited, datetime.fromisoformat(task.created_at), task.id
+
+
+def _warnings_with_guards_kept(plan: RollbackPlan) -> list[str]:
+    """A plan's warnings for an automatic rollback, which keeps the guards that the plan drops."""
+    if plan.dropped_guards is None:
+        return list(map(older_texts_commands.warning_with_guard_kept, plan.warnings))
+    kept = {g.warning: f"{g.route} stays guarded by {g.guard}" for g in plan.dropped_guards}
+    return [kept.get(warning, warning) for warning in plan.warnings]
 
 
 def _stays_changed(names: Sequence[str]) -> str:

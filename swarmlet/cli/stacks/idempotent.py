@@ -1,38 +1,45 @@
 """Creates and removes objects so that concurrent deployments or removals of a stack succeed."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
+from typing import NamedTuple, TypeVar
 
 from swarmlet.client.api import Client, RemoteError
 from swarmlet.errors import AlreadyExists
 from swarmlet.model.json_types import Json
 
+T = TypeVar("T")
 
-def find_named(objects: Iterable[Json], name: str) -> Json:
-    """The object with exactly this name, or None. Only a network has its name outside a spec."""
-    return next((obj for obj in objects if obj.get("Spec", obj)["Name"] == name), None)
+
+class Created(NamedTuple):
+    """The daemon's answer to the creation of an object."""
+
+    answer: Json
+
+    @property
+    def id(self) -> str:
+        return str(self.answer.get("ID") or self.answer["Id"])  # Docker spells a network's so
 
 
 def create_or_get(
     client: Client,
     path: str,
     body: Json,
-    candidates: Callable[[], Iterable[Json]],
+    find: Callable[[], T | None],
     *,
     query: Mapping[str, str] | None = None,
     headers: Mapping[str, str] | None = None,
-) -> tuple[Json, Json]:
-    """Create an object. Returns (response, None), or (None, object) if it exists by now.
+) -> Created | T:
+    """Create an object; if its name is taken by now, return what ``find`` returns.
 
-    Only one of the ``candidates`` counts as the existing object. Raises RemoteError.
+    Raises RemoteError, also if the name is taken by an object that ``find`` does not accept.
     """
     try:
-        return client.post(path, body, query, headers), None
+        return Created(client.post(path, body, query, headers))
     except RemoteError as error:
-        is_taken = error.remote_code == AlreadyExists.code
-        existing = find_named(candidates(), body["Name"]) if is_taken else None
+        existing = find() if error.remote_code == AlreadyExists.code else None
         if existing is None:
             raise
-        return None, existing
+        return existing
 
 
 def remove_if_present(client: Client, path: str, query: Mapping[str, str] | None = None) -> bool:

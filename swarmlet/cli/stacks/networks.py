@@ -3,30 +3,48 @@
 import copy
 from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Final
+
+import msgspec
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.network.commands import REMOVING
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
-from swarmlet.model.json_types import Json
+from swarmlet.model.json_types import Json, JsonObject
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.stack.resources import StackNetwork
 
-#: The immutable settings of a network, with their defaults.
-_FIXED: Final[tuple[tuple[str, Json], ...]] = (
-    ("Internal", False),
-    ("Attachable", False),
-    ("Options", {}),
-)
+
+class _Ipam(msgspec.Struct, frozen=True, rename="pascal"):
+    config: tuple[JsonObject, ...] | None = None
 
 
-def list_stack_networks(app: App, name: str) -> list[Json]:
+class ApiNetwork(msgspec.Struct, frozen=True, rename="pascal"):
+    """A network with the settings that cannot change, or the request that creates one."""
+
+    name: str
+    id: str = ""
+    internal: bool = False
+    attachable: bool = False
+    options: JsonObject | None = None
+    ipam: _Ipam | None = msgspec.field(default=None, name="IPAM")
+
+    @property
+    def pool(self) -> JsonObject:
+        """The settings of the first pool of addresses, such as its subnet."""
+        return self.ipam.config[0] if self.ipam and self.ipam.config else {}
+
+
+def list_stack_networks(app: App, name: str) -> list[ApiNetwork]:
     """The networks of a stack, sorted by name."""
-    networks = app.client.get(
-        "/networks", encode_filters(label=[f"{STACK_LABEL}={name}"], scope=["swarm"])
-    )
-    return sorted(networks or (), key=lambda n: str(n["Name"]))
+    query = encode_filters(label=[f"{STACK_LABEL}={name}"], scope=["swarm"])
+    networks = decode(app.client.get("/networks", query) or (), list[ApiNetwork])
+    return sorted(networks, key=lambda network: network.name)
+
+
+def _find_network(app: App, stack: str, name: str) -> ApiNetwork | None:
+    return next((n for n in list_stack_networks(app, stack) if n.name == name), None)
 
 
 def ensure_networks(
@@ -34,40 +52,38 @@ def ensure_networks(
 ) -> dict[str, str]:
     """Create the missing networks of a stack, or for ``dry`` list them; return IDs by name."""
     ids: dict[str, str] = {}
-    existing = {n["Name"]: n for n in list_stack_networks(app, name)}
+    existing = {network.name: network for network in list_stack_networks(app, name)}
     for desired in networks:
-        if desired.body is None:
+        if desired.body is None:  # it is external
             continue
-        actual = existing.get(desired.name)
-        if actual is None and dry:
+        if dry and desired.name not in existing:
             app.out(f"network {desired.name}  would be created")
             continue
-        if actual is None:
-            lookup = partial(list_stack_networks, app, name)
-            created, actual = idempotent.create_or_get(
-                app.client, "/networks/create", desired.body, lookup
-            )
-            if created is not None:
-                if created.get("Warning"):
-                    app.warn(str(created["Warning"]))
-                app.note(f"network {desired.name}  created")
-                ids[desired.name] = str(created["Id"])
-                continue
-        if _network_differs(desired.body, actual):
+        find = partial(_find_network, app, name, desired.name)
+        actual: ApiNetwork | idempotent.Created = existing.get(
+            desired.name
+        ) or idempotent.create_or_get(app.client, "/networks/create", desired.body, find)
+        if isinstance(actual, idempotent.Created):
+            if warning := actual.answer.get("Warning"):
+                app.warn(str(warning))
+            app.note(f"network {desired.name}  created")
+        elif not _has_settings(actual, decode(desired.body, ApiNetwork)):
             app.warn(
                 f"network {desired.name} keeps its settings, which differ from the file: networks "
                 "cannot be changed; to create it again, remove the stack first"
             )
-        ids[desired.name] = str(actual["Id"])
+        ids[desired.name] = actual.id
     return ids
 
 
-def _network_differs(body: Json, actual: Json) -> bool:
-    if any(body.get(key, empty) != (actual.get(key) or empty) for key, empty in _FIXED):
-        return True
-    desired_ipam = ((body.get("IPAM") or {}).get("Config") or [{}])[0]
-    actual_ipam = ((actual.get("IPAM") or {}).get("Config") or [{}])[0]
-    return any(actual_ipam.get(key) != value for key, value in desired_ipam.items())
+def _has_settings(actual: ApiNetwork, desired: ApiNetwork) -> bool:
+    return (
+        actual.internal == desired.internal
+        and actual.attachable == desired.attachable
+        and (actual.options or {}) == (desired.options or {})
+        # The cluster chooses what the file leaves out of a pool, so that is no difference.
+        and all(actual.pool.get(key) == value for key, value in desired.pool.items())
+    )
 
 
 def with_network_ids(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json]:
@@ -79,14 +95,14 @@ def with_network_ids(specs: Sequence[Json], ids: Mapping[str, str]) -> list[Json
     return resolved
 
 
-def remove_networks(app: App, networks: Sequence[Json]) -> None:
+def remove_networks(app: App, networks: Sequence[ApiNetwork]) -> None:
     """Try to remove each network, then raise the first error."""
     errors: list[RemoteError] = []
     for network in networks:
         client = app.client_with_timeout(timeout=REMOVING)
         try:
-            if idempotent.remove_if_present(client, f"/networks/{quote_segment(network['Id'])}"):
-                app.note(f"Removing network {network['Name']}")
+            if idempotent.remove_if_present(client, f"/networks/{quote_segment(network.id)}"):
+                app.note(f"Removing network {network.name}")
         except RemoteError as error:
             errors.append(error)
     if errors:

@@ -1,11 +1,11 @@
 """``stack rollback``: asks the cluster to return a stack to an earlier version, and follows it."""
 
-from collections.abc import Sequence
 from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT
 from swarmlet.cli.common.polling import poll
@@ -15,16 +15,17 @@ from swarmlet.cli.stacks.history import no_history, stack_path
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.json_types import Json
+from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport, RollbackPlan
+from swarmlet.model.stacks import Action, DeploymentState
 
 LIMITS: Final = "data and finished jobs are never rolled back"
 
 #: What happens to a service, for each action of a plan.
-_ACTIONS: Final = {
-    "update": "rolled back",
-    "create": "created again",
-    "remove": "removed",
-    "stop-job": "kept from starting further tasks",
+_ACTIONS: Final[dict[str, str]] = {
+    Action.UPDATE: "rolled back",
+    Action.CREATE: "created again",
+    Action.REMOVE: "removed",
+    Action.STOP_JOB: "kept from starting further tasks",
 }
 
 
@@ -50,83 +51,92 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
 
     The data in volumes and the work of jobs are not undone.
     """
-    limit, dry = parse_timeout(timeout), how["dry_run"] or how["diff"]
+    limit = parse_timeout(timeout)
+    dry = how["dry_run"] or how["diff"]
     with if_route_is_unknown(no_history()):
         plan = request(app, stack, to, dry_run=dry)
-    target, steps = plan["ReturnsTo"], plan["Steps"]
-    for warning in plan["Warnings"]:
+    target = plan.returns_to
+    for warning in plan.warnings:
         app.warn(warning)
-    limits = describe_jobs(steps) or LIMITS
-    if not names_of(steps, *_ACTIONS):
+    limits = describe_jobs(plan) or LIMITS
+    if not plan.services(*_ACTIONS):
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
         app.note(f"for other versions: swarmlet stack history {stack}")
         return
-    _print_steps(app, steps, dry=dry, fields=how["diff"])
-    if plan["Obstacles"]:
+    _print_steps(app, plan, dry=dry, fields=how["diff"])
+    if plan.obstacles:
         raise FailedPrecondition(
-            f"stack {stack} cannot return to version {target}: {'; '.join(plan['Obstacles'])}"
+            f"stack {stack} cannot return to version {target}: {'; '.join(plan.obstacles)}"
         )
     if dry or how["detach"]:
         app.note(f"{stack} {'would return' if dry else 'returns'} to version {target}; {limits}")
         return
-    outcome = follow(app, stack, plan["ID"], timeout=limit)
-    if outcome["State"] != "succeeded":
+    outcome = follow(app, stack, plan.id, timeout=limit)
+    if outcome.state != DeploymentState.SUCCEEDED:
         raise DidNotConverge(
             f"{stack} did not return to version {target}",
-            why=outcome["Message"] or "somebody else changed the stack meanwhile",
+            why=outcome.message or "somebody else changed the stack meanwhile",
             advice=f"swarmlet stack ps {stack}; swarmlet stack history {stack}",
         )
     app.note(f"{stack} is back at version {target}; {limits}")
 
 
-def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> Json:
-    return app.client.post(stack_path(stack, "rollback"), {"To": version, "DryRun": dry_run})
+def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> RollbackPlan:
+    answer = app.client.post(stack_path(stack, "rollback"), {"To": version, "DryRun": dry_run})
+    return decode(answer, RollbackPlan)
 
 
-def names_of(steps: Sequence[Json], *actions: str) -> list[str]:
-    return [step["Service"] for step in steps if step["Action"] in actions]
+def list_deployments(app: App, stack: str) -> list[DeploymentReport]:
+    """Fetch the history of a stack, the newest first."""
+    return decode(app.client.get(stack_path(stack, "deployments")), list[DeploymentReport])
 
 
-def describe_jobs(steps: Sequence[Json]) -> str:
+def find_deployment(app: App, stack: str, deployment_id: str) -> DeploymentProgress | None:
+    answer = app.client.find(stack_path(stack, f"deployments/{deployment_id}"))
+    return None if answer is None else decode(answer, DeploymentProgress)
+
+
+def describe_jobs(plan: RollbackPlan) -> str:
     """Return the notice that a rollback does not undo its jobs; "" if the plan has none."""
-    jobs = names_of(steps, "skip-job", "stop-job")
+    jobs = plan.services(Action.SKIP_JOB, Action.STOP_JOB)
     return f"{LIMITS}, so the work of {', '.join(jobs)} stays" if jobs else ""
 
 
-def _print_steps(app: App, steps: Sequence[Json], *, dry: bool, fields: bool) -> None:
-    for step in steps:
-        if action := _ACTIONS.get(step["Action"]):
-            differences = parse_fields(step["Differences"])
-            summary = f": {text}" if (text := summarize_fields(differences)) else ""
-            line = f"service {step['Service']}  {'would be' if dry else 'is'} {action}{summary}"
-            (app.out if dry else app.note)(line)
-            show_fields(app, differences if fields else ())
+def _print_steps(app: App, plan: RollbackPlan, *, dry: bool, fields: bool) -> None:
+    for step in plan.steps:
+        if step.action not in _ACTIONS:
+            continue
+        differences = parse_fields(step.differences)
+        effect = _ACTIONS[step.action]
+        if summary := summarize_fields(differences):
+            effect += f": {summary}"
+        if dry:
+            app.out(f"service {step.service}  would be {effect}")
+        else:
+            app.note(f"service {step.service}  is {effect}")
+        if fields:
+            show_fields(app, differences)
 
 
-def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -> Json:
+def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -> DeploymentReport:
     """Wait until a rollback has ended, and return its record. Raises DidNotConverge."""
-    start, shown = app.monotonic(), set[str]()
+    start = app.monotonic()
+    shown: set[str] = set()
 
-    def ended() -> Json:
-        record = app.client.find(stack_path(stack, f"deployments/{deployment_id}"))
-        if record is None:  # it changed nothing, and has left the history; or the stack is gone
-            newest = app.client.get(stack_path(stack, "deployments"))[:1]
-            is_settled = [entry["State"] for entry in newest] == ["succeeded"]
-            return {"State": "succeeded" if is_settled else "superseded", "Message": ""}
-        if record["State"] not in OPEN_STATES:
+    def ended() -> DeploymentReport | None:
+        record = find_deployment(app, stack, deployment_id)
+        if record is None:
+            return _outcome_without_record(app, stack)
+        if record.state not in OPEN_STATES:
             return record
-        line = "checking that the tasks keep running" * (record["State"] == "monitoring")
-        if (
-            record["State"] != "applying"
-            and (line := record["WaitsFor"] or line)
-            and line not in shown
-        ):
+        line = _progress_line(record)
+        if line and line not in shown:
             shown.add(line)
             app.note(line)
         if timeout is not None and app.monotonic() - start > timeout:
             raise DidNotConverge(
                 f"the rollback of {stack} did not end within {timeout:.0f} s",
-                why=record["WaitsFor"],
+                why=record.waits_for,
                 advice=f"the cluster goes on with it; see swarmlet stack history {stack}",
             )
         return None
@@ -138,11 +148,28 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
         raise
 
 
-def wait_for_successor(app: App, stack: str, version: int) -> Json:
+def _outcome_without_record(app: App, stack: str) -> DeploymentReport:
+    """The outcome of a rollback that changed nothing, and has therefore left the history."""
+    history = list_deployments(app, stack)
+    if history and history[0].state == DeploymentState.SUCCEEDED:
+        return DeploymentReport(state=DeploymentState.SUCCEEDED)
+    return DeploymentReport(state=DeploymentState.SUPERSEDED)
+
+
+def _progress_line(record: DeploymentProgress) -> str:
+    if record.state == DeploymentState.APPLYING:
+        # Services that are not written yet would be shown with the failure that is being undone.
+        return ""
+    if record.state == DeploymentState.MONITORING and not record.waits_for:
+        return "checking that the tasks keep running"
+    return record.waits_for
+
+
+def wait_for_successor(app: App, stack: str, version: int) -> DeploymentReport:
     """Wait for the automatic rollback of a failed deployment to start. Raises NoSuchObject."""
 
-    def successor() -> Json:
-        entries = {e["Version"]: e for e in app.client.get(stack_path(stack, "deployments"))}
+    def successor() -> DeploymentReport | None:
+        entries = {entry.version: entry for entry in list_deployments(app, stack)}
         if version not in entries:
             raise NoSuchObject(f"the history of {stack} was removed")
         return entries.get(version + 1)

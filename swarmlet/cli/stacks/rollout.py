@@ -1,20 +1,20 @@
 """Creates and updates the services of a stack, in the order of their dependencies."""
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.common.services import get_service, write_service
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.convergence import ServiceProgress
-from swarmlet.cli.service.wait import wait_for_convergence
+from swarmlet.cli.service.wait import ServiceDidNotConverge, wait_for_convergence
 from swarmlet.cli.stacks import idempotent
 from swarmlet.cli.stacks.changes import DesiredService
-from swarmlet.cli.stacks.commands import list_stack_services
+from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
@@ -72,7 +72,7 @@ class Rollout:
         ids: dict[str, str] = {}
         for wave in deployment_stages([*self._changes], self._dependencies):
             # Sidecars come first, so that their main tasks are placed with room for them.
-            wave.sort(key=lambda name: not main_name_in(self._changes[name].spec["Labels"]))
+            wave.sort(key=lambda name: not main_name_in(self._changes[name].spec.labels))
             ids |= {name: self._apply(name) for name in wave}
             for name in wave:
                 self._await(name, ids[name])
@@ -106,7 +106,8 @@ class Rollout:
                 raise
             if any(dependency.required for dependency in needs):
                 effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
-                raise DidNotConverge(
+                raise ServiceDidNotConverge(
+                    name,
                     f"{error.message}; {', '.join(waiting)} {effect} not changed",
                     why=error.why,
                     advice=f"{error.advice}; then repeat the command, which continues from there",
@@ -115,40 +116,46 @@ class Rollout:
 
     def _apply(self, name: str) -> str:
         """Create or update one service; returns its identifier."""
-        app, change = self._app, self._changes[name]
-        if change.existing is None:
-            registry.pin_image(change.spec, change.digest)
-            created, existing = idempotent.create_or_get(
-                app.client,
-                "/services/create",
-                change.spec,
-                partial(list_stack_services, app, self._stack),
-                query=self._record.query,
-                headers=change.headers,
-            )
-            if created is not None:
-                print_warnings(app, created)
-                app.note(f"service {name}  created")
-                return str(created["ID"])
-            change = change._replace(existing=existing)
-        service_id, unused = str(change.existing["ID"]), [change.existing]
+        change = self._changes[name]
+        existing = change.existing or self._create(name, change)
+        if isinstance(existing, idempotent.Created):
+            print_warnings(self._app, existing.answer)
+            self._app.note(f"service {name}  created")
+            return existing.id
+        service_id = existing.details.id
+        unused = [existing]
 
         def update() -> None:
-            service = unused.pop() if unused else get_service(app, service_id)  # after a conflict
-            self._update(name, change._replace(existing=service))
+            if unused:
+                self._update(name, change, unused.pop())
+            else:  # after a conflict
+                self._update(name, change, EditableService.of(get_service(self._app, service_id)))
 
         retry_on_conflict(update)
         return service_id
 
-    def _update(self, name: str, change: DesiredService) -> None:
-        app, service = self._app, change.existing
-        if (desired := change.changed) is None:
-            renewed = registry.renew_login(app, service, change.headers)
+    def _create(self, name: str, change: DesiredService) -> idempotent.Created | EditableService:
+        """Create a service, or return the one that another deployment has created meanwhile."""
+        registry.pin_image(change.spec_json, change.digest)
+        return idempotent.create_or_get(
+            self._app.client,
+            "/services/create",
+            change.spec_json,
+            lambda: editable_services(self._app, self._stack).get(name),
+            query=self._record.query,
+            headers=change.headers,
+        )
+
+    def _update(self, name: str, change: DesiredService, service: EditableService) -> None:
+        app = self._app
+        desired = change._replace(existing=service).changed
+        if desired is None:
+            renewed = registry.renew_login(app, service.details, change.headers)
             app.note(f"service {name}  unchanged{', login renewed' if renewed else ''}")
-            self._unchanged_ids.add(service["ID"])
+            self._unchanged_ids.add(service.details.id)
             return
         query = {"registryAuthFrom": "spec", **self._record.query}
-        print_warnings(app, write_service(app, service, desired, change.headers, **query))
-        if "JobStatus" not in service:
+        print_warnings(app, write_service(app, service.document, desired, change.headers, **query))
+        if service.details.job_status is None:
             self._record.updated.append(name)
         app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")

@@ -7,7 +7,7 @@ from functools import partial
 from typing import NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiService
+from swarmlet.cli.common.api_objects import ApiObject, ApiService, decode
 from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
@@ -31,8 +31,18 @@ class DesiredFile(NamedTuple):
     body: Json | None = None
     fixed: bool = True
 
-    def reference(self, ident: Json) -> Json:
-        return {self.kind.ident: str(ident), self.kind.name: self.name}
+    def reference(self, ident: str) -> Json:
+        return {self.kind.ident: ident, self.kind.name: self.name}
+
+
+class StoredFile(NamedTuple):
+    """A secret or a config in the cluster."""
+
+    kind: FileObjectKind
+    id: str
+    name: str
+    #: Its name has the hash of its content, so each new content is another object.
+    is_version: bool
 
 
 def ensure_files(
@@ -46,32 +56,36 @@ def ensure_files(
     }
 
 
-def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> Json:
+def _find_file(app: App, desired: DesiredFile) -> ApiObject | None:
+    answer = app.client.get(desired.kind.path, encode_filters(name=[desired.name]))
+    candidates = decode(answer, list[ApiObject])  # the filter also matches longer names
+    return next((file for file in candidates if file.spec.name == desired.name), None)
+
+
+def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> str:
     """Create a secret or config unless it exists, and return its ID."""
     path = desired.kind.path
-    lookup = partial(app.client.get, path, encode_filters(name=[desired.name]))
-    existing = idempotent.find_named(lookup(), desired.name)
-    if existing is None and dry:
+    find = partial(_find_file, app, desired)
+    found = find()
+    if found is None and dry:
         app.out(f"{desired.kind.noun} {desired.name}  would be created")
         return ""
-    if existing is None:
-        created, existing = idempotent.create_or_get(
-            app.client, f"{path}/create", desired.body, lookup
-        )
-        if created is not None:
-            app.note(f"{desired.kind.noun} {desired.name}  created")
-            return created["ID"]
-    if desired.fixed and not dry:
-        version = {"version": str(existing["Version"]["Index"])}
+    existing: ApiObject | idempotent.Created = found or idempotent.create_or_get(
+        app.client, f"{path}/create", desired.body, find
+    )
+    if isinstance(existing, idempotent.Created):
+        app.note(f"{desired.kind.noun} {desired.name}  created")
+    elif desired.fixed and not dry:
+        version = {"version": str(existing.version.index)}
         try:
-            app.client.post(f"{path}/{quote_segment(existing['ID'])}/update", desired.body, version)
+            app.client.post(f"{path}/{quote_segment(existing.id)}/update", desired.body, version)
         except RemoteError as error:
             raise InvalidSpec(
                 f"the {desired.kind.noun} {desired.name} cannot be changed as the file says: "
                 f"{error.message}",
                 advice="remove its name: from the file; each new content then gets a new version",
             ) from error
-    return existing["ID"]
+    return existing.id
 
 
 def with_file_references(
@@ -88,44 +102,51 @@ def with_file_references(
     return resolved
 
 
-def list_stack_files(app: App, stack: str) -> list[tuple[FileObjectKind, Json]]:
+def list_stack_files(app: App, stack: str) -> list[StoredFile]:
     label = encode_filters(label=[f"{STACK_LABEL}={stack}"])
-    return [(k, obj) for k in (SECRET, CONFIG) for obj in app.client.get(k.path, label) or ()]
+    return [
+        StoredFile(kind, file.id, file.spec.name, is_version=VERSION_LABEL in file.spec.labels)
+        for kind in (SECRET, CONFIG)
+        for file in decode(app.client.get(kind.path, label) or (), list[ApiObject])
+    ]
 
 
-def remove_files(app: App, files: Sequence[tuple[FileObjectKind, Json]]) -> None:
+def remove_files(app: App, files: Sequence[StoredFile]) -> None:
     """Remove secrets and configs, skipping those that are already gone."""
-    for kind, obj in files:
-        if idempotent.remove_if_present(app.client, f"{kind.path}/{quote_segment(obj['ID'])}"):
-            app.note(f"Removing {kind.noun} {obj['Spec']['Name']}")
+    for file in files:
+        if idempotent.remove_if_present(app.client, f"{file.kind.path}/{quote_segment(file.id)}"):
+            app.note(f"Removing {file.kind.noun} {file.name}")
 
 
 def warn_of_backup_secrets(
-    app: App, files: Sequence[tuple[FileObjectKind, Json]], services: Sequence[Json]
+    app: App, files: Sequence[StoredFile], services: Sequence[ApiObject]
 ) -> None:
     """Warn of each secret among ``files`` that has the password of these services' backups."""
-    keys = {(s["Spec"].get("Labels") or {}).get(volume_labels.SECRET.name) for s in services}
-    for kind, obj in files:
-        if kind == SECRET and keys & {obj["ID"], obj["Spec"]["Name"]}:
+    passwords = {service.spec.labels.get(volume_labels.SECRET.name) for service in services}
+    for file in files:
+        if file.kind == SECRET and passwords & {file.id, file.name}:
             app.warn(
-                f"the secret {obj['Spec']['Name']} is removed with the stack; "
+                f"the secret {file.name} is removed with the stack; "
                 "its backups cannot be restored without a copy of that password"
             )
 
 
 def prune_files(app: App, stack: str, services: Sequence[ApiService]) -> None:
     """Remove the versions of secrets and configs that no service, rollback or backup needs."""
-    specs = [spec for service in services for spec in (service.spec, service.previous_spec)]
-    containers = [spec.task_template.container for spec in specs]
     files = list_stack_files(app, stack)
-    earlier = app.client.find(f"/swarmlet/stacks/{quote_segment(stack)}/files") if files else None
-    used_ids = {secret.secret_id for container in containers for secret in container.secrets}
-    used_ids |= {config.config_id for container in containers for config in container.configs}
-    used_ids.update(earlier or ())
-    of_routes = {name for spec in specs for name in route_secrets(spec.labels).values()}
-    for kind, obj in files:
-        if kind == SECRET and obj["Spec"]["Name"] in of_routes:
-            continue
-        if VERSION_LABEL in obj["Spec"]["Labels"] and obj["ID"] not in used_ids:
+    if not files:
+        return
+    # Only the manager knows the files of backups, and of the versions in the stack's history.
+    used_ids = set(app.client.find(f"/swarmlet/stacks/{quote_segment(stack)}/files") or ())
+    of_routes: set[str] = set()
+    for service in services:
+        # Without the files of the previous spec, ``service rollback`` would fail.
+        for spec in (service.spec, service.previous_spec):
+            used_ids.update(secret.secret_id for secret in spec.task_template.container.secrets)
+            used_ids.update(config.config_id for config in spec.task_template.container.configs)
+            of_routes.update(route_secrets(spec.labels).values())
+    for file in files:
+        is_used = file.id in used_ids or (file.kind == SECRET and file.name in of_routes)
+        if file.is_version and not is_used:
             with suppress(RemoteError):  # a service outside the stack uses it
-                remove_files(app, [(kind, obj)])
+                remove_files(app, [file])

@@ -172,7 +172,7 @@ def test_deploying_the_same_again_changes_nothing(api, cli, shop):
     result = cli("stack", "deploy", "-c", shop, "shop")
     assert result.status == 0
     assert result.err.count("unchanged") == 2
-    assert "watching" not in result.err
+    assert cli.now == 0
     assert not _service_writes(api)
 
 
@@ -724,4 +724,6 @@ def test_stack_files_can_be_a_comma_list_and_use_the_stacks_name(cli, tmp_path, 
 @pytest.mark.parametrize(("enable", "runs"), [("true", False), ("false", True)])
 def test_a_deploy_does_not_run_a_cronjob(enable, runs):
     labels = {"swarm.cronjob.enable": enable, "swarm.cronjob.schedule": "@hourly"}
-    assert runs_again({"Mode": {"ReplicatedJob": {}}, "Labels": labels}) is runs
+    assert (
+        runs_again(decode({"Mode": {"ReplicatedJob": {}}, "Labels": labels}, ServiceSpec)) is runs
+    )
