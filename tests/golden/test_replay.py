@@ -30,6 +30,7 @@ DEVIATIONS: Final = {
     r"/swarm/join: 200 not 503": "the fake cluster lets everybody in",
     r"/swarm/leave .*this message\.. not .*this message\. .$": "Docker ends it with a blank",
     r"\+(code|advice)$": "errors also have a code, and say how to go on",
+    r"\+missing$": "a 404 also names what is missing, so that no client has to read the message",
     r"\.TLSInfo -": "the fake cluster has no real certificate (test_api_shapes compares one)",
     r"\.Description\b": "the fake node says little of itself (test_api_shapes compares it)",
     r"/networks/\w+ \.Containers: None": "the fake engine runs none of them (test_networks)",
