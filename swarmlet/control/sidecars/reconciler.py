@@ -386,27 +386,39 @@ class _SidecarReconciler:
             return [own, *versions.fail_main(self._view, self._main, failed[-1], self._now)]
         return [own]
 
-    def _next_status(self, pairs: list[_Pair], leader: Service | None) -> AnyCommand | None:
+    def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
-        service, status = self._service, self._service.update_status
-        if status is None or not status.state.in_progress:
+        if not self._service.is_updating:
             return None
-        step = updater.UpdateStep(service, self._now, view=self._view)
-        if leader:
-            return step.report_reason(WaitCause.GROUP, f"the update of {leader.spec.name}")
+        step = updater.UpdateStep(self._service, self._now, view=self._view)
+        if update_ahead is not None:
+            return step.report_reason(WaitCause.GROUP, f"the update of {update_ahead.spec.name}")
         if self._waits_for:
             return step.report_reason(*self._waits_for)
-        if not pairs and self._main and may_sleep(self._main.spec):  # the new version must run once
+        if not pairs and self._main and may_sleep(self._main.spec):
+            # The new version must run once. Otherwise the first client would be the one to test
+            # it, when the update is over and nothing rolls it back.
             return step.report_reason(WaitCause.GROUP, f"{self._main.spec.name} to wake")
-        if any(
-            pair.decided_at is None
-            and (pair.starting or not pair.running or self._is_outdated(pair))
-            for pair in pairs
-        ):
-            starting = filter(None, (pair.starting for pair in pairs))
-            waiting = (t for t in starting if updater.is_unschedulable(t) or t.status.unready)
-            return step.report_waiting(next(waiting, None))
-        last = max((pair.decided_at or 0 for pair in pairs), default=0)
-        if self._is_over(last, self._policy.monitor):
-            return step.check_completion((), 0)
-        return step.report_waiting(None)
+        if any(map(self._awaits_result, pairs)):
+            return step.report_waiting(_held_up_task(pairs))
+        # A task that crashes soon after its start must still be able to fail the update.
+        last_result_at = max((pair.decided_at or 0 for pair in pairs), default=0)
+        if not self._is_over(last_result_at, self._policy.monitor):
+            return step.report_waiting(None)
+        return step.check_completion((), 0)
+
+    def _awaits_result(self, pair: _Pair) -> bool:
+        """Whether the update has yet to succeed or to fail in a group."""
+        if pair.decided_at is not None:
+            return False
+        # A task that already runs an equal version is not replaced, so it never gives a result.
+        return pair.starting is not None or pair.running is None or self._is_outdated(pair)
+
+
+def _held_up_task(pairs: list[_Pair]) -> Task | None:
+    """A starting task that can tell users why the update waits: it has no room, or is not ready."""
+    for pair in pairs:
+        task = pair.starting
+        if task is not None and (updater.is_unschedulable(task) or task.status.unready):
+            return task
+    return None
