@@ -24,7 +24,7 @@ from swarmlet.model.networks import (
     NODE_POOL,
     find_overlap,
 )
-from swarmlet.model.objects import Network, Service, Task, TaskState, TaskStatus
+from swarmlet.model.objects import Network, Service, Task, TaskCause, TaskState, TaskStatus
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.tunnels import lane_ports
 from swarmlet.runtime.clock import Instant
@@ -458,10 +458,20 @@ def allocate_task_addresses(store: Store, task: Task) -> tuple[Attachment, ...] 
     return tuple(a if a.address else _with_address(store, a, task.id) for a in task.attachments)
 
 
-def pending_status(store: Store, task: Task, text: str) -> TaskStatus:
+def pending_status(
+    store: Store,
+    task: Task,
+    text: str,
+    cause: TaskCause = TaskCause.WAITING,
+    *,
+    lacks_room: bool = False,
+) -> TaskStatus:
     """The status of a task that cannot be placed yet, with ``text`` as the reason."""
     if task.status.err == text:
         return task.status  # a new timestamp would wake the scheduler needlessly
-    return TaskStatus(
+    status = TaskStatus(
         state=TaskState.PENDING, at=store.at, message="pending task scheduling", err=text
     )
+    if store.effective_format < formats.V0_5:
+        return status  # an older manager stores no cause, and all must hold the same bytes
+    return replace(status, cause=cause, lacks_room=lacks_room)

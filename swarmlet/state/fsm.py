@@ -25,6 +25,7 @@ from swarmlet.model.objects import (
     Service,
     StoreObject,
     Task,
+    TaskCause,
     TaskState,
     TaskStatus,
 )
@@ -601,7 +602,9 @@ def _place_task(store: Store, task: Task, node_id: str) -> dict[str, Any] | Task
         if refusal := volumes.placement_refusal(store, task, node_id):
             return allocator.pending_status(store, task, refusal)
     if resources is None:  # two tasks would get the same device
-        return allocator.pending_status(store, task, task_claims.NONE_LEFT)
+        return allocator.pending_status(
+            store, task, task_claims.NONE_LEFT, TaskCause.NO_NODE, lacks_room=True
+        )
     attachments = allocator.allocate_task_addresses(store, task)
     if isinstance(attachments, TaskStatus):
         return attachments

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.model import causes
 from swarmlet.model.objects import (
     Author,
     Eviction,
@@ -12,6 +13,7 @@ from swarmlet.model.objects import (
     NodeState,
     Release,
     ScalingStatus,
+    TaskCause,
     TaskState,
     TaskStatus,
     UpdateState,
@@ -315,6 +317,26 @@ def test_a_task_stays_pending_if_another_has_taken_the_resources_of_its_node(wor
     assert (second.node_id, second.desired) == ("", TaskState.RUNNING)
     assert reason in second.status.err
     assert world.place("second", "n1") == second
+
+
+@pytest.mark.parametrize("level", [formats.V0_4, formats.V0_5])
+@pytest.mark.parametrize(
+    ("needs", "cause", "lacks_room"),
+    [
+        ({"generic": counted("gpu", 1)}, TaskCause.NO_NODE, True),
+        ({"networks": ("tiny",), "endpoint": "dnsrr"}, TaskCause.WAITING, False),
+    ],
+)
+def test_a_refused_placement_stores_its_cause_if_the_format_has_one(
+    level, needs, cause, lacks_room
+):
+    world = new_world(level)
+    world.service(a_service(**needs))
+    world.start("first", "n1", slot=1)
+    world.create("second", slot=2)
+    status = world.place("second", "n1").status
+    assert status.cause is (cause if level >= formats.V0_5 else None)
+    assert causes.lacks_room(status) is lacks_room
 
 
 def test_a_task_that_is_stopped_before_it_is_placed_has_an_end_time(world):
