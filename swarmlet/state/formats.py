@@ -58,6 +58,7 @@ V0_4: Final = 8
 #: Reported problems may have the kinds network-broken and daemon-fault.
 #: A failed deployment names the service that caused it.
 #: The statuses of tasks, nodes and updates have their cause as a value.
+#: A failed run of a scheduled job says whether its message only repeats the exit code.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -95,7 +96,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "checks_readiness": V0_4,
     },
     NodeStatus: {"shutdown": V0_5, "cause": V0_5},
-    JobRun: {"timed_out": V0_3},
+    JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {
         "eviction": V0_2,

@@ -19,6 +19,7 @@ from swarmlet.control.decision import (
     shut_down,
 )
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.model import causes, older_texts_core
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
@@ -204,7 +205,10 @@ class RunReconciler:
             message = short_reason(task) or "its node is no longer available"
             if len(results) > 1:
                 message = f"{len(failed)} of {len(results)} tasks: {message}"
-            run = replace(run, state=RunState.FAILED, message=message)
+            only_exit_code = len(results) == 1 and causes.is_plain_exit(task.status)
+            run = replace(
+                run, state=RunState.FAILED, message=message, only_exit_code=only_exit_code
+            )
         else:
             run = replace(run, state=RunState.COMPLETE)
         if task is None:
@@ -232,6 +236,13 @@ class RunReconciler:
 
 def max_runs(policy: SchedulePolicy) -> int:
     return 2 if policy.overlap == "allow" else 1
+
+
+def has_only_exit_code(run: JobRun) -> bool:
+    """Whether the message of a run says no more than its exit code."""
+    if run.only_exit_code is None:
+        return older_texts_core.run_has_only_exit_code(run.message, run.exit_code)
+    return run.only_exit_code
 
 
 def waiting_reason(view: StoreView, service: Service) -> str:

@@ -14,7 +14,15 @@ from swarmlet.control.decision import Decision, change_commands, earlier, shut_d
 from swarmlet.control.schedules import runs as job_runs
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.cron import NEVER
-from swarmlet.model.objects import THE_CLUSTER, Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.objects import (
+    THE_CLUSTER,
+    Service,
+    Task,
+    TaskState,
+    UpdateCause,
+    UpdateState,
+    UpdateStatus,
+)
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
@@ -172,6 +180,7 @@ class SchedulePlan:
             started_at=now,
             completed_at=now,
             message="the job runs on its schedule",
+            cause=UpdateCause.REQUESTED,
         )
         held = (
             t

@@ -10,7 +10,7 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import DEPLOY, VIEW, routes
 from swarmlet.control.schedules import timing as schedules
-from swarmlet.control.schedules.runs import waiting_reason
+from swarmlet.control.schedules.runs import has_only_exit_code, waiting_reason
 from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.base import Feature
@@ -134,6 +134,7 @@ def _run_to_json(run: JobRun) -> Json:
         "TaskID": run.task_id,
         "Node": run.node,
         "ExitCode": run.exit_code,
+        "OnlyExitCode": has_only_exit_code(run),
     }
 
 

@@ -47,6 +47,8 @@ class JobRun(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     exit_code: int | None = None
     log: str | None = ""
     timed_out: bool = False
+    #: If a task has failed the run: whether the message only repeats ``exit_code``. Since format 9.
+    only_exit_code: bool | None = None
 
     @property
     def is_open(self) -> bool:

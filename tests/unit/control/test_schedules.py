@@ -8,13 +8,15 @@ from msgspec.structs import replace
 from swarmlet.control import health
 from swarmlet.control.decision import WakeupTimers
 from swarmlet.control.schedules import timing as schedules
+from swarmlet.control.schedules.runs import has_only_exit_code
 from swarmlet.control.service_notes import service_notes
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.schedules.runs import RUNS_KEPT
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState
+from swarmlet.model.schedules.runs import RUNS_KEPT, RunState
 from swarmlet.model.specs import Placement, RestartPolicy
 from swarmlet.model.validate.specs import service_problems, service_warnings
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats
 from swarmlet.state.commands import DeleteService
 from swarmlet.state.events import entry_events
 from swarmlet.state.snapshot import restore_store, snapshot_store
@@ -207,6 +209,37 @@ def test_a_failed_run_is_retried_as_asked_and_explained():
         ("info", "run 1 started"),
         ("warning", "run 1 failed: non-zero exit (3)"),
     ]
+
+
+def failed_run(total, level, **status):
+    world = world_with(a_job(total=total, at_a_time=total, labels=labels()))
+    after(world, HOUR)
+    for task in world.running():
+        world.report(task.id, TaskState.FAILED, container=ContainerStatus(exit_code=3), **status)
+    world.ok_in_format(level, *world.orchestrate().commands)
+    assert not world.orchestrate().commands
+    return world.store.schedule("web").last(RunState.FAILED)
+
+
+@pytest.mark.parametrize(
+    ("total", "cause", "err", "expected"),
+    [
+        (1, TaskCause.EXIT_CODE, "it gave up with 3", True),
+        (1, TaskCause.FAILED, "task: non-zero exit (3)", False),
+        (2, TaskCause.EXIT_CODE, "it gave up with 3", False),
+    ],
+)
+def test_a_run_knows_from_its_tasks_cause_whether_its_message_only_repeats_the_exit_code(
+    total, cause, err, expected
+):
+    assert has_only_exit_code(failed_run(total, formats.V0_5, cause=cause, err=err)) is expected
+
+
+@pytest.mark.parametrize(("more", "expected"), [("", True), (": out of memory", False)])
+def test_a_run_stored_in_an_older_format_is_judged_by_its_message(more, expected):
+    run = failed_run(1, formats.V0_4, err=f"task: non-zero exit (3){more}")
+    assert run.only_exit_code is None
+    assert has_only_exit_code(run) is expected
 
 
 @pytest.mark.parametrize(("total", "state"), [(1, "complete"), (None, "failed")])
