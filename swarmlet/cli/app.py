@@ -25,6 +25,7 @@ from swarmlet.cli.errors import (
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
+from swarmlet.model.notices import Notice
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -64,8 +65,8 @@ class App:
         self._client: Client | None = None
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
-        #: Texts that need no further warning. A daemon's warning that ends with one is skipped.
-        self.explained: set[str] = set()
+        #: What the user has been told. A daemon's warning that repeats one of these is skipped.
+        self.explained: set[Notice] = set()
         self._capture: CapturedOutput | None = None
 
     def configure(
@@ -226,8 +227,12 @@ class App:
             self._stale_warned = True
             self.warn(f"no quorum, so this may be old: {reason}")
 
+    def expect_node_error(self, error: str) -> None:
+        """Do not warn of this error of the node, because the command is about to mend it."""
+        self._printed_warnings.add(error)
+
     def _warn_once(self, error: str) -> None:
-        if error not in self._printed_warnings | self.explained:
+        if error not in self._printed_warnings:
             self._printed_warnings.add(error)
             self.warn(rewrite_docker_message(error))
 

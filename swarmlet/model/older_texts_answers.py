@@ -62,3 +62,34 @@ def is_halted_without_state(reason: str) -> bool:
 def cannot_start_again(restart_reason: str) -> bool:
     """Whether a daemon that needs a restart says that it would not start again (0.4.0)."""
     return restart_reason.startswith("its Python or its files were removed")
+
+
+def repeats_warning(warning: str, shown: Iterable[str]) -> bool:
+    """Whether a daemon's warning says what the command has shown already (0.1.0 to 0.4.0)."""
+    return warning.endswith(tuple(shown))
+
+
+def is_settled_by_import(warning: str) -> bool:
+    """Whether a warning is about an unmanaged volume, or a port of dockerd (0.3.0, 0.4.0)."""
+    return "swarmlet.volumes.policy" in warning or "dockerd" in warning
+
+
+def why_of_printed_error(output: str) -> str:
+    """The last ``why:`` line that a swarmlet command has printed, or "" (0.1.0 to 0.4.0)."""
+    reasons = re.findall(r"^\s*why: *(.*\S)", output, re.MULTILINE)
+    return reasons[-1] if reasons else ""
+
+
+def is_socket_denied(why: str) -> bool:
+    """Whether this is the reason why a user may not open the daemon's socket (0.1.0 to 0.4.0)."""
+    return why.startswith("only root and the socket's group can open it")
+
+
+def install_failed_to_start(output: str) -> bool:
+    """Whether ``swarmlet install`` has failed at the start of the daemon (0.1.0 to 0.4.0)."""
+    return "systemctl start " in output
+
+
+def install_failure(output: str) -> str:
+    """The error that ``swarmlet install`` has printed, with its reason (0.1.0 to 0.4.0)."""
+    return ": ".join(re.findall(r"^ *(?:error|why): *(.*)", output, re.MULTILINE))

@@ -5,6 +5,7 @@ from typing import Final
 
 from swarmlet.model import label_places
 from swarmlet.model.labels import Place
+from swarmlet.model.notices import NoticeCause
 from swarmlet.model.service_labels import LABELS
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
@@ -61,7 +62,8 @@ def check_labels(
         if name not in checked and label_places.is_ignored(name, place):
             with_hint = owner.findings.can_compare(len(LABELS))
             message = label_places.explain(name, place, with_hint=with_hint)
-            owner.findings.warn(mark, f"{owner.path_of('labels')}.{name}", message)
+            path = f"{owner.path_of('labels')}.{name}"
+            owner.findings.warn(mark, path, message, NoticeCause.LABEL, (name,))
     return marks
 
 

@@ -10,6 +10,7 @@ import msgspec
 from swarmlet.model import service_labels
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NetworkSpec
+from swarmlet.model.notices import NoticeCause
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_problems
@@ -174,13 +175,14 @@ def _validate_services(root: YamlNode, stack: Stack, namespace: str, findings: D
         spec = specs[f"{namespace}_{name}"]
         service_spec = msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
         if warning := restart_limit_warning(service_spec):
-            reader.child("deploy").child("restart_policy").warn("window", warning)
+            policy = reader.child("deploy").child("restart_policy")
+            policy.warn("window", warning, NoticeCause.RESTART_LIMIT)
         locations = label_locations(reader)
         if "network_mode" in reader:
             locations[OF.name] = reader.mark("network_mode"), reader.path_of("network_mode")
         for label, warning in service_labels.warnings(service_spec):
             fallback = services.mark(name), f"{reader.path_of('labels')}.{label}"
-            findings.warn(*locations.get(label, fallback), warning)
+            findings.warn(*locations.get(label, fallback), warning, NoticeCause.LABEL, (label,))
         problems = service_problems(service_spec)
         for problem in problems:
             key = next((key for part, key in _KEYS.items() if part in problem.path), "")

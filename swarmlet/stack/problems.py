@@ -9,6 +9,7 @@ from typing import Final
 from unicodedata import combining, east_asian_width, normalize
 
 from swarmlet.errors import SwarmletError
+from swarmlet.model.notices import NoticeCause
 from swarmlet.runtime.plain_text import one_line
 
 #: Longer lines are cut to the part around the error.
@@ -65,11 +66,16 @@ class LineIndex:
 
 @dataclass(frozen=True, slots=True)
 class Diagnostic:
-    """An error or a warning. ``path`` is like ``services.web.deploy.replicas``, "" for none."""
+    """An error or a warning. ``path`` is like ``services.web.deploy.replicas``, "" for none.
+
+    ``cause`` and ``about`` are those of the daemon's :class:`Notice` that warns of the same thing.
+    """
 
     mark: SourceLocation
     path: str
     message: str
+    cause: NoticeCause = NoticeCause.OTHER
+    about: tuple[str, ...] = ()
 
     def render(self) -> str:
         """The message, then the line of the file with a caret under the error."""
@@ -119,9 +125,16 @@ class Diagnostics:
     def report(self, mark: SourceLocation, path: str, message: str) -> None:
         self.problems.append(Diagnostic(mark, path, message))
 
-    def warn(self, mark: SourceLocation, path: str, message: str) -> None:
+    def warn(
+        self,
+        mark: SourceLocation,
+        path: str,
+        message: str,
+        cause: NoticeCause = NoticeCause.OTHER,
+        about: tuple[str, ...] = (),
+    ) -> None:
         """Record a warning: a setting has no effect, or an unexpected one."""
-        self.warnings.append(Diagnostic(mark, path, message))
+        self.warnings.append(Diagnostic(mark, path, message, cause, about))
 
     @property
     def problems_with_warnings(self) -> list[Diagnostic]:

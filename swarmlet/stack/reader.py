@@ -5,6 +5,7 @@ from typing import Final, TypeVar
 
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.notices import NoticeCause
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import pairs_to_mapping
 from swarmlet.stack.problems import Diagnostics, SourceLocation
@@ -76,10 +77,10 @@ class FieldReader:
         if key in self.fields:
             self.findings.report(self.mark(key), self.path_of(key), reason)
 
-    def warn(self, key: str, message: str) -> None:
+    def warn(self, key: str, message: str, cause: NoticeCause = NoticeCause.OTHER) -> None:
         """Warn about a field, if the field is present."""
         if key in self.fields:
-            self.findings.warn(self.mark(key), self.path_of(key), message)
+            self.findings.warn(self.mark(key), self.path_of(key), message, cause)
 
     def ignore(self, key: str, reason: str) -> None:
         """Warn that a field has no effect, if the field is present."""

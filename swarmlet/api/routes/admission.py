@@ -29,6 +29,7 @@ from swarmlet.errors import InvalidInput
 from swarmlet.model import constraints
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
+from swarmlet.model.notices import Notice
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.runtimes import RUNTIME
@@ -52,7 +53,7 @@ class Admitted(NamedTuple):
 
     spec: ServiceSpec
     requested: ServiceSpec
-    warnings: list[str]
+    warnings: list[Notice]
     scaling: ScalingStatus | None = None
 
 
@@ -69,7 +70,8 @@ async def admit(
     A spec that a rollback restores was validated when it was stored, perhaps by an older release.
     It skips validation and normalization, but not the checks of whether it may run today.
     """
-    is_new, warnings = not is_restored, list[str]()
+    is_new = not is_restored
+    warnings: list[Notice] = []
     if is_new:
         spec, warnings = _with_group_labels(call, spec, old)
         spec = sidecars.without_default_network(spec)
@@ -81,8 +83,8 @@ async def admit(
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
         spec = spec if old else without_promotion(spec)
-    warnings += await _check_certificates(call, spec, old, is_restored=is_restored)
-    warnings += policy.warnings(call, spec, old)
+    warnings += map(Notice, await _check_certificates(call, spec, old, is_restored=is_restored))
+    warnings += map(Notice, policy.warnings(call, spec, old))
     spec = await policy.admit(call, spec, old)
     if is_new:
         spec = await with_network_ids(call, spec)
@@ -92,25 +94,26 @@ async def admit(
     requested = moved if is_new else spec
     if is_new:
         spec = await _normalized(call, requested, old)
-    warnings += await _check_state(call, replace(spec, mode=requested.mode), old, planned or {})
+    texts = await _check_state(call, replace(spec, mode=requested.mode), old, planned or {})
+    warnings += map(Notice, texts)
     admitted = Admitted(spec, requested, conflicts + warnings)
     return _with_replicas(call, admitted, old) if is_new else admitted
 
 
-async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[str]:
+async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[Notice]:
     """All warnings for the response to a request that writes one service, after the write."""
     view, spec, before = call.backend.view(), admitted.requested, old.spec if old else None
     return [
         *await call.step(service_warnings, spec),
-        *allowed_clients.warnings(view, spec),
-        *network_policies.warnings(view, spec),
+        *map(Notice, allowed_clients.warnings(view, spec)),
+        *map(Notice, network_policies.warnings(view, spec)),
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
-        *route_notes.write_warnings(view, spec, before),
-        *constraints.preference_warnings(spec.task_template.effective_placement),
-        *await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec),
+        *map(Notice, route_notes.write_warnings(view, spec, before)),
+        *map(Notice, constraints.preference_warnings(spec.task_template.effective_placement)),
+        *map(Notice, await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)),
         *volume_warnings(view, spec),
-        *serving.warnings(view, spec, before),
-        *planned_work.update_warnings(view, old and view.service(old.id)),
+        *map(Notice, serving.warnings(view, spec, before)),
+        *map(Notice, planned_work.update_warnings(view, old and view.service(old.id))),
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
     ]
@@ -118,15 +121,17 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
 
 def _with_group_labels(
     call: ApiCall, spec: ServiceSpec, old: Service | None
-) -> tuple[ServiceSpec, list[str]]:
+) -> tuple[ServiceSpec, list[Notice]]:
     """Keep a sidecar's labels: other clients ignore ``network_mode``, or replace all labels."""
     knows_groups = re.match(r"swarmlet/(?!0\.[12]\.)", call.exchange.request.header(b"user-agent"))
     kept = spec if old is None or knows_groups else sidecars.in_same_group(spec, old.spec)
+    if kept is spec:
+        return spec, []
     warning = (
         f"service {spec.name} stays a sidecar of {main_name(kept)}, although the update lacks the "
         f"label; to take it out: swarmlet service update --label-rm {OF.name} {spec.name}"
     )
-    return kept, [warning] * (kept is not spec)
+    return kept, [Notice(warning)]
 
 
 async def _with_unsent_fields(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
@@ -218,12 +223,13 @@ def _with_replicas(call: ApiCall, admitted: Admitted, old: Service | None) -> Ad
         old = view.service(old.id) or old
         spec, scaling = scaling_edits.edited_spec(old, wanted, call.backend.now())
     warnings = scaling_edits.edit_warnings(view, wanted, spec, old.spec if old else None)
-    return admitted._replace(spec=spec, scaling=scaling, warnings=admitted.warnings + warnings)
+    notices = [*admitted.warnings, *map(Notice, warnings)]
+    return admitted._replace(spec=spec, scaling=scaling, warnings=notices)
 
 
-def _changed_volumes(service: Service, new: ServiceSpec) -> list[str]:
+def _changed_volumes(service: Service, new: ServiceSpec) -> list[Notice]:
     """Warnings about volumes that differ between the new spec and the specs that tasks run."""
     in_use = [service.spec]
     if service.previous_spec and service.has_open_update:
         in_use.append(service.previous_spec)
-    return list(dict.fromkeys(text for old in in_use for text in changed_volume_warnings(old, new)))
+    return list(dict.fromkeys(each for old in in_use for each in changed_volume_warnings(old, new)))

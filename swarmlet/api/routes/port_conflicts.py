@@ -13,6 +13,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import PROXY_PORTS, has_routes
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
+from swarmlet.model.notices import Notice, NoticeCause
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
@@ -23,7 +24,7 @@ from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 async def resolve_port_conflicts(
     backend: Backend, spec: ServiceSpec, old: Service | None = None
-) -> tuple[ServiceSpec, list[str]]:
+) -> tuple[ServiceSpec, list[Notice]]:
     """The spec with its automatic ports moved off ports in use on the hosts, and warnings.
 
     Raises FailedPrecondition for an ssh port, and for a route whose ports are in use. Ports that
@@ -69,12 +70,15 @@ def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
 
 def _warn_or_refuse(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
-) -> list[str]:
+) -> list[Notice]:
     port_conflicts = [] if OVERRIDE.name in spec.labels else _conflicts(spec, ports, hosts)
     for conflict in port_conflicts:
         if conflict.is_ssh:
             raise _refusal(conflict)
-    return list(map(str, port_conflicts))
+    return [
+        Notice(str(conflict), NoticeCause.PORT_IN_USE, (conflict.program,))
+        for conflict in port_conflicts
+    ]
 
 
 def _refusal(conflict: PortConflict) -> FailedPrecondition:

@@ -28,6 +28,7 @@ from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
+from swarmlet.model.notices import notices_to_json
 from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -104,7 +105,8 @@ async def check_service(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/services/check``: validate a new service without creating it."""
     call.backend.view()  # fail first if this node is no manager
     admitted = await _admit_new(call, call.backend.new_id())
-    return ApiResponse({"Warnings": await admission.warnings(call, admitted, None)})
+    warnings = await admission.warnings(call, admitted, None)
+    return ApiResponse({"Warnings": []} | notices_to_json(warnings))
 
 
 async def create_service(call: ApiCall) -> ApiResponse:
@@ -119,8 +121,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
         command = _as_stopped_job(call, command)
     await retry_on_conflict(lambda: policy.put_service(call, command))
     warnings = await admission.warnings(call, admitted, None)
-    extra = {"Warnings": warnings} if warnings else {}
-    return ApiResponse({"ID": service.id, **extra}, 201)
+    return ApiResponse({"ID": service.id} | notices_to_json(warnings), 201)
 
 
 def _as_stopped_job(call: ApiCall, command: PutService) -> PutService:
@@ -187,7 +188,8 @@ async def _write(
             deployment=_deployment(call),
         ),
     )
-    return ApiResponse({"Warnings": await admission.warnings(call, admitted, service) or None})
+    warnings = await admission.warnings(call, admitted, service)
+    return ApiResponse({"Warnings": None} | notices_to_json(warnings))
 
 
 def _rolled_back(call: ApiCall, service: Service, to: str) -> tuple[str, Service]:

@@ -51,7 +51,7 @@ def unlock(app: App) -> None:
 
     Of a context's managers, it unlocks the first that is locked.
     """
-    app.explained.add(LOCKED)
+    app.expect_node_error(LOCKED)
     addresses = app.addresses
     locked = any(_is_locked(app, address) for address in addresses)
     if not locked:

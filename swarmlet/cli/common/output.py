@@ -8,7 +8,9 @@ from pathlib import Path
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
+from swarmlet.model import older_texts_answers
 from swarmlet.model.json_types import Json
+from swarmlet.model.notices import notices_from_json, texts_of
 from swarmlet.runtime import durable
 
 
@@ -62,6 +64,13 @@ def _write_error(path: Path, reason: str) -> BadValue:
 
 def print_warnings(app: App, answer: Json) -> None:
     """Print the warnings in the response to a create or update, unless already printed."""
-    for warning in (answer or {}).get("Warnings") or ():
-        if not warning.endswith(tuple(app.explained)):
-            app.warn(str(warning))
+    answer = answer or {}
+    notices = notices_from_json(answer)
+    if notices is None:
+        shown = texts_of(app.explained)
+        texts = answer.get("Warnings") or ()
+        new = [text for text in texts if not older_texts_answers.repeats_warning(text, shown)]
+    else:
+        new = [notice.text for notice in notices if not any(map(notice.repeats, app.explained))]
+    for text in new:
+        app.warn(text)

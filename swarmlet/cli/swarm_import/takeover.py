@@ -21,10 +21,11 @@ from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_form
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
 from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.model import older_texts_answers
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.notices import Notice, NoticeCause, notices_from_json
 from swarmlet.model.quantities import format_bytes
-from swarmlet.model.volumes.labels import POLICY
 
 
 class Takeover:
@@ -204,16 +205,29 @@ def verdicts(app: App, plan: ImportPlan) -> Iterator[ImportFinding]:
         spec["TaskTemplate"].pop("Networks", None)  # they do not exist yet
         try:
             query = {"requirePlatform": str(int(bool(service.places)))}
-            warnings = app.client.post("/swarmlet/services/check", spec, query)["Warnings"]
+            answer = app.client.post("/swarmlet/services/check", spec, query)
         except RemoteError as error:
             if error.status >= 500 and error.status != 501:
                 raise
             yield refused(subject, f"{error.message}; change it, or leave it out with --skip")
             continue
-        for warning in warnings:
-            # The import pins the volumes, and the Swarm frees its ports when it stops.
-            if POLICY.name not in warning and "dockerd" not in warning:
-                yield differs(subject, warning)
+        for warning in _lasting_warnings(answer):
+            yield differs(subject, warning)
+
+
+def _lasting_warnings(answer: Json) -> list[str]:
+    """The warnings about a service that will still be true after the import."""
+    notices = notices_from_json(answer)
+    if notices is None:
+        texts = answer["Warnings"]
+        return [text for text in texts if not older_texts_answers.is_settled_by_import(text)]
+    return [notice.text for notice in notices if not _is_settled_by_import(notice)]
+
+
+def _is_settled_by_import(notice: Notice) -> bool:
+    if notice.cause == NoticeCause.PORT_IN_USE:
+        return notice.about == ("dockerd",)  # the Swarm frees its ports when it stops
+    return notice.cause == NoticeCause.VOLUME_UNMANAGED  # the import pins the volumes
 
 
 def print_plan(app: App, plan: ImportPlan) -> None:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.sidecars.status import missing_main
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model.notices import Notice, NoticeCause
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import (
@@ -135,17 +136,17 @@ def _has_own_replicas(spec: ServiceSpec, expected: int) -> bool:
 
 def warnings(
     view: StoreView, spec: ServiceSpec, old: ServiceSpec | None, *, in_stack: bool
-) -> Iterator[str]:
+) -> Iterator[Notice]:
     """What a write of a service changes in its group, or fails to change.
 
     ``in_stack``: the write is part of a deployment, which sends the main service next.
     """
     if old is not None and (warning := change_warning(spec.name, old.labels, spec.labels)):
-        yield warning
+        yield Notice(warning, NoticeCause.SIDECAR_CHANGED, (spec.name,))
     stored = view.service_by_name(spec.name)
     if stored is None or in_stack or not is_sidecar(spec):
         return
     if reason := missing_main(view, stored):
-        yield f"service {spec.name} is a sidecar: {reason}"
+        yield Notice(f"service {spec.name} is a sidecar: {reason}")
     elif spec.replicas > 1 and _has_own_replicas(spec, stored.spec.replicas):
-        yield f"the replicas have no effect: a sidecar follows those of {main_name(spec)}"
+        yield Notice(f"the replicas have no effect: a sidecar follows those of {main_name(spec)}")

@@ -8,6 +8,7 @@ from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model.cron import NEVER
+from swarmlet.model.notices import Notice, NoticeCause, texts_of
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
@@ -45,27 +46,31 @@ _PREPARATIONS: Final = {
 }
 
 
-def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[Notice]:
     """Why the data of a service is less safe in this cluster than its owner may think."""
     if labels.is_managed(spec) and view.format < formats.V0_2:
-        yield NEEDS_UPGRADE
+        yield Notice(NEEDS_UPGRADE)
     if missing := protection.missing_secret(view, spec.labels):
-        yield missing
+        yield Notice(missing)
     mounts = spec.task_template.container.mounts
     # A sidecar's volumes have the settings of its main service, which a deployment writes later.
     owner = view.service_by_name(main_name(spec))
     is_covered = bool(main_name(spec)) and (owner is None or labels.is_managed(owner.spec))
     is_known = is_covered or any(view.volumes.get(mount.source) for mount in mounts)
     if len(view.nodes()) > 1 and not is_known:
-        yield from labels.unmanaged_warnings(spec)
-    yield from _writer_warnings(view, spec) if mounts else ()
+        for text in labels.unmanaged_warnings(spec):
+            yield Notice(text, NoticeCause.VOLUME_UNMANAGED)
+    if mounts:
+        yield from map(Notice, _writer_warnings(view, spec))
     for source in () if labels.is_opted_out(spec.labels) else labels.exclusive_sources(spec):
         tasks = volumes.tasks_of(view, source) if view.volumes.get(source) else ()
         main = main_name(spec) or spec.name
         members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}
         others = {task.service_name for task in tasks if task.is_active} - members
         if others:
-            yield f"service {min(others)} also has volume {source} open; a database allows only one"
+            yield Notice(
+                f"service {min(others)} also has volume {source} open; a database allows only one"
+            )
 
 
 def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
@@ -89,7 +94,7 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about a service's volumes: their nodes, copies and warnings."""
     if not service.spec.task_template.container.mounts:
         return
-    yield from (warnings := list(volume_warnings(view, service.spec)))
+    yield from (warnings := texts_of(volume_warnings(view, service.spec)))
     groups = _groups_of(view, service)
     for group in groups[:MAX_GROUPS]:
         lines = (line for line in group_lines(view, group) if line not in warnings)

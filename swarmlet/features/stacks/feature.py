@@ -29,6 +29,7 @@ from swarmlet.features.base import Feature
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
+from swarmlet.model.notices import texts_of
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_reports import (
     DeploymentProgress,
@@ -293,7 +294,7 @@ async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[
             admitted = await admission.admit(
                 call, step.restored, step.service, is_restored=True, planned=planned
             )
-            warnings += admitted.warnings
+            warnings += texts_of(admitted.warnings)
         except (FailedPrecondition, InvalidInput, NotAllowed) as exc:
             refusals.append(f"{step.name}: {exc.message}" + (exc.advice and f" ({exc.advice})"))
     return refusals, warnings
@@ -343,7 +344,7 @@ def _warnings(
         elif step.restored:
             yield from _image_warnings(view, spec)
             if step.service is not None:
-                yield from changed_volume_warnings(step.service.spec, spec)
+                yield from texts_of(changed_volume_warnings(step.service.spec, spec))
                 yield from write_warnings(view, spec, step.service.spec)
             elif has_local_data(spec.task_template, spec.labels) and not is_managed(spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"

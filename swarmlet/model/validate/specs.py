@@ -22,6 +22,7 @@ from swarmlet.model.field_errors import (
     name_problems,
 )
 from swarmlet.model.labels import Place
+from swarmlet.model.notices import Notice, NoticeCause
 from swarmlet.model.quantities import LARGEST
 from swarmlet.model.specs import (
     ClusterSpec,
@@ -150,27 +151,27 @@ def _update(path: str, config: UpdateConfig | None, option: str) -> FieldProblem
         yield FieldProblem(f"{path}.MaxFailureRatio", message)
 
 
-def service_warnings(spec: ServiceSpec) -> list[str]:
+def service_warnings(spec: ServiceSpec) -> list[Notice]:
     """Warnings for the settings of a service that are stored but cannot have their effect."""
     return list(_warnings(spec))
 
 
-def _warnings(spec: ServiceSpec) -> Iterator[str]:
+def _warnings(spec: ServiceSpec) -> Iterator[Notice]:
     template = spec.task_template
-    yield from _order_warnings("UpdateConfig", spec.update_config, spec)
-    yield from _order_warnings("RollbackConfig", spec.rollback_config, spec)
+    yield from map(Notice, _order_warnings("UpdateConfig", spec.update_config, spec))
+    yield from map(Notice, _order_warnings("RollbackConfig", spec.rollback_config, spec))
     if warning := restart_limit_warning(spec):
-        yield f"TaskTemplate.RestartPolicy.Window: {warning}"
+        yield Notice(f"TaskTemplate.RestartPolicy.Window: {warning}", NoticeCause.RESTART_LIMIT)
     if RERUN.name in spec.labels and not spec.is_job:
-        yield f"Labels.{RERUN.name} has no effect: the service is no job"
+        yield Notice(f"Labels.{RERUN.name} has no effect: the service is no job")
     for name, reason in chain(service_labels.warnings(spec), label_places.service_warnings(spec)):
-        yield f"Labels.{name}: {reason}"
+        yield Notice(f"Labels.{name}: {reason}", NoticeCause.LABEL, (name,))
     if template.reservations.pids:
-        yield "TaskTemplate.Resources.Reservations.Pids has no effect: only a limit has one"
-    yield from endpoint_warnings(spec)
-    yield from mount_warnings(template.container.mounts)
+        yield Notice("TaskTemplate.Resources.Reservations.Pids has no effect: only a limit has one")
+    yield from map(Notice, endpoint_warnings(spec))
+    yield from map(Notice, mount_warnings(template.container.mounts))
     if template.resources and template.resources.memory_swappiness not in {None, -1}:
-        yield (
+        yield Notice(
             "TaskTemplate.Resources.MemorySwappiness: nodes with cgroup v2 have no such setting, "
             "and their Docker Engines ignore it"
         )

@@ -6,6 +6,7 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
+from swarmlet.model.notices import Notice, NoticeCause
 from swarmlet.model.specs import Driver, Mount, ServiceSpec, VolumeOptions
 from swarmlet.model.template_expansion import expand_text
 from swarmlet.model.templates import FIELDS, LABELS, BadTemplate, TemplateScope
@@ -40,7 +41,7 @@ class _Storage(NamedTuple):
         return f"{noun} {self.source}" + (f" (subpath {self.subpath})" if self.subpath.name else "")
 
 
-def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]:
+def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[Notice]:
     """Yield a warning for each path that loses its volume or gets another host path."""
     old_mounts, new_mounts = _mounts_by_path(old), _mounts_by_path(new)
     for path in sorted(old_mounts.keys() | new_mounts.keys()):
@@ -49,16 +50,17 @@ def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[str]
         if before == after or not (before.type in _VOLUME_TYPES or is_replaced_bind):
             continue
         if before.place == after.place:
-            yield (
+            text = (
                 f"service {new.name}: {before} at {path} gets another driver or other options, "
                 "but nodes that have the volume keep the old ones; give it another name"
             )
         else:
             way_back = ": if you still need it, mount it again" if before.source else ""
-            yield (
+            text = (
                 f"service {new.name}: {path} changes from {before} to {after}; "
                 f"the data is not copied{way_back}"
             )
+        yield Notice(text, NoticeCause.VOLUME_CHANGED, (new.name, str(path), before.source))
 
 
 def _storage_at(path: PurePosixPath, mounts: Mapping[PurePosixPath, _Storage]) -> _Storage:

@@ -5,9 +5,13 @@ from unittest import mock
 
 import pytest
 from swarmlet.api.handler import error_response
+from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.images.upload import _store_error
+from swarmlet.cli.swarm_import.takeover import _lasting_warnings
 from swarmlet.client import api
 from swarmlet.errors import UNKNOWN_ROUTE, About, InvalidInput, NotFound
+from swarmlet.model.notices import Notice, NoticeCause, notices_to_json
+from swarmlet.model.volumes.labels import POLICY
 
 
 def received(error):
@@ -53,6 +57,31 @@ def test_the_objects_of_a_conflict_are_not_sent():
 def test_a_stale_answer_says_whether_there_is_a_leader(code, reason, lacks_leader):
     headers = {"Swarmlet-Stale": reason, "Swarmlet-Stale-Code": code}
     assert api._lacks_leader(mock.Mock(getheader=headers.get)) is lacks_leader
+
+
+def sent(*notices):
+    return json.loads(json.dumps(notices_to_json(notices)))
+
+
+def test_a_warning_that_the_command_has_given_is_not_repeated():
+    app = mock.Mock(explained={Notice("is unknown", NoticeCause.LABEL, ("a",)), Notice("plain")})
+    same = Notice("any words", NoticeCause.LABEL, ("a",))
+    other = Notice("b is unknown", NoticeCause.LABEL, ("b",))
+    print_warnings(app, sent(same, other, Notice("without a cause")))
+    print_warnings(app, {"Warnings": ["Labels.a: is unknown", "older"]})
+    shown = [call.args[0] for call in app.warn.call_args_list]
+    assert shown == ["b is unknown", "without a cause", "older"]
+
+
+def test_an_import_leaves_out_the_warnings_that_it_settles():
+    answer = sent(
+        Notice("one", NoticeCause.VOLUME_UNMANAGED),
+        Notice("two", NoticeCause.PORT_IN_USE, ("dockerd",)),
+        Notice("not dockerd", NoticeCause.PORT_IN_USE, ("nginx",)),
+    )
+    assert _lasting_warnings(answer) == ["not dockerd"]
+    older = ["port 80/tcp is in use by dockerd", f"set the service label {POLICY.name}", "other"]
+    assert _lasting_warnings({"Warnings": older}) == ["other"]
 
 
 def test_the_image_store_sends_its_advice_apart_from_the_message():

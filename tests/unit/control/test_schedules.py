@@ -11,6 +11,7 @@ from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.schedules.runs import has_only_exit_code
 from swarmlet.control.service_notes import service_notes
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState
 from swarmlet.model.schedules.runs import RUNS_KEPT, RunState
 from swarmlet.model.specs import Placement, RestartPolicy
@@ -375,7 +376,7 @@ def test_schedules_wait_for_the_upgrade_of_all_managers():
 def test_a_wrong_label_of_swarm_cronjob_is_only_a_warning():
     service = a_service(replicas=0, restart=NEVER, labels=CRONJOB | {"swarm.cronjob.schedule": "x"})
     assert service_problems(service.spec) == []
-    assert "is ignored: wrong number of fields" in service_warnings(service.spec)[0]
+    assert "is ignored: wrong number of fields" in texts_of(service_warnings(service.spec))[0]
     assert "is ignored" in notes(world_with(service))[0]
 
 
@@ -466,5 +467,5 @@ def test_a_scheduled_restart_does_not_continue_a_paused_update():
     [("*/90 * * * *", "90m"), ("TZ=UTC 0 0 */36 * * *", "36h"), ("*/60 */24 * * *", "")],
 )
 def test_a_cron_step_larger_than_its_field_causes_a_warning(expression, advice):
-    warnings = service_warnings(a_job(labels=labels(expression)).spec)
+    warnings = texts_of(service_warnings(a_job(labels=labels(expression)).spec))
     assert [f"@every {advice}" in warning for warning in warnings] == [True] * bool(advice)

@@ -6,6 +6,7 @@ from swarmlet.control.service_notes import service_notes
 from swarmlet.model import label_places
 from swarmlet.model.labels import Place
 from swarmlet.model.networks import NetworkSpec
+from swarmlet.model.notices import texts_of
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_warnings
 from swarmlet.model.validate.specs import service_warnings
@@ -79,7 +80,7 @@ def test_unknown_labels_on_services_containers_volumes_and_networks_get_warnings
     container = {"Labels": {"swarmlet.b": "", "swarmlet.gpus": "1"}, "Mounts": [mount]}
     labels = {"swarmlet.a": "", "swarmlet.scale.current": "1"}
     spec = {"Labels": labels, "TaskTemplate": {"ContainerSpec": container}}
-    assert service_warnings(msgspec.convert(spec, ServiceSpec)) == [
+    assert texts_of(service_warnings(msgspec.convert(spec, ServiceSpec))) == [
         f"Labels.swarmlet.{name}: swarmlet has no such label" for name in "abc"
     ]
     assert len(network_warnings(NetworkSpec(name="n", labels={"swarmlet.d": ""}))) == 1

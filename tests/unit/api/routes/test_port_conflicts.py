@@ -111,6 +111,7 @@ async def test_a_rollback_is_checked_like_an_update(api, listening):
     await update(api, spec(port(8080)))
     reply = await send_update(api, spec(), "&rollback=previous")
     assert "in use by nginx" in reply.json["Warnings"][0]
+    assert reply.json["WarningCauses"] == [{"Cause": "port-in-use", "About": ["nginx"]}]
 
 
 async def test_automatic_ports_avoid_ports_in_use_on_the_hosts(api, listening):

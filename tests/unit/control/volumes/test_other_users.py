@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, notes, operations, planner
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.notices import texts_of
 from swarmlet.model.specs import Global, ServiceMode
 from swarmlet.model.volumes.records import OperationKind, OperationPhase
 from swarmlet.model.volumes.requests import NodeVolume, VolumeReply
@@ -29,7 +30,7 @@ def on_each_node(kind, source="data", *, read_only=False):
 
 
 def warnings(world, service):
-    return "\n".join(notes.volume_warnings(world.store, service.spec))
+    return "\n".join(texts_of(notes.volume_warnings(world.store, service.spec)))
 
 
 @pytest.mark.parametrize("kind", ["global", "policy none"])

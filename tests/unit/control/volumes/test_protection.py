@@ -9,6 +9,7 @@ from swarmlet.control.volumes.node_requests import requests, secret_of
 from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.leader import VOLUME_AT_RISK, volume_metrics
+from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, Mount, RestartPolicy, UpdateConfig, VolumeOptions
 from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeGroup, VolumeOperation
@@ -94,7 +95,7 @@ def test_a_start_first_update_becomes_stop_first_for_a_single_writer_volume(
 
 def test_a_second_service_on_the_volume_of_a_database_is_warned():
     world = deployed(volumes_policy="stay")
-    warnings = volume_notes.volume_warnings(world.store, with_volumes("new", "data").spec)
+    warnings = texts_of(volume_notes.volume_warnings(world.store, with_volumes("new", "data").spec))
     assert "service name-web also has volume data open" in "".join(warnings)
 
 

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmlet.model.https.names import parse_host, parse_path
 from swarmlet.model.https.routes import HOSTS, MAX_SERVICE_ROUTES, TLS, declared_routes
 from swarmlet.model.https.settings import NODES, TRUSTED_PROXIES, runs_proxy
+from swarmlet.model.notices import texts_of
 from swarmlet.model.specs import PortConfig
 from swarmlet.model.validate.specs import service_problems, service_warnings
 
@@ -104,7 +105,7 @@ def test_numbered_labels_declare_further_routes():
     spec = a_service(labels=labels).spec
     routes = [(route.hosts, route.path, route.strip_path) for route in declared_routes(spec)]
     assert routes == [((SHOP,), "", False), (("b.test",), "/api", True)]
-    assert (service_problems(spec), service_warnings(spec)) == ([], [])
+    assert (service_problems(spec), texts_of(service_warnings(spec))) == ([], [])
 
 
 @pytest.mark.parametrize(("targets", "port"), [((81,), 81), ((81, 81), 81), ((81, 82), 0), ((), 0)])
@@ -168,7 +169,7 @@ def test_service_that_no_proxy_can_reach_gets_no_route(service, message):
     ],
 )
 def test_setting_that_has_no_effect_on_a_route_gets_a_warning(labels, warning):
-    (line,) = service_warnings(a_service(labels=route_labels(SHOP) | labels).spec)
+    (line,) = texts_of(service_warnings(a_service(labels=route_labels(SHOP) | labels).spec))
     assert warning in line
 
 

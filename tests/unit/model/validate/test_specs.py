@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 from swarmlet.model.json_types import Json
+from swarmlet.model.notices import texts_of
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role, ServiceSpec
 from swarmlet.model.validate.specs import (
     cluster_problems,
@@ -109,7 +110,7 @@ HOST = {"TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"}
 )
 def test_a_valid_service_has_no_problems_or_warnings(spec):
     assert service_problems(spec) == []
-    assert service_warnings(spec) == []
+    assert texts_of(service_warnings(spec)) == []
 
 
 @pytest.mark.parametrize(
@@ -250,12 +251,12 @@ def test_an_update_cannot_change_the_name_or_the_mode():
 
 def test_settings_without_effect_are_warned_of():
     spec = service(Networks=[{"Target": "n", "DriverOpts": {"a": "b"}}])
-    assert [w.partition(":")[0] for w in service_warnings(spec)] == [
+    assert [w.partition(":")[0] for w in texts_of(service_warnings(spec))] == [
         "Networks[0].DriverOpts have no effect in swarmlet",
     ]
     for swappiness, warned in ((0, 1), (60, 1), (-1, 0), (None, 0)):
         spec = template(Resources={"MemorySwappiness": swappiness})
-        assert len(service_warnings(spec)) == warned
+        assert len(texts_of(service_warnings(spec))) == warned
 
 
 @pytest.mark.parametrize(
@@ -269,7 +270,7 @@ def test_settings_without_effect_are_warned_of():
 def test_a_mount_that_engines_refuse_is_accepted_with_a_warning(spec, text):
     """Swarm stores such a service too; its tasks then show the engine's error."""
     assert service_problems(spec) == []
-    (warning,) = service_warnings(spec)
+    (warning,) = texts_of(service_warnings(spec))
     assert text in warning
 
 
@@ -288,10 +289,12 @@ def test_start_first_with_host_ports_is_warned_of(mode, words):
         RollbackConfig={"Order": "stop-first"},
         EndpointSpec={"Ports": [port]},
     )
-    (warning,) = service_warnings(spec)
+    (warning,) = texts_of(service_warnings(spec))
     assert warning.startswith("UpdateConfig.Order: start-first")
     assert warning.endswith(words)
-    assert service_warnings(service(Mode=mode, UpdateConfig={"Order": "start-first"})) == []
+    assert (
+        texts_of(service_warnings(service(Mode=mode, UpdateConfig={"Order": "start-first"}))) == []
+    )
 
 
 @pytest.mark.parametrize(
@@ -311,7 +314,7 @@ def test_start_first_with_host_ports_is_warned_of(mode, words):
 )
 def test_a_restart_limit_that_is_never_reached_is_warned_of(policy, *, warned):
     seconds = {key: policy[key] * SECOND for key in ("Window", "Delay") if key in policy}
-    warnings = service_warnings(template(RestartPolicy=policy | seconds))
+    warnings = texts_of(service_warnings(template(RestartPolicy=policy | seconds)))
     assert len(warnings) == warned
     if warned:
         assert warnings[0].startswith(
