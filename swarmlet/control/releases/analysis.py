@@ -78,6 +78,13 @@ REPORT_LAG: Final = 6.0
 MAX_ATTEMPTS: Final = 5
 
 
+class _Unmeasured(NamedTuple):
+    """Why the canaries cannot be measured. With ``stops_time``, the step's time stands still."""
+
+    reason: str
+    stops_time: bool = False
+
+
 class _Connections(NamedTuple):
     opened: int
     failed: int
@@ -196,10 +203,12 @@ class ReleaseAnalysis:
         if state.waiting:
             return None
         elapsed, inconclusive = min(int(self._elapsed * SECOND), step.duration or 0), ""
-        if unmeasured == _NOT_LISTENING:  # the step's time stands still
-            inconclusive, self._observed_at = unmeasured, None
+        if unmeasured and unmeasured.stops_time:
+            inconclusive, self._observed_at = unmeasured.reason, None
         if elapsed == step.duration:
-            inconclusive = unmeasured or self._missing_evidence(service, step, now)
+            inconclusive = (
+                unmeasured.reason if unmeasured else self._missing_evidence(service, step, now)
+            )
             is_good = isinstance(result, float) and not self._failures
             if not inconclusive and (is_good or not _query_of(service)):
                 has_later_test = any(s.share for s in release.steps_of(service.spec))
@@ -254,18 +263,21 @@ class ReleaseAnalysis:
             self._elapsed += min(now - self._observed_at, MAX_GAP)
         self._observed_at = None if state.waiting else now
 
-    def _count_requests(self, view: StoreView, service: Service, now: float) -> str:
-        """Sample the requests of a routed service. Returns an error text, or ""."""
+    def _count_requests(self, view: StoreView, service: Service, now: float) -> _Unmeasured | None:
+        """Sample the requests of a routed service. Returns what keeps them from being judged."""
         if not self._is_routed:
-            return ""
+            return None
         had_share = self._requests.has_share
         self._requests.sample(view, service, now)
         if self._requests.has_share and not had_share:
             self._new.samples.clear()
-        return self._request_table.problem(view) if judges_requests(service) else ""
+        problem = self._request_table.problem(view) if judges_requests(service) else ""
+        return _Unmeasured(problem) if problem else None
 
-    def _count_connections(self, view: StoreView, service: Service, now: float) -> str:
-        """Sample the connections of stable and canary tasks. Returns an error text, or ""."""
+    def _count_connections(
+        self, view: StoreView, service: Service, now: float
+    ) -> _Unmeasured | None:
+        """Sample the connections of both versions. Returns what keeps them from being judged."""
         serving = _serving_tasks(view, service)
         old, new = (
             {task.id: totals for task in tasks if (totals := self._traffic(task))}
@@ -279,11 +291,11 @@ class ReleaseAnalysis:
         else:
             self._new.add(new, now)
         if not service.attachments or max_errors(service.spec) >= 1:
-            return ""
+            return None
         unused = (t for ident, t in new.items() if not self._requests.new.last.get(ident))
         if self._is_routed and any(0 < t.failed >= t.opened for t in unused):
-            return _NOT_LISTENING
-        return "" if new else "no node reports the connections of the new tasks"
+            return _Unmeasured(_NOT_LISTENING, stops_time=True)
+        return None if new else _Unmeasured("no node reports the connections of the new tasks")
 
     def _add_routed_canaries(self, totals: dict[str, TaskTraffic], nodes: int, now: float) -> None:
         """Sample the connections of canaries, without those that may still begin to listen."""
