@@ -29,6 +29,7 @@ from swarmlet.model.dashboard import (
     UsageSample,
 )
 from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
+from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.runtime.clock import SECOND, Instant
 
 # --- task summaries -----------------------------------------------------------------------------
@@ -102,6 +103,8 @@ def first_error(tasks: Iterable[TaskRow]) -> str:
 
 
 # --- cluster ------------------------------------------------------------------------------------
+
+_FAILURES: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.FAILED})
 
 R = TypeVar("R", bound=BoardRow)
 
@@ -222,6 +225,11 @@ def _marks(cluster: ClusterModel) -> dict[tuple[str, str], list[ClusterProblem]]
     return marks | {("service", row.name): marks["service", row.main] for row in sidecars}
 
 
+def is_update_the_problem(cluster: ClusterModel, row: ServiceRow) -> bool:
+    """Whether the message of a paused update stands for a problem that the manager cannot list."""
+    return not cluster.has_list and row.update in HALTED and not blocking_reason(cluster, row)
+
+
 def _problems_in_rows(cluster: ClusterModel) -> Iterator[ClusterProblem]:
     """The problems that the rows show, for a manager up to version 0.2, which has no list."""
     for node in cluster.nodes.values():
@@ -233,10 +241,11 @@ def _problems_in_rows(cluster: ClusterModel) -> Iterator[ClusterProblem]:
                 id=node.id, kind=kind, object=node.name, reason=node.message, node_ids=(node.id,)
             )
     for row in cluster.services.values():
-        if reason := blocking_reason(cluster, row) or (row.message if row.update in HALTED else ""):
-            is_failing = row.update in HALTED or service_health(cluster, row).cause.startswith(
-                "fail"
-            )
+        reason = (
+            row.message if is_update_the_problem(cluster, row) else blocking_reason(cluster, row)
+        )
+        if reason:
+            is_failing = row.update in HALTED or service_health(cluster, row).cause in _FAILURES
             yield ClusterProblem(
                 id=row.id,
                 kind=ProblemKind.SERVICE_UNHEALTHY,

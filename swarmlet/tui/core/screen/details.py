@@ -9,7 +9,15 @@ from typing import Final, NamedTuple
 from swarmlet.display import amounts
 from swarmlet.display.amounts import format_cpu, format_percent, short_bytes
 from swarmlet.display.cells import Span, chart, format_mode, sparkline
-from swarmlet.display.cluster import BROKEN, NOTHING, PERIODS, ClusterModel, UsagePeriod, trend
+from swarmlet.display.cluster import (
+    BROKEN,
+    NOTHING,
+    PERIODS,
+    ClusterModel,
+    UsagePeriod,
+    is_update_the_problem,
+    trend,
+)
 from swarmlet.display.resources import networks, nodes, routes, services, tasks
 from swarmlet.display.table import ListScope
 from swarmlet.model.dashboard import (
@@ -83,7 +91,7 @@ def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iter
     """Yield the lines ``why`` (the problem) and ``update`` of a service's detail page."""
     reason = services.service_note(cluster, row)
     yield from _wrapped("why", Span(reason, services.service_severity(cluster, row)), width)
-    if row.message not in reason:
+    if not is_update_the_problem(cluster, row):
         yield from _wrapped("update", Span(row.message), width)
 
 
