@@ -4,7 +4,6 @@ Ports are read from the kernel's table, so the application sees no connection.
 """
 
 import math
-import re
 from collections.abc import Callable
 from contextlib import suppress
 from ipaddress import ip_address
@@ -12,6 +11,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import h11
 import trio
 
 from swarmlet.agent.core.healthcheck import WasPaused
@@ -39,6 +39,8 @@ CHECK_TIMEOUT: Final = 5.0
 
 #: Bytes of an answer that are read, so that a server seldom writes to a closed connection.
 _MAX_ANSWER: Final = 64 << 10
+
+_PASSING: Final = range(200, 400)
 
 
 class _CheckResult(NamedTuple):
@@ -216,7 +218,9 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
     """
     if not address:
         return "cannot be asked: the task has no address"
-    head = f"GET {path} HTTP/1.1\r\nHost: {address}:{port}\r\nUser-Agent: swarmlet\r\n"
+    http = h11.Connection(h11.CLIENT)
+    headers = [("Host", f"{address}:{port}"), ("User-Agent", "swarmlet"), ("Connection", "close")]
+    request = http.send(h11.Request(method="GET", target=path, headers=headers))
     answer = b""
     with trio.move_on_after(seconds) as scope, suppress(trio.BrokenResourceError):
         try:
@@ -224,13 +228,28 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
         except OSError:
             return "accepts no connection"
         async with stream:
-            await stream.send_all(f"{head}Connection: close\r\n\r\n".encode())
-            while len(answer) < _MAX_ANSWER and (chunk := await stream.receive_some()):
+            await stream.send_all(request)
+            while len(answer) < _MAX_ANSWER:
+                chunk = await stream.receive_some()
+                if not chunk:
+                    break
                 answer += chunk
-                if b"\r\n\r\n" in answer:
+                if b"\r\n\r\n" in answer:  # the head has come, and the body may never end
                     scope.deadline = min(scope.deadline, trio.current_time() + 0.1)
-    if match := re.match(rb"HTTP/1\.[01] ([0-9]{3})", answer):
-        return "" if match[1][:1] in b"23" else f"answered {match[1].decode()}"
+    if status := _status_code(http, answer):
+        return "" if status in _PASSING else f"answered {status}"
     if scope.cancelled_caught:
         raise trio.TooSlowError
     return "gave no HTTP answer"
+
+
+def _status_code(http: h11.Connection, answer: bytes) -> int | None:
+    """The status of an HTTP answer, also of one that is incomplete; None if it is no HTTP."""
+    # Only the first line counts: a check is often answered by a line of shell, with no valid head.
+    status_line = answer.partition(b"\n")[0].rstrip()
+    http.receive_data(status_line + b"\r\n\r\n")
+    try:
+        head = http.next_event()
+    except h11.RemoteProtocolError:
+        return None
+    return head.status_code if isinstance(head, h11.Response | h11.InformationalResponse) else None
