@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core.lifecycle import ObservedTask, TaskAction, next_step
 from swarmlet.agent.core.serving import QUIET_START, OpenPorts, Serving, ServingJudge
 from swarmlet.engine.core.convert import Container, parse_container
-from swarmlet.model.objects import TaskState, TaskStatus
+from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.serving import ServingRule
 
 from tests.rig import task
@@ -80,6 +80,54 @@ def test_two_failed_checks_make_a_task_unready_and_its_reason_is_seldom_updated(
     assert 3 < len(set(reasons)) < 10
     judge.see_check("", 600)
     assert not judge.verdict(600).unready
+
+
+def test_a_timeout_is_reported_at_once_although_the_reason_is_not_due():
+    judge = new_judge(RUNNING, has_check=True)
+    for now in range(200):
+        judge.see_check("no leader", now)
+    assert judge.verdict(200).cause is TaskCause.UNREADY
+    judge.see_check("it hangs", 201, timed_out=True)
+    assert judge.verdict(201).cause is TaskCause.CHECK_TIMED_OUT
+    judge.see_check("no leader", 202)
+    judge.see_check("no leader", 203)
+    assert judge.verdict(203).cause is TaskCause.UNREADY
+
+
+def test_a_check_that_fails_and_times_out_in_turn_keeps_one_report():
+    judge, verdicts = new_judge(RUNNING, has_check=True), set()
+    judge.see_check("no leader", 0)
+    for now in range(1, 600):
+        is_timeout = now % 2 == 1
+        judge.see_check("it hangs" if is_timeout else "no leader", now, timed_out=is_timeout)
+        verdicts.add(judge.verdict(now))
+    assert verdicts == {Serving((80,), "it hangs", timed_out=True)}
+
+
+def test_a_new_cause_is_reported_once_even_if_the_reason_stays():
+    assignment = replace(task(), state=TaskState.RUNNING)
+    status = replace(RUNNING, unready="slow", cause=TaskCause.UNREADY)
+    hung = Serving((80,), "slow", timed_out=True)
+    observed = ObservedTask(container=CONTAINER, status=status, serving=hung)
+    status = next_step(assignment, observed, 2).status
+    assert status.cause is TaskCause.CHECK_TIMED_OUT
+    assert next_step(assignment, replace(observed, status=status), 3).status is None
+    assert next_step(assignment, replace(observed, serving=Serving((80,))), 3).status.cause is None
+
+
+@pytest.mark.parametrize(
+    ("details", "cause"),
+    [
+        ({}, TaskCause.EXIT_CODE),
+        ({"oom_killed": True}, TaskCause.FAILED),
+        ({"error": "the runtime failed"}, TaskCause.FAILED),
+        ({"health": "unhealthy"}, TaskCause.FAILED),
+    ],
+)
+def test_an_exit_is_plain_only_if_the_engine_tells_no_more(details, cause):
+    container = replace(CONTAINER, state="exited", exit_code=3, **details)
+    observed = ObservedTask(container=container, status=RUNNING)
+    assert next_step(task(), observed, 2).status.cause is cause
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,13 @@ import os
 import socket
 from contextlib import asynccontextmanager, suppress
 from functools import partial
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
+import trio.testing
 from msgspec.structs import replace
+from swarmlet.agent.core.check_report import describe_failure
 from swarmlet.agent.core.lifecycle import ObservedTask
 from swarmlet.agent.core.serving import Serving
 from swarmlet.agent.tasks import serving
@@ -79,13 +82,13 @@ class HangingEngine:
         return {"Running": self.code is None, "ExitCode": self.code}
 
 
-def watcher(engine=None):
+def watcher(engine=None, describe=lambda _handle, result, _kind: result.output):
     return serving.ServingWatcher(
         engine,
         TaskHandles(),
         clock=lambda: 0,
         was_paused=lambda *_: False,
-        describe=lambda _handle, result, _kind: result.output,
+        describe=describe,
     )
 
 
@@ -117,3 +120,41 @@ async def test_a_command_that_hangs_is_not_started_again(nursery, autojump_clock
     engine.code = 0
     await trio.sleep(10)
     assert not handle.observed.serving.unready
+
+
+async def cause_after_a_minute(nursery, labels, **options):
+    assignment = replace(task(labels=labels), serving=ServingRule(http_port=80))
+    handle = TaskHandle(assignment, ObservedTask(container=replace(OWN, address="127.0.0.1")))
+    watcher(**options).watch(handle, nursery)
+    await trio.sleep(60)
+    return handle.observed.serving.cause
+
+
+async def test_a_timeout_is_known_also_if_the_output_of_checks_is_withheld(nursery, autojump_clock):
+    """As it is when the file of a secret cannot be read."""
+    options = {
+        "engine": HangingEngine(),
+        "describe": lambda _handle, result, kind: describe_failure(result, None, kind),
+    }
+    cause = await cause_after_a_minute(nursery, {COMMAND.name: "check"}, **options)
+    assert cause is TaskCause.CHECK_TIMED_OUT
+
+
+async def test_a_check_that_prints_the_words_of_a_timeout_has_only_failed(
+    nursery, autojump_clock, monkeypatch
+):
+    output = "readiness check failed: no answer within 5s"
+    monkeypatch.setattr(serving, "run_check", AsyncMock(return_value=(1, output, None)))
+    assert await cause_after_a_minute(nursery, {COMMAND.name: "check"}) is TaskCause.UNREADY
+
+
+async def test_an_http_check_without_an_answer_times_out(nursery, autojump_clock, monkeypatch):
+    streams = []
+
+    async def connect(*_):
+        await trio.lowlevel.checkpoint()
+        streams.extend(trio.testing.memory_stream_pair())
+        return streams[-1]
+
+    monkeypatch.setattr(serving, "_connect", connect)
+    assert await cause_after_a_minute(nursery, {HTTP.name: "/"}) is TaskCause.CHECK_TIMED_OUT
