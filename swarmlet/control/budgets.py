@@ -146,13 +146,23 @@ class Gate:
                 yield from (earlier.id for earlier in view.tasks_on_node(node.id))
 
     def _is_protected(self, task: Task) -> bool:
-        """Whether a budget covers a task: it is up, not long unready, and not overridden."""
-        is_lost = task.node_id in self._view.down_nodes() or not self._view.node(task.node_id)
+        """Whether the stop of a task must obey its budget."""
+        if not task.is_active or not task.is_up:
+            # To hold it would keep no member, and would block the update that repairs the service.
+            return False
+        if task.node_id in self._view.down_nodes() or not self._view.node(task.node_id):
+            # It counts as missing already. To hold it would only delay its successor.
+            return False
+        if task.overridden_at and abs(self._now - task.overridden_at) < OVERRIDE_LASTS:
+            # Without this way out, work would wait for ever for a member that never returns.
+            return False
+        # A task that has only just become unready stays protected: during an election all members
+        # may be unready, and stopping them would destroy the quorum. But if that had no end, no
+        # update could replace a broken version.
         is_hung = causes.of_task(task.status) is TaskCause.CHECK_TIMED_OUT
         patience = HUNG_AFTER if is_hung else BROKEN_AFTER
         is_broken = 0 < task.unready_since <= self._now - patience
-        is_let_go = task.overridden_at and abs(self._now - task.overridden_at) < OVERRIDE_LASTS
-        return task.is_active and task.is_up and not (is_lost or is_broken or is_let_go)
+        return not is_broken
 
     def _describe(self, budget: Budget, present: set[SlotKey]) -> str:
         rule = f"{budget.minimum} of {budget.size} must serve"
