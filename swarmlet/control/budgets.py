@@ -126,13 +126,22 @@ class Gate:
     def obstacle(self, *tasks: Task) -> str:
         """What a stop of all these tasks must wait for; "" if they may stop now."""
         view = self._view
+        # A sidecar counts as its main task, which does not serve without it.
         members = [member_of(view, task) for task in tasks]
         for member in filter(self._is_protected, members):
-            if budget := budget_of(view, view.service(member.service_id)):
-                gone = {*self._stopped, *self._drained_before(member), *(m.id for m in members)}
-                left = serving_slots(view, budget.service_ids, gone)
-                if len(left) < budget.minimum and member.slot_key not in left:
-                    return self._describe(budget, left | {m.slot_key for m in members})
+            budget = budget_of(view, view.service(member.service_id))
+            if budget is None:
+                continue
+            # The earlier stops of this decision are not stored yet. If they did not count, each
+            # stop would pass alone, and all together would break the budget.
+            gone = {*self._stopped, *self._drained_before(member), *(m.id for m in members)}
+            left = serving_slots(view, budget.service_ids, gone)
+            if member.slot_key in left:
+                # Its successor serves, so nothing is lost. To wait would stall a start-first
+                # update.
+                continue
+            if len(left) < budget.minimum:
+                return self._describe(budget, left | {m.slot_key for m in members})
         return ""
 
     def _drained_before(self, task: Task) -> Iterator[str]:
