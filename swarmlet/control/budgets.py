@@ -120,8 +120,12 @@ class Gate:
         budget = budget_of(self._view, self._view.service(member.service_id))
         if budget is None:
             return shut_down(task.id)
+        # A member may fail, or another loop may stop one, before this change is applied. So it
+        # names how many must be left, and the state machine counts again. It asks for no more than
+        # serve now, or the stop of a broken or overridden member would always be refused.
         left = len(serving_slots(self._view, budget.service_ids, self._stopped))
-        return replace(shut_down(task.id), leaves=(budget.service_ids, min(budget.minimum, left)))
+        must_be_left = min(budget.minimum, left)
+        return replace(shut_down(task.id), leaves=(budget.service_ids, must_be_left))
 
     def obstacle(self, *tasks: Task) -> str:
         """What a stop of all these tasks must wait for; "" if they may stop now."""
