@@ -153,10 +153,12 @@ class Gate:
 
         Without an order, two drains could deadlock: each uses up a budget that the other needs.
         """
-        view, own = self._view, self._view.node(task.node_id)
-        for node in view.nodes() if own and own.is_drained else ():
-            if own and node.is_drained and node.version < own.version:
-                yield from (earlier.id for earlier in view.tasks_on_node(node.id))
+        own = self._view.node(task.node_id)
+        if own is None or not own.is_drained:
+            return
+        for node in self._view.nodes():
+            if node.is_drained and node.version < own.version:
+                yield from (earlier.id for earlier in self._view.tasks_on_node(node.id))
 
     def _is_protected(self, task: Task) -> bool:
         """Whether the stop of a task must obey its budget."""
