@@ -48,25 +48,42 @@ class Budget(NamedTuple):
 
 def _labels(service: Service, *, undoing: bool) -> Labels:
     """The labels of a service's budget. A rollback keeps the budget of the version it undoes."""
-    status, own = service.update_status, service.spec.labels
-    return status.budget if status and undoing and MIN_AVAILABLE.name not in own else own
+    own = service.spec.labels
+    if undoing and service.update_status and MIN_AVAILABLE.name not in own:
+        # Otherwise a rollback to a version without a budget could stop all members at once.
+        return service.update_status.budget
+    return own
 
 
 def budget_of(view: StoreView, service: Service | None) -> Budget | None:
-    """A service's budget, if it has one. The highest minimum of its members counts."""
-    own = _labels(service, undoing=service.has_open_update) if service else {}
-    if service is None or not MIN_AVAILABLE.read(own):
+    """A service's budget, if it has one."""
+    if service is None:
+        return None
+    own = _labels(service, undoing=service.has_open_update)
+    if not MIN_AVAILABLE.read(own):
         return None
     members = [(service, own)]
     if name := NAME.read(own):
-        # Members that have rolled back already still count for those that follow them.
-        is_undone = MIN_AVAILABLE.name not in service.spec.labels
-        in_stack = (s for s in view.services() if stack_of(s.spec) == stack_of(service.spec))
-        labelled = ((s, _labels(s, undoing=is_undone or s.has_open_update)) for s in in_stack)
-        members = [(s, labels) for s, labels in labelled if NAME.read(labels) == name]
+        members = list(_sharing(view, service, name))
     size = sum(member_count(view, member) for member, _ in members)
     minimums = filter(None, (MIN_AVAILABLE.read(labels) for _, labels in members))
-    return Budget(tuple(sorted(m.id for m, _ in members)), size, max(m.of(size) for m in minimums))
+    # The highest counts, or the update of one service could break the promise of another.
+    minimum = max(candidate.of(size) for candidate in minimums)
+    return Budget(tuple(sorted(member.id for member, _ in members)), size, minimum)
+
+
+def _sharing(view: StoreView, service: Service, name: str) -> Iterator[tuple[Service, Labels]]:
+    """The services that share the named budget with this one, each with its budget's labels."""
+    stack = stack_of(service.spec)
+    # In a rollback to a version without the budget, members that have rolled back already still
+    # count. Otherwise the budget would shrink with each of them, and hold the last ones for ever.
+    is_undone = MIN_AVAILABLE.name not in service.spec.labels
+    for other in view.services():
+        if stack_of(other.spec) != stack:
+            continue  # or a deployer could block another stack's work by naming its budget
+        labels = _labels(other, undoing=is_undone or other.has_open_update)
+        if NAME.read(labels) == name:
+            yield other, labels
 
 
 def member_count(view: StoreView, service: Service) -> int:
