@@ -123,31 +123,45 @@ def with_new_spec(service: Service, spec: ServiceSpec, view: StoreView, now: Ins
 def _status_of_update(
     service: Service, spec: ServiceSpec, view: StoreView, now: Instant
 ) -> UpdateStatus | None:
-    """The update status to store with a new spec, so that clients never see an outdated one.
-
-    A change that replaces no task lets a running update finish. Any change except fewer replicas
-    resumes a paused update. A job has no update status: it runs again.
-    """
-    if spec.is_job or main_name(spec) != main_name(service.spec):
-        return None  # a service that joins or leaves a group loses all its tasks at once
+    """The update status to store with a new spec, so that clients never see an outdated one."""
     old = service.spec
+    if spec.is_job:
+        return None  # a job is not updated: it runs again
+    if main_name(spec) != main_name(old):
+        return None  # a service that joins or leaves a group loses all its tasks at once
     # What ports and networks the service will have is only known once the change is written.
     endpoint_changed = old.ports != spec.ports or needs_first_network(view, service, spec)
-    changed = old.template != spec.template or endpoint_changed
-    if service.is_paused and not changed and (is_asleep(spec) or spec.replicas < old.replicas):
-        return service.update_status  # the failing slot is removed; resuming would stop a good one
-    template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
-    wanted_tasks = view.active_tasks(service.id)
-    outdated = bool(wanted_tasks) and (
-        endpoint_changed or template.count(wanted_tasks) < len(wanted_tasks)
-    )
-    running = service.update_status if service.is_updating else None
-    main = main_of(view, service)
-    is_woken = is_asleep(main.spec) if main else is_asleep(old) and spec.replicas
-    wakes = is_woken and not is_same_version(old, spec)
-    if wakes or (outdated and (changed or running is None)):
+    affects_tasks = old.template != spec.template or endpoint_changed
+    shrinks = is_asleep(spec) or spec.replicas < old.replicas
+    if service.is_paused and not affects_tasks and shrinks:
+        # Any other change resumes a paused update. This one removes the failing slot, and to
+        # resume would stop a good task for the version that has failed.
+        return service.update_status
+    if _wakes_for_update(view, service, spec):
         return release.started_status(now)
-    return running
+    running = service.update_status if service.is_updating else None
+    if running and not affects_tasks:
+        # A new start, as after each scaling, would forget the update's failures and its delay.
+        return running
+    tasks = view.active_tasks(service.id)
+    if not tasks:
+        return running
+    template = TaskTemplate(view, replace(service, spec=spec, spec_version=_NO_VERSION))
+    has_outdated_tasks = endpoint_changed or template.count(tasks) < len(tasks)
+    return release.started_status(now) if has_outdated_tasks else running
+
+
+def _wakes_for_update(view: StoreView, service: Service, spec: ServiceSpec) -> bool:
+    """Whether a sleeping service, or a sidecar of one, gets a new version that must run once.
+
+    It has no task to replace. Without an update, a broken version would be found by its first
+    client, and would not be rolled back.
+    """
+    if main := main_of(view, service):
+        is_woken = is_asleep(main.spec)
+    else:
+        is_woken = is_asleep(service.spec) and spec.replicas > 0
+    return is_woken and not is_same_version(service.spec, spec)
 
 
 def previous_spec(service: Service) -> ServiceSpec:
