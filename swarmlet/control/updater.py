@@ -319,14 +319,20 @@ def _errors_of(task: Task, now: Instant) -> tuple[str, str]:
 def has_failed(service: Service, task: Task, now: Instant) -> bool:
     """Whether a slot's deciding attempt counts as a failure of the update."""
     if missed_deadline(task, now):
-        return True
+        return True  # or a task that hangs at its start would hold the update for ever
     if not restart.ended_by_itself(task):
-        return False
+        return False  # a drain or a lost node says nothing about the new version
     policy = restart_policy(service.spec.task_template)
     if task.status.state is TaskState.COMPLETE and not restart.should_restart(policy, task):
-        return False  # the restart policy allows this exit
+        # The restart policy allows this exit. Otherwise each update of a service that does its
+        # work and ends would pause.
+        return False
+    if not task.running_at:
+        return True
+    # After the monitor period, a crash is left to the restart policy. Otherwise any crash of a
+    # slot that was updated long ago could roll a slow update back.
     ended_at = task.ended_at or task.status.at
-    return not task.running_at or ended_at - task.running_at <= active_policy(service).monitor
+    return ended_at - task.running_at <= active_policy(service).monitor
 
 
 class UpdateStep:
