@@ -350,16 +350,19 @@ class UpdateStep:
 
     def check_failures(self, last: Task) -> AnyCommand:
         """The command that pauses or rolls back the update after the task ``last`` has failed."""
-        action = self.policy.failure_action
         failure = self._failure_of(last)
         status = self._status
-        if action == "rollback" and status.state is UpdateState.UPDATING and self._can_roll_back():
+        # A rollback that fails pauses, or the service would go back to the version that failed
+        # first.
+        is_rollback = status.state is not UpdateState.UPDATING
+        if self.policy.failure_action == "rollback" and not is_rollback and self._can_roll_back():
             rollback = _rollback_command(self._view, self.service, failure)
             refusal = allocator.allocation_refusal(
                 self._view, rollback.service, self.service, self._now
             )
             if refusal is None:
                 return rollback
+            # Its old port or network is gone: the rollback would be proposed and refused for ever.
             detail = without_rpc_prefix(refusal.message)
             failure = failure.with_note(f"it cannot be rolled back: {detail}")
         state, headline = _PAUSES[status.state]
