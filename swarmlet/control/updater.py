@@ -433,14 +433,15 @@ class UpdateStep:
         return UpdateFailure(UpdateCause.TASK_FAILED, docker_reason, reason, task.id)
 
     def _can_roll_back(self) -> bool:
-        """Whether the previous spec has another template or other ports than the failed one."""
-        spec, before = self.service.spec, self.service.previous_spec
-        if before is not None and main_name(before) != main_name(spec):
-            return False  # only a user takes a service out of a namespace
-        return before is not None and (before.template, before.ports) != (
-            spec.template,
-            spec.ports,
-        )
+        """Whether there is a previous spec to which the cluster may return by itself."""
+        spec = self.service.spec
+        before = self.service.previous_spec
+        if before is None:
+            return False
+        if main_name(before) != main_name(spec):
+            return False  # only a user takes a service out of a namespace, which may be its VPN
+        # A rollback that changes no task would report success while the failed version still runs.
+        return before.template != spec.template or before.ports != spec.ports
 
     def _status_command(self, status: UpdateStatus) -> AnyCommand:
         version = self.service.version
