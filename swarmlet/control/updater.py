@@ -370,13 +370,13 @@ class UpdateStep:
 
     def roll_back_with(self, other: Service) -> AnyCommand | None:
         """The command that rolls this service back along with ``other`` of its group, or None."""
+        if not self._can_roll_back():
+            return None
         reason = f"together with that of {other.spec.name}"
         failure = UpdateFailure(UpdateCause.WITH_GROUP, reason, reason)
-        rollback = self._can_roll_back() and _rollback_command(self._view, self.service, failure)
-        if not rollback or allocator.allocation_refusal(
-            self._view, rollback.service, self.service, self._now
-        ):
-            return None
+        rollback = _rollback_command(self._view, self.service, failure)
+        if allocator.allocation_refusal(self._view, rollback.service, self.service, self._now):
+            return None  # it would be proposed and refused for ever
         return rollback
 
     def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
