@@ -496,16 +496,23 @@ def tasks_to_retain(
     view: StoreView, service: Service, tasks: Sequence[Task], now: Instant
 ) -> set[str]:
     """The IDs of a slot's tasks that the reaper must keep, because updates depend on them."""
+    # Without it, a slot that the update has emptied would look like one that never had a place,
+    # and an update that fits nowhere would go on and stop all other tasks.
     needed_tasks = [replaced_task(view, tasks)]
     if service.is_updating:
+        # Without it, the update would forget that the slot has failed.
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
     if old_version := service.fallback:
+        # They show whether the update has taken the slot. If it has not, a restart must get the
+        # version that worked.
         needed_tasks.append(fallback.last_old_task(old_version, tasks))
         needed_tasks.append(fallback.newest_old_task(old_version, tasks))
-    if service.release:  # keep failed canaries, and the last exit for the restart policy
+    if service.release:
         ended = [task for task in tasks if restart.ended_by_itself(task)]
+        # A canary that has exited must roll the release back, and not just be replaced.
         needed_tasks += [task for task in ended if service.is_canary(task)]
+        # The restart policy needs the last exit, which newer canaries could push out.
         needed_tasks.append(restart.newest_attempt(ended))
     return {task.id for task in needed_tasks if task is not None}
 
