@@ -542,17 +542,17 @@ def replaced_task(view: StoreView, attempts: Iterable[Task]) -> Task | None:
         (task for task in attempts if task.desired < TaskState.REMOVE),
         key=lambda task: (task.created_at, task.id),
     )
-    last_run = max(
-        (index for index, task in enumerate(history) if task.running_at), default=len(history)
-    )
-    if (
-        last_run + 1 >= len(history)
-        or history[last_run + 1].spec_version == history[last_run].spec_version
-    ):
+    last_run = max((index for index, task in enumerate(history) if task.running_at), default=None)
+    if last_run is None or last_run == len(history) - 1:
         return None
     last = history[last_run]
-    is_lost = restart.ended_by_itself(last) or not keeps_tasks(view.node(last.node_id))
-    return None if is_lost else last
+    successor = history[last_run + 1]
+    if successor.spec_version == last.spec_version:
+        return None  # a restart or a move
+    if restart.ended_by_itself(last) or not keeps_tasks(view.node(last.node_id)):
+        # The update did not cost this replica, and must not wait for a node that may never return.
+        return None
+    return last
 
 
 def scheduling_priority(view: StoreView, task: Task) -> tuple[bool, int]:
