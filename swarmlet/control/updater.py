@@ -579,14 +579,21 @@ def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
         return False
     attempts = list(view.tasks_in_slot(task.slot_key))
     last = replaced_task(view, attempts)
-    if last is None:  # a task whose node was away for a time still frees its room
+    if last is None:
+        # A task whose node was away for a time still frees its room. If the slot were skipped
+        # while that task stops, the update would complete without its successor.
         stopping = (t for t in attempts if t.is_up and not t.is_active)
         return not any(keeps_tasks(view.node(t.node_id)) for t in stopping)
-    has_intermediate = any(
+    was_emptied_earlier = any(
         last.spec_version < attempt.spec_version < task.spec_version for attempt in attempts
     )
-    if not has_intermediate or not 0 < last.ended_at <= task.status.at:
+    if not was_emptied_earlier:
+        # This update has emptied the slot. If it went on, a version that fits nowhere would stop
+        # one replica after the other.
         return False
+    was_tried_in_freed_room = 0 < last.ended_at <= task.status.at
+    if not was_tried_in_freed_room:
+        return False  # the scheduler may yet place it where the old task is stopping
     return None
 
 
