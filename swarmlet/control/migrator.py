@@ -241,7 +241,7 @@ class Migrator:
             self._annotations.append(evictions.advance(task, EvictionState.CANCELLED))
         elif not self._policy.start_first and self._obstacle_to_stop(task):
             return False
-        elif not eviction.message or self._has_passed(eviction.at, RETRY_DELAY):
+        elif not eviction.failures or self._has_passed(eviction.at, RETRY_DELAY):
             starting = self._adopt_successor(task)
             if eviction.failures < MAX_FAILURES or self._obstacle_to_stop(task):
                 self._begin(task, starting or self._create(task), "another node")
