@@ -81,23 +81,38 @@ class Migrator:
         """Follow the moves that have started, then start as many as the parallelism allows."""
         tasks = self._view.open_evictions().get(self._service.id, {}).values()
         queued = [task for task in tasks if not task.is_leaving]
+        # Drains go first: somebody waits for the node, and a rebalance may have many moves.
         queued.sort(key=lambda task: eviction_of(task).reason is not EvictionReason.DRAIN)
+        # The delay lies between two moves. After the last one, it would only keep a command
+        # waiting.
         delay = self._policy.delay if queued else 0
-        busy = sum(self._follow(task, delay) for task in tasks if task.is_leaving)
+        busy = 0
+        for task in tasks:
+            if task.is_leaving and self._follow(task, delay):
+                busy += 1
         if self._has_failed and self._policy.failure_action != "continue":
-            rest = (t for t in queued if eviction_of(t).reason is EvictionReason.REBALANCE)
-            for task in rest:
-                self.cancel(task, "another move of its service failed")
+            # The next successors may fail in the same way, and each could cost a replica.
+            self._cancel_rebalance(queued)
             return
         for task in queued:
             if len(self._annotations) >= _STEP:
-                break
-            if not 0 < self._policy.parallelism <= busy or self._skips_queue(task):
-                busy += self._start(task)
+                break  # a long decision would hold up the heartbeats of Raft
+            must_wait = 0 < self._policy.parallelism <= busy
+            if must_wait and not self._skips_queue(task):
+                continue
+            if self._start(task):
+                busy += 1
+        # Committed successors return to the loads as changes, and would then count twice.
         for node_id, successor in self._placed:
             self._nodes.loads[node_id].add_task(successor, -1)
         if busy or self._annotations or self._expects_room:
+            # Blocked moves may be cancelled. But what goes on here may still make room for them.
             self.blocked.clear()
+
+    def _cancel_rebalance(self, queued: list[Task]) -> None:
+        for task in queued:
+            if eviction_of(task).reason is EvictionReason.REBALANCE:
+                self.cancel(task, "another move of its service failed")
 
     def commands(self) -> tuple[AnyCommand, ...]:
         """The collected commands. Evictions come first, or a successor would count as surplus."""
