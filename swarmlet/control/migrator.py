@@ -171,26 +171,35 @@ class Migrator:
         if successor is not None and restart.ended_by_itself(successor):
             self._fail(task, successor.status.reason or "its successor ended")
         elif successor is None or not successor.is_active:
+            # Other work, such as an update, has stopped the successor. A move that stayed open
+            # would hold up all later ones.
             if task.is_active:
                 self._fail(task, "its successor was stopped")
             else:
                 self._finish(task)
         elif successor.node_id in self._view.down_nodes():
+            # It may still be reported as running, but must not replace a task that serves.
             self._stop(successor)
             self._fail(task, "the node of its successor is down")
         elif is_running(successor):
+            # The move stays open for the monitor period, or a successor that crashes soon after
+            # its start would not count as a failed move.
             if self._has_passed(successor.running_at, max(delay, self._policy.monitor)):
                 self._finish(task)
             return not self._has_passed(successor.running_at, delay)
-        elif (
-            task.is_active
-            and self._has_drained_for(task, DRAIN_DEADLINE)
-            and not self._obstacle_to_stop(task)
-        ):
+        elif self._is_overdue(task):
             self._finish(task, f"{slot_name(task)} stops: its successor did not start in time")
         else:
             self._await_start(task, successor)
         return True
+
+    def _is_overdue(self, task: Task) -> bool:
+        """Whether a drain must stop a task now, although its successor does not run."""
+        if not task.is_active:
+            return False
+        # Without a deadline, successors that hang at their start would keep the node occupied for
+        # hours. But not even the deadline may break a quorum.
+        return self._has_drained_for(task, DRAIN_DEADLINE) and not self._obstacle_to_stop(task)
 
     def _await_start(self, task: Task, successor: Task) -> None:
         deadline = updater.progress_deadline(self._service, successor)
