@@ -202,27 +202,43 @@ class Migrator:
         return self._has_drained_for(task, DRAIN_DEADLINE) and not self._obstacle_to_stop(task)
 
     def _await_start(self, task: Task, successor: Task) -> None:
+        """Advance a move whose successor does not run yet."""
+        if updater.is_unschedulable(successor):
+            self._end_without_room(task, successor)
+            return
         deadline = updater.progress_deadline(self._service, successor)
         if deadline and updater.ready_timeout(self._service, successor):
+            # An update adds the grace later. Without it, a move would cut the time to serve short.
             deadline = Instant(deadline + updater.progress_grace(self._service, successor))
-        if updater.is_unschedulable(successor):
-            has_partner = self._nodes.policies.policy(task.service_id).affinity
-            is_last = not self._view.steady_slots(task.service_id)
-            patience = RETRY_DELAY if has_partner or is_last else 0
-            if not evictions.is_drained(self._view, task):
-                self._stop(successor)
-                self._fail(task, successor.status.err)
-            elif self._has_passed(successor.created_at, patience):
-                self._finish(
-                    task, f"{slot_name(task)} stops without a successor: {successor.status.err}"
-                )
-        elif deadline is not None and deadline <= self._now:
+        if deadline is not None and deadline <= self._now:
+            # A successor that hangs would hold up all later moves.
             self._stop(successor)
             self._fail(task, self._obstacle_to_stop(task) or "its successor did not start in time")
-        else:
-            self.wake_at = earlier(self.wake_at, deadline)
-            if not self._policy.start_first and successor.status.state >= TaskState.READY:
-                self._stop(task)
+            return
+        self.wake_at = earlier(self.wake_at, deadline)
+        # Even stop-first waits until the successor's container exists. Otherwise a node that cannot
+        # get the image would cost a replica.
+        is_prepared = successor.status.state >= TaskState.READY
+        if not self._policy.start_first and is_prepared:
+            self._stop(task)
+
+    def _end_without_room(self, task: Task, successor: Task) -> None:
+        """End a move whose successor has found no node."""
+        if not evictions.is_drained(self._view, task):
+            # The task may stay where it is, so its move is not worth a replica.
+            self._stop(successor)
+            self._fail(task, successor.status.err)
+            return
+        # A drain must empty its node even so. But it waits a moment for a service that the
+        # successor must run beside, which may be moving too. It also does before it takes the whole
+        # service down: the only other node may be suspect for a second.
+        has_partner = self._nodes.policies.policy(task.service_id).affinity
+        is_last_replica = not self._view.steady_slots(task.service_id)
+        patience = RETRY_DELAY if has_partner or is_last_replica else 0
+        if self._has_passed(successor.created_at, patience):
+            self._finish(
+                task, f"{slot_name(task)} stops without a successor: {successor.status.err}"
+            )
 
     def _fail(self, task: Task, reason: str) -> None:
         eviction = eviction_of(task)
