@@ -241,25 +241,21 @@ class Migrator:
             )
 
     def _fail(self, task: Task, reason: str) -> None:
+        """Give up a move's successor. A rebalance leaves the task, and a drain tries again."""
         eviction = eviction_of(task)
         if eviction.reason is EvictionReason.REBALANCE:
             self._has_failed = True
             self.cancel(task, reason)
-        elif task.is_active:
-            host, failures = (
-                node_name(self._view, task.node_id),
-                min(eviction.failures + 1, MAX_FAILURES),
-            )
-            message = (
-                f"{slot_name(task)} did not leave {host} "
-                f"(attempt {failures} of {MAX_FAILURES}): {reason}"
-            )
-            again = replace(
-                eviction, state=EvictionState.QUEUED, message=message, failures=failures
-            )
-            self._annotations.append(evictions.record(task, again))
-        else:
+            return
+        if not task.is_active:
             self._finish(task)  # the restart policy has the slot now
+            return
+        host = node_name(self._view, task.node_id)
+        failures = min(eviction.failures + 1, MAX_FAILURES)
+        attempt = f"attempt {failures} of {MAX_FAILURES}"
+        message = f"{slot_name(task)} did not leave {host} ({attempt}): {reason}"
+        again = replace(eviction, state=EvictionState.QUEUED, message=message, failures=failures)
+        self._annotations.append(evictions.record(task, again))
 
     # Moves that wait for their turn.
 
