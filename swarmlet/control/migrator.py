@@ -269,24 +269,30 @@ class Migrator:
         """Start a move if that is possible now. Returns whether it counts for the parallelism."""
         eviction = eviction_of(task)
         if not task.is_active:
+            # Something else has stopped it. A successor would be a second task in its slot.
             self._finish(task)
             return False
         if eviction.reason is EvictionReason.REBALANCE:
             return self._start_at_target(task, eviction.target)
-        if not evictions.is_drained(self._view, task):
+        if not evictions.is_drained(self._view, task):  # its node was activated again
             self._annotations.append(evictions.advance(task, EvictionState.CANCELLED))
-        elif not self._policy.start_first and self._obstacle_to_stop(task):
+            return True
+        if not self._policy.start_first and self._obstacle_to_stop(task):
+            # Its successor could not start, and would count as failed. It leaves its turn to a
+            # later task, which may serve nobody and so be free to stop.
             return False
-        elif not eviction.failures or self._has_passed(eviction.at, RETRY_DELAY):
-            starting = self._adopt_successor(task)
-            if eviction.failures < MAX_FAILURES or self._obstacle_to_stop(task):
-                self._begin(task, starting or self._create(task), "another node")
-            else:
-                # The task may hold a lock that its successor needs. The restart policy counts the
-                # failures, and might not fill the slot again.
-                self._finish(task, f"{slot_name(task)} stops: no successor starts while it runs")
-                if not starting:
-                    self._create(task, on_hold=True)
+        if eviction.failures and not self._has_passed(eviction.at, RETRY_DELAY):
+            return True  # or a brief fault would use up all attempts at once
+        starting = self._adopt_successor(task)
+        # The attempts go on beyond their limit while a budget forbids the stop.
+        if eviction.failures < MAX_FAILURES or self._obstacle_to_stop(task):
+            self._begin(task, starting or self._create(task), "another node")
+            return True
+        # The task may hold a lock that its successors need, and then the drain would never end.
+        self._finish(task, f"{slot_name(task)} stops: no successor starts while it runs")
+        if not starting:
+            # The restart policy counts the failed successors, and might not fill the slot again.
+            self._create(task, on_hold=True)
         return True
 
     def _adopt_successor(self, task: Task) -> str:
