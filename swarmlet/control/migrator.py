@@ -299,15 +299,18 @@ class Migrator:
         """The ID of a replacement that an update has already created, or "". Stops stuck ones."""
         for other in self._view.tasks_in_slot(task.slot_key):
             is_starting = other.is_active and not is_running(other)
-            if other.id == task.id or not is_starting or self._service.is_canary(other):
+            if other.id == task.id or not is_starting:
                 continue
-            is_failing = self._fallback is not None and bool(
-                other.status.failed_check or other.status.unready
-            )
-            if (other.node_id and not is_failing) or other.spec_version == self._version_after(
-                task
-            ):
+            if self._service.is_canary(other):
+                continue  # it is an extra task: a rollback of the release would empty the slot
+            fails_check = other.status.failed_check or other.status.unready
+            is_failing = self._fallback is not None and fails_check
+            is_stuck = not other.node_id or is_failing
+            # To replace it by a task of the same version would gain nothing.
+            if not is_stuck or other.spec_version == self._version_after(task):
                 return other.id
+            # The drain would wait for a version that may never run, and then stop the task that
+            # works.
             self._stop(other)
         return ""
 
