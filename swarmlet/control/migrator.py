@@ -315,9 +315,12 @@ class Migrator:
         return ""
 
     def _version_after(self, task: Task) -> int:
+        """The spec version of a task's successor."""
         old = self._fallback
-        keeps_version = old is not None and task.spec_version <= old.spec_version
-        return (old if old and keeps_version else self._service.stable).spec_version
+        if old is not None and task.spec_version <= old.spec_version:
+            # Otherwise a drain would spread the version of a failed or untried update.
+            return old.spec_version
+        return self._service.stable.spec_version
 
     @cached_property
     def _fallback(self) -> Service | None:
