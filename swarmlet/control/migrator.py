@@ -334,29 +334,36 @@ class Migrator:
         )
 
     def _start_at_target(self, task: Task, target: str) -> bool:
-        load, source = self._nodes.loads.get(target), self._view.node(task.node_id)
-        is_available = load and load.node.schedulable and source and source.schedulable
-        if load is None or not is_available or self._obstacle:
+        """Start a move of a rebalance. Returns whether it counts for the parallelism."""
+        load = self._nodes.loads.get(target)
+        source = self._view.node(task.node_id)
+        are_available = load and load.node.schedulable and source and source.schedulable
+        if load is None or not are_available or self._obstacle:
+            # The plan was made for another cluster. To wait would also hold up the next rebalance.
             self.cancel(task, self._obstacle or "one of the two nodes is not available")
             return False
-        if not self._policy.start_first and self._starting:
-            return True
-        if not self._policy.start_first and (obstacle := self._obstacle_to_stop(task)):
-            self.blocked.append((task, obstacle))
-            return False
+        if not self._policy.start_first:
+            if self._starting:
+                return True  # one replica is down already, and this move would take a second
+            if obstacle := self._obstacle_to_stop(task):
+                self.blocked.append((task, obstacle))
+                return False
         successor = replace(task, spec=self._service.spec.template, generic_resources=())
         successor = as_unplaced(self._view, successor)
         needs = scheduler.requirements(self._view, self._nodes.policies, successor)
-        if (reason := needs.failed_filter(load)) is not None:
+        reason = needs.failed_filter(load)
+        if reason is not None:
+            # It is not cancelled yet: another move of the plan may be about to free this room.
             self.blocked.append((task, explain([reason], needs.affinities)))
             self._expects_room |= load.stopping > 0
             self.wake_at = earlier(self.wake_at, Instant(self._now + SECOND))
             return False
-        load.add_task(successor)
+        load.add_task(successor)  # or the next move of this decision could get the same room
         self._placed.append((target, successor))
-        ident, status = self._create(task), scheduler.assigned_status(self._now)
-        self._changes.append(TaskChange(id=ident, node_id=target, status=status))
-        self._begin(task, ident, load.node.hostname)
+        successor_id = self._create(task)
+        status = scheduler.assigned_status(self._now)
+        self._changes.append(TaskChange(id=successor_id, node_id=target, status=status))
+        self._begin(task, successor_id, load.node.hostname)
         return True
 
     @cached_property
