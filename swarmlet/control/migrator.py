@@ -139,7 +139,9 @@ class Migrator:
         """Stop a task if it is active. Returns False while its budget forbids that."""
         if self._obstacle_to_stop(task):
             return False
-        self._changes += filter(None, [self._gate.stop(task)] if task.is_active else [])
+        change = self._gate.stop(task) if task.is_active else None
+        if change is not None:
+            self._changes.append(change)
         return True
 
     def _obstacle_to_stop(self, task: Task) -> str:
