@@ -162,6 +162,7 @@ class Migrator:
         return (
             eviction.reason is EvictionReason.DRAIN
             and evictions.is_drained(self._view, task)
+            # A new leader's clock may be a little behind ``since``, which must not end the wait.
             and self._has_passed(Instant(eviction.since - period), 2 * period)
         )
 
@@ -262,7 +263,10 @@ class Migrator:
     # Moves that wait for their turn.
 
     def _skips_queue(self, task: Task) -> bool:
-        """Whether a queued eviction is handled at once, as its drain is overdue or cancelled."""
+        """Whether a queued eviction is handled at once, as its drain is overdue or cancelled.
+
+        Otherwise a long delay between moves could keep a node draining for days.
+        """
         return eviction_of(task).reason is EvictionReason.DRAIN and (
             not evictions.is_drained(self._view, task) or self._has_drained_for(task, DRAIN_PACING)
         )
@@ -331,9 +335,8 @@ class Migrator:
         if old is None or self._service.is_paused:
             return old
         tasks = self._view.active_tasks(old.id)
-        return (
-            None if any(t.spec_version > old.spec_version and is_running(t) for t in tasks) else old
-        )
+        new_version_runs = any(t.spec_version > old.spec_version and is_running(t) for t in tasks)
+        return None if new_version_runs else old
 
     def _start_at_target(self, task: Task, target: str) -> bool:
         """Start a move of a rebalance. Returns whether it counts for the parallelism."""
