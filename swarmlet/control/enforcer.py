@@ -85,27 +85,41 @@ def decide(
 
 
 def _moves_to_workers(view: StoreView, node_id: str) -> Iterator[TaskAnnotation]:
-    """Queue moves of a deployer's replicas off a manager. If a move fails, the task stays."""
+    """Queue moves of a deployer's replicas off a manager, which holds all secrets of the cluster.
+
+    They are moves of a rebalance, not stops: if one fails, the task stays, and no replica is lost.
+    """
     node = view.node(node_id)
-    if not (view.grants and node and node.schedulable and is_manager(node)):
+    if not view.grants or node is None or not is_manager(node):
         return
+    if not node.schedulable:
+        return  # the migrator would cancel each move, and it would be queued again
     for turn, task in enumerate(sorted(view.tasks_on_node(node_id), key=lambda task: task.id)):
-        service, is_queued = view.service(task.service_id), task.eviction and task.eviction.is_open
-        if (
-            not (service and task.is_active and evictions.is_movable(task))
-            or task.main_task
-            or is_queued
-        ):
+        service = view.service(task.service_id)
+        if service is None or not _may_queue_move(task):
             continue
-        nodes = (
-            view.nodes() if needs_workers(view, service) and not pin_reason(view, service) else ()
+        if not needs_workers(view, service):
+            continue
+        if pin_reason(view, service):
+            continue  # a move would leave its data behind, or run its work twice
+        workers = sorted(
+            n.id for n in view.nodes() if n.schedulable and suits_group(view, service, n)
         )
-        if fit := sorted(n.id for n in nodes if n.schedulable and suits_group(view, service, n)):
-            message = f"{evictions.slot_name(task)} is a deployer's task, and leaves the manager"
-            move = Eviction(
-                reason=EvictionReason.REBALANCE, target=fit[turn % len(fit)], message=message
-            )
-            yield evictions.record(task, move)
+        if not workers:
+            continue
+        target = workers[turn % len(workers)]  # in turn, or the first worker would get them all
+        message = f"{evictions.slot_name(task)} is a deployer's task, and leaves the manager"
+        move = Eviction(reason=EvictionReason.REBALANCE, target=target, message=message)
+        yield evictions.record(task, move)
+
+
+def _may_queue_move(task: Task) -> bool:
+    if not task.is_active or not evictions.is_movable(task):
+        return False
+    if task.main_task:
+        return False  # a sidecar cannot run apart from its main task, and moves with it
+    # A new record would replace that of a move under way, and forget its successor.
+    return task.eviction is None or not task.eviction.is_open
 
 
 def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
