@@ -134,19 +134,29 @@ def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
 
 def _drains_gradually(view: StoreView, task: Task) -> bool:
     """Whether a task on a drained node keeps running until the migrator has replaced it."""
-    service, reboot = view.service(task.service_id), turn_of(view.node(task.node_id))
-    return (
-        service is not None
-        and bool(service.spec.update_config is not None or is_behind_proxy(service.spec) or reboot)
-        and not (reboot and service.id in reboot.held)
-        and evictions.is_drained(view, task)
-        and evictions.is_movable(task)
-        and not service.is_canary(task)
-        and not is_managed(service.spec)
-        and not volumes.groups_of(view, task)
-        and task.node_id not in view.down_nodes()
-        and view.format >= formats.V0_2
-    )
+    service = view.service(task.service_id)
+    if service is None:
+        return False
+    reboot = turn_of(view.node(task.node_id))
+    has_update_settings = service.spec.update_config is not None
+    # Other services leave at once, as in Docker. Behind a proxy, that would lose requests.
+    if not (has_update_settings or is_behind_proxy(service.spec) or reboot):
+        return False
+    if reboot and service.id in reboot.held:
+        return False  # its slot waits for this node, so no successor could start
+    if not evictions.is_drained(view, task):
+        return False  # it no longer fits its node; the migrator would cancel such a drain
+    if not evictions.is_movable(task):
+        # A global task has no other node, a job's must not run twice, and one that has not
+        # started has no clients to keep.
+        return False
+    if service.is_canary(task):
+        return False  # its successor would be a second task of the stable version
+    if is_managed(service.spec) or volumes.groups_of(view, task):
+        return False  # its successor gets the volumes only after it has stopped
+    if task.node_id in view.down_nodes():
+        return False  # it serves nobody, and waiting for its turn would prolong the outage
+    return view.format >= formats.V0_2  # older managers cannot store an eviction
 
 
 def _orphan_deadline(
