@@ -185,27 +185,33 @@ def _tasks_to_evict(
     steady_since: Instant,
     templates: dict[str, TaskTemplate],
 ) -> list[Task]:
-    """The active tasks that must leave a node.
-
-    Only generic resources are checked against the node's capacity: the engine may have lost some.
-    """
+    """The active tasks that must leave a node."""
     node = view.node(node_id)
-    wanted_tasks = [t for t in view.tasks_on_node(node_id) if t.is_active and not t.main_task]
+    # A sidecar stops with its main task. Stopped alone, it would be created again on this node.
+    tasks = [task for task in view.tasks_on_node(node_id) if task.is_active and not task.main_task]
     if node is None or node.is_drained:
-        return [task for task in wanted_tasks if not volumes.awaits_move(view, task)]
+        # The move of a volume stops its task itself, or it would be down for the whole copy.
+        return [task for task in tasks if not volumes.awaits_move(view, task)]
+    # Only generic resources are checked against the node's capacity: the engine may have lost a
+    # device, while a task goes on working on a node that reports a little less memory.
     overcommitted = _overcommitted_tasks(view, node)
-    return [
-        task
-        for task in wanted_tasks
-        if task.id in overcommitted
-        or not is_eligible(_placement_spec(view, task, templates), node)
-        or (task.group and _has_misplaced_sidecar(view, task, node, overcommitted))
-        or (node.is_shutting_down and task.status.state < TaskState.STARTING)  # it cannot start
-        or (
-            lost_nodes.is_down(node)
-            and not lost_nodes.awaits_reconnect(node, task, now, steady_since)
-        )
-    ]
+
+    def must_leave(task: Task) -> bool:
+        if task.id in overcommitted:
+            return True
+        if not is_eligible(_placement_spec(view, task, templates), node):
+            return True  # or constraints would hold only until a node's labels change
+        if task.group and _has_misplaced_sidecar(view, task, node, overcommitted):
+            return True
+        if node.is_shutting_down and task.status.state < TaskState.STARTING:
+            return True  # the node starts nothing more, so the slot would wait for the boot
+        if not lost_nodes.is_down(node):
+            return False
+        # A down node may only be paused. If its tasks were stopped now, it would lose them when it
+        # returns, even where no successor runs or has their data.
+        return not lost_nodes.awaits_reconnect(node, task, now, steady_since)
+
+    return [task for task in tasks if must_leave(task)]
 
 
 def _has_misplaced_sidecar(
