@@ -64,6 +64,7 @@ def decide(
             elif stop := gate.stop(task):
                 changes.append(stop)
             else:
+                # The member that its budget lacks may be on another node, and not wake this one.
                 wakeups[node_id] = Instant(now + RECHECK)
         annotations += _moves_to_workers(view, node_id)
         orphaned_at = _orphan_deadline(view, node_id, now, steady_since)
@@ -73,6 +74,7 @@ def decide(
             jobs_leave_at = Instant(orphaned_at - ORPHANED_AFTER + lost_nodes.JOB_GRACE)
             wakeups[node_id] = jobs_leave_at if now < jobs_leave_at else orphaned_at
         else:
+            # The node will not report their ends, so they would hold their addresses for ever.
             orphaned = TaskStatus(
                 state=TaskState.ORPHANED, at=now, message="its node has been down for a long time"
             )
