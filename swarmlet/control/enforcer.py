@@ -126,12 +126,15 @@ def _may_queue_move(task: Task) -> bool:
 
 def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
     """The eviction record for a task on a drained node; None if the task has it already."""
-    old, reason = task.eviction, EvictionReason.DRAIN
+    old = task.eviction
     if old is None or not old.is_open:
-        return Eviction(reason=reason, since=now)
-    if old.reason is reason:
-        return None
-    return Eviction(reason=reason, since=now, state=old.state, successor=old.successor)
+        return Eviction(reason=EvictionReason.DRAIN, since=now)
+    if old.reason is EvictionReason.DRAIN:
+        return None  # a new record would begin its deadline and its attempts again
+    # The drain takes over the move of a rebalance, which would leave the task here if it failed.
+    return Eviction(
+        reason=EvictionReason.DRAIN, since=now, state=old.state, successor=old.successor
+    )
 
 
 def _drains_gradually(view: StoreView, task: Task) -> bool:
