@@ -58,16 +58,21 @@ def next_start(
     ``attempts`` are the tasks in the slot that the store still has, in any order. ``from_end``:
     the delay counts from the end of the last attempt, since the next one is made only when due.
     """
+    # If older versions counted, a fixed version could find the slot's attempts used up.
     history = _oldest_first(task for task in attempts if task.spec_version == spec_version)
     last = newest_attempt(history)
     if last is None or not ended_by_itself(last):
+        # Otherwise a drain or a lost node would empty the slot for good under the condition "none".
         return now
     if not should_restart(policy, last) or _is_exhausted(policy, history, last):
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
     since = last.status.at if was_rejected(last) or from_end else now
-    return Instant(max(_wait_end(since, policy.delay, now), _backoff_until(history, now), now))
+    after_delay = _wait_end(since, policy.delay, now)
+    # Without a delay, a task that crashes at once would flood its engine and the cluster's log.
+    after_backoff = _backoff_until(history, now)
+    return Instant(max(after_delay, after_backoff, now))
 
 
 def was_rejected(task: Task) -> bool:
