@@ -39,6 +39,7 @@ def newest_attempt(attempts: Iterable[Task]) -> Task | None:
     newest = next(iter(tasks), None)
     if newest is None or not newest.ended_at or ended_by_itself(newest):
         return newest
+    # If the stopped replacement counted, the exit would escape the restart policy and its delay.
     survivors = (
         task for task in tasks if ended_by_itself(task) and task.ended_at > newest.ended_at
     )
