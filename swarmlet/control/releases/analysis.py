@@ -190,30 +190,56 @@ class ReleaseAnalysis:
         self, view: StoreView, service: Service, now: float, result: float | str | None
     ) -> AnyCommand | None:
         """Check a canary step; returns any command. ``result``: the query's value or error."""
-        state, step = service.release, release.current_step(service)
+        state = service.release
+        step = release.current_step(service)
         if state is None or step is None:
             return None
         self._count_time(service, state, now)
         self._is_routed = bool(view.routes.of(service.id))
-        uncounted = self._count_requests(view, service, now)
-        unmeasured = self._count_connections(view, service, now) or uncounted
-        failure = self._requests.failure(service) or self._connection_failure(service, now)
-        if failure := failure or self._query_failure(service, result):
+        uncounted_requests = self._count_requests(view, service, now)
+        uncounted_connections = self._count_connections(view, service, now)
+        unmeasured = uncounted_connections or uncounted_requests
+
+        # Failures count also while a step waits: the canaries of the step before still have
+        # clients.
+        failure = (
+            self._requests.failure(service)
+            or self._connection_failure(service, now)
+            or self._query_failure(service, result)
+        )
+        if failure:
             return updater.abort_release(view, service, failure)
         if state.waiting:
             return None
-        elapsed, inconclusive = min(int(self._elapsed * SECOND), step.duration or 0), ""
+
+        elapsed = min(int(self._elapsed * SECOND), step.duration or 0)
+        inconclusive = ""
         if unmeasured and unmeasured.stops_time:
-            inconclusive, self._observed_at = unmeasured.reason, None
-        if elapsed == step.duration:
-            inconclusive = (
-                unmeasured.reason if unmeasured else self._missing_evidence(service, step, now)
-            )
-            is_good = isinstance(result, float) and not self._failures
-            if not inconclusive and (is_good or not _query_of(service)):
-                has_later_test = any(s.share for s in release.steps_of(service.spec))
-                is_tested = is_good or self._has_had_clients or (not step.share and has_later_test)
+            # A canary that does not listen gets no requests, and would use up its step untested.
+            inconclusive = unmeasured.reason
+            self._observed_at = None
+        if elapsed == step.duration:  # a manual step has none, and never passes here
+            # Time alone passes no step: without measurements, a broken version looks faultless.
+            if unmeasured:
+                inconclusive = unmeasured.reason
+            else:
+                inconclusive = self._missing_evidence(service, step, now)
+            # Only a good result of this moment counts. An older one may be from the step before,
+            # and a bad one may be the first of those that fail the release.
+            has_good_result = isinstance(result, float) and not self._failures
+            if not inconclusive and (has_good_result or not _query_of(service)):
+                is_tested = (
+                    has_good_result or self._has_had_clients or _is_tested_later(service, step)
+                )
                 return release.pass_step(service, state, is_tested=is_tested)
+        return self._record_progress(service, state, elapsed, inconclusive)
+
+    def _record_progress(
+        self, service: Service, state: Release, elapsed: int, inconclusive: str
+    ) -> AnyCommand | None:
+        """The command that stores a step's time and figures, if that is due."""
+        # A write for each observation would fill the log. With none, each new leader would begin
+        # the step again.
         pause = min(max(self._elapsed / 10, MIN_CHECKPOINT), MAX_CHECKPOINT)
         if inconclusive == state.inconclusive and self._elapsed < self._recorded + pause:
             return None
@@ -358,6 +384,11 @@ class ReleaseAnalysis:
             result = self._result
             parts.append(result if isinstance(result, str) else f"the query returned {result:.4g}")
         return "; ".join(filter(None, parts))
+
+
+def _is_tested_later(service: Service, step: ReleaseStep) -> bool:
+    """Whether a step gives no traffic, and another does. Its lack of clients is then no news."""
+    return not step.share and any(other.share for other in release.steps_of(service.spec))
 
 
 def _query_of(service: Service) -> str:
