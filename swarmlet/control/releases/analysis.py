@@ -258,26 +258,41 @@ class ReleaseAnalysis:
 
     def _missing_evidence(self, service: Service, step: ReleaseStep, now: float) -> str:
         """Why a canary step cannot pass although its duration is over, or ""."""
-        if _query_of(service) and isinstance(self._result, str) and self._result:
-            return self._result
+        query_error = self._result if isinstance(self._result, str) else ""
+        if _query_of(service) and query_error:
+            return query_error
         if self._exceeds_max_errors(service):
+            # Too few for a rollback. But a version that fails its only clients must not get more.
             return _TOO_FEW
-        if self._is_routed and (doubt := self._requests.doubt(service)):
+        doubt = self._requests.doubt(service) if self._is_routed else ""
+        if doubt:
             return doubt
-        if (
-            self._has_had_clients
-            or not (step.share and service.attachments)
-            or max_errors(service.spec) >= 1
-        ):
+        if self._has_had_clients:
             return ""
+        can_have_clients = step.share and service.attachments
+        if not can_have_clients or max_errors(service.spec) >= 1:
+            return ""  # no client can come, or none would be judged: the step would wait for ever
+        return self._why_clients_are_needed(step, now)
+
+    def _why_clients_are_needed(self, step: ReleaseStep, now: float) -> str:
+        """Why a step whose canaries have had no client must wait for one, or "".
+
+        A service in use would go on to a version that nobody has tried. But the release of an unused
+        one would never end.
+        """
         seconds = (step.duration or 0) / SECOND
+        in_use_since = now - max(seconds, MIN_IN_USE)
         requested_at = max(self._requests.old.started_at, self._requests.new.started_at)
-        requested_at = now if self._has_open_connections else requested_at
-        for used_at, reason in ((requested_at, _UNANSWERED), (self._old.used_at, _UNTESTED)):
-            if now - used_at <= max(seconds, MIN_IN_USE):
-                return reason
+        # An open connection may carry a request that hangs since before this leader began to count.
+        if self._has_open_connections or requested_at >= in_use_since:
+            return _UNANSWERED
+        if self._old.used_at >= in_use_since:
+            return _UNTESTED
+        # A new leader has seen no client yet, and would take every service for unused.
         is_watched = now - self._step_began_at >= min(seconds, MIN_WATCH)
-        return "" if is_watched and self._is_old_measured else _UNKNOWN_USE
+        if not is_watched or not self._is_old_measured:
+            return _UNKNOWN_USE
+        return ""
 
     def _count_time(self, service: Service, state: Release, now: float) -> None:
         step = (state.step, release.steps_of(service.spec))
