@@ -319,24 +319,37 @@ class ReleaseAnalysis:
         self, view: StoreView, service: Service, now: float
     ) -> _Unmeasured | None:
         """Sample the connections of both versions. Returns what keeps them from being judged."""
-        serving = _serving_tasks(view, service)
-        old, new = (
-            {task.id: totals for task in tasks if (totals := self._traffic(task))}
-            for tasks in serving
-        )
+        stable_tasks, canaries = _serving_tasks(view, service)
+        old = self._totals(stable_tasks)
+        new = self._totals(canaries)
+        # A down node reports nothing, and must not hold the step until it returns.
         down = view.down_nodes()
-        self._is_old_measured = all(t.id in old or t.node_id in down for t in serving[0])
+        self._is_old_measured = all(task.id in old or task.node_id in down for task in stable_tasks)
         self._old.add(old, now)
         if self._is_routed:
             self._add_routed_canaries(new, len(view.nodes()), now)
         else:
             self._new.add(new, now)
-        if not service.attachments or max_errors(service.spec) >= 1:
+        are_connections_judged = service.attachments and max_errors(service.spec) < 1
+        if not are_connections_judged:
             return None
-        unused = (t for ident, t in new.items() if not self._requests.new.last.get(ident))
-        if self._is_routed and any(0 < t.failed >= t.opened for t in unused):
+        if self._is_routed and self._has_closed_canary(new):
             return _Unmeasured(_NOT_LISTENING, stops_time=True)
-        return None if new else _Unmeasured("no node reports the connections of the new tasks")
+        if not new:
+            return _Unmeasured("no node reports the connections of the new tasks")
+        return None
+
+    def _totals(self, tasks: Iterable[Task]) -> dict[str, TaskTraffic]:
+        """The counters of those tasks whose nodes report any, by task ID."""
+        return {task.id: totals for task in tasks if (totals := self._traffic(task))}
+
+    def _has_closed_canary(self, totals: dict[str, TaskTraffic]) -> bool:
+        """Whether a canary has refused every connection so far, and has had no request."""
+        return any(
+            0 < total.failed >= total.opened
+            for task_id, total in totals.items()
+            if not self._requests.new.last.get(task_id)
+        )
 
     def _add_routed_canaries(self, totals: dict[str, TaskTraffic], nodes: int, now: float) -> None:
         """Sample the connections of canaries, without those that may still begin to listen."""
