@@ -427,12 +427,13 @@ def _query_of(service: Service) -> str:
 def _serving_tasks(view: StoreView, service: Service) -> tuple[list[Task], list[Task]]:
     """The serving tasks of a service: the stable ones, and the canaries."""
     first = service.release.canary_version if service.release else 0
-    groups: tuple[list[Task], list[Task]] = ([], [])
+    stable_tasks: list[Task] = []
+    canaries: list[Task] = []
     for task in view.active_tasks(service.id):
-        group = groups[task.spec_version >= first]
+        group = canaries if task.spec_version >= first else stable_tasks
         if len(group) < MAX_TASKS and task.serves:
             group.append(task)
-    return groups
+    return stable_tasks, canaries
 
 
 def _pattern(tasks: list[Task]) -> str:
