@@ -142,17 +142,29 @@ class RequestAnalysis:
         advice = "too few to be sure" if self.has_share else "promote it or roll it back"
         if self._exceeds_max_errors(service):
             return f"the new version failed more requests than it may; {advice}"
-        old, new = self.old.total.unanswered_rate, self.new.total.unanswered_rate
-        if new - old > SLOW_SHARE and judges_requests(service):
+        # A request that hangs has neither an error nor a latency, so its version looks faultless.
+        more_unanswered = self.new.total.unanswered_rate - self.old.total.unanswered_rate
+        if more_unanswered > SLOW_SHARE and judges_requests(service):
             return "the new version has not answered some of its requests yet"
+        return self._latency_doubt(service, advice)
+
+    def _latency_doubt(self, service: Service, advice: str) -> str:
+        # A limit that the user has set must be shown to hold. The default one holds a step only on
+        # strong signs, or it would block releases for which nobody has asked for a limit.
         is_set = MAX_LATENCY.name in service.spec.labels
-        label, limit = _latency_label(service), self._latency_limit(service)
-        if is_set and any(label) and self.new.total.finished and not self.new.total.timed:
+        label = _latency_label(service)
+        limit = self._latency_limit(service)
+        is_untimed = self.new.total.finished and not self.new.total.timed
+        if is_set and any(label) and is_untimed:
             return "no request of the new version has been timed yet"
         if limit is None:
-            if is_set and label.factor and self._is_slower(label.milliseconds or LATENCY_NOISE):
+            # A version that is faster than any limit could be needs no comparison.
+            lowest_limit = label.milliseconds or LATENCY_NOISE
+            if is_set and label.factor and self._is_slower(lowest_limit):
                 return "the old version has had no request to compare the latency with"
-        elif self._is_slower(limit, SLOW_SHARE if is_set else 0.5):
+            return ""
+        tolerated_share = SLOW_SHARE if is_set else 0.5
+        if self._is_slower(limit, tolerated_share):
             return f"the new version answered requests more slowly than it may; {advice}"
         return ""
 
