@@ -158,28 +158,46 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
     promotion = PROMOTE.read(new.spec.labels)
     if not (old.release or promotion or steps_of(new.spec)):
         return new
+    # If the label were stored, every later update would promote again.
     new = replace(new, spec=without_promotion(new.spec))
-    same = is_same_version(old.spec, new.spec)
+    same_version = is_same_version(old.spec, new.spec)
     if promotion == "next":
-        _require_promotable(old, same_version=same)
-    updating = old.update_status is not None and old.update_status.state is UpdateState.UPDATING
-    if old.previous_spec is not None and (old.release or (same and updating)):
-        # A rollback leads to the stable version, whatever was changed on the way.
-        stable = replace(old.previous_spec, mode=new.spec.mode)
-        stable = keep_range(old.spec, new.spec, stable) if same else stable
-        new = replace(new, previous_spec=stable, previous_registry_auth=old.previous_registry_auth)
-    started = started_status(now)
-    if old.release and same:
+        _require_promotable(old, same_version=same_version)
+    new = _with_stable_as_previous(old, new, same_version=same_version)
+
+    if old.release and same_version:
+        # Scaling or a changed label must not send the release back to its first step.
         new = replace(new, update_status=old.update_status)
         release = _continued(old.release, old.spec, new.spec, promotion)
     elif promotion is None and _needs_release(old, new.spec, view):
-        new = replace(new, update_status=started)
+        new = replace(new, update_status=started_status(now))
         release = at_step(Release(stable_version=old.stable.spec_version), 0)
+    elif old.release:
+        # The release ends without steps. Its canaries are left to a rolling update.
+        return replace(new, update_status=started_status(now))
     else:
-        return replace(new, update_status=started) if old.release else new
-    if release.step < len(steps_of(new.spec)):
+        return new
+    has_steps_left = release.step < len(steps_of(new.spec))
+    if has_steps_left:  # skipping them must stay possible: it is the way out of these refusals
         _require_possible(old, new.spec, view)
     return replace(new, update_status=_status(new, release))
+
+
+def _with_stable_as_previous(old: Service, new: Service, *, same_version: bool) -> Service:
+    """The updated service with the stable version as its previous spec, until a release is over.
+
+    Otherwise any change on the way, even a promotion, would make the untested version the previous
+    one, and a rollback would lead to it.
+    """
+    is_rolling = old.update_status is not None and old.update_status.state is UpdateState.UPDATING
+    is_under_way = old.release or (same_version and is_rolling)
+    if old.previous_spec is None or not is_under_way:
+        return new
+    # A rollback undoes the version, and not the scaling that was done meanwhile.
+    stable = replace(old.previous_spec, mode=new.spec.mode)
+    if same_version:
+        stable = keep_range(old.spec, new.spec, stable)
+    return replace(new, previous_spec=stable, previous_registry_auth=old.previous_registry_auth)
 
 
 def _needs_release(old: Service, spec: ServiceSpec, view: StoreView) -> bool:
