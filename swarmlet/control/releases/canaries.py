@@ -73,17 +73,23 @@ def _old_version_fails(plan: BaseReconciler) -> bool:
 
 
 def _make_room(plan: BaseReconciler) -> bool:
-    """Remove a canary to free resources for a pending stable task. Returns whether it did."""
+    """Remove a canary to free resources for a pending stable task. Returns whether it did.
+
+    Otherwise an extra task would keep a replica of the version that has the clients from running.
+    """
     view = plan.view
     pending = next((slot.task for slot in plan.index.slots(SlotCondition.STABLE_PENDING)), None)
-    if pending is None or any(may_run(view, t) for t in view.stopping_tasks(plan.service.id)):
+    if pending is None:
         return False
-    if pending.node_id:
+    if any(may_run(view, task) for task in view.stopping_tasks(plan.service.id)):
+        return False  # room is being freed; each decision meanwhile would remove one more canary
+    if pending.node_id:  # a global service: only the canary on that node helps
         candidates = [t for t in view.tasks_in_slot(pending.slot_key) if plan.service.is_canary(t)]
     else:
         slots = islice(plan.index.slots(SlotCondition.CANARY), _MAX_CANDIDATES)
         candidates = [_canary(slot) for slot in slots]
     for canary in candidates:
+        # If the stable task would not fit in its place, the canary would be removed for nothing.
         if may_run(view, canary) and updater.fits_instead(view, pending, canary):
             plan.remove_task(canary)
             return True
