@@ -108,25 +108,49 @@ class CheckReport(msgspec.Struct, frozen=True, kw_only=True):
 def next_report(
     report: CheckReport, container: Container, describe: Callable[[HealthCheckResult], str]
 ) -> CheckReport:
+    """The report after a container's latest health check."""
     result = container.last_check
     if container.health == "unhealthy":
-        # Checks go on while it is stopped, and then fail only because of that.
+        # Checks go on while it is stopped, and then fail only because of that. Their output would
+        # replace the real cause.
         if report.is_verdict or result is None or result.passed:
             return report
         return replace(report, text=describe(result), is_verdict=True)
-    if result is None or not container.running or report.is_verdict:
-        return report if report.is_verdict and not container.running else CheckReport()
-    now = result.ended_at
+    if not container.running:
+        # A verdict stays, as the reason of the task's end. Any other failure is dropped, or a
+        # program that exits by itself would be blamed on its check.
+        return report if report.is_verdict else CheckReport()
+    if result is None or report.is_verdict:
+        return CheckReport()  # a new process, which must not inherit the failures of the last
     if result.passed:
-        flaps = report.onsets >= _FLAPPING and 0 <= now - report.failed_at < _STABLE_AFTER
-        return report if flaps else replace(report, text="")
+        return _after_pass(report, result.ended_at)
+    return _after_failure(report, result, describe)
+
+
+def _after_pass(report: CheckReport, now: Instant) -> CheckReport:
+    has_just_failed = 0 <= now - report.failed_at < _STABLE_AFTER
+    if report.onsets >= _FLAPPING and has_just_failed:
+        return report  # or a check that flaps would write to the log at each turn
+    return replace(report, text="")
+
+
+def _after_failure(
+    report: CheckReport, result: HealthCheckResult, describe: Callable[[HealthCheckResult], str]
+) -> CheckReport:
+    now = result.ended_at
     if not report.text:
+        # Old failures are forgotten, or a check that fails once a day would count as flapping.
         onsets = report.onsets if now - report.failed_at < _FORGOTTEN_AFTER else 0
         return CheckReport(text=describe(result), reported_at=now, failed_at=now, onsets=onsets + 1)
+    report = replace(report, failed_at=now)
+    # An output with a timestamp differs each time, and each new text is a write to the log.
     pause = _REWORD_AFTER[min(report.rewordings, len(_REWORD_AFTER) - 1)]
-    if now - report.reported_at >= pause and (text := describe(result)) != report.text:
-        report = replace(report, text=text, reported_at=now, rewordings=report.rewordings + 1)
-    return replace(report, failed_at=now)
+    if now - report.reported_at < pause:
+        return report
+    text = describe(result)
+    if text == report.text:
+        return report
+    return replace(report, text=text, reported_at=now, rewordings=report.rewordings + 1)
 
 
 # --- when to inspect ----------------------------------------------------------------------------
