@@ -56,18 +56,30 @@ def secret_variables(env: Iterable[str]) -> Iterator[str]:
 def _mask(output: str, secrets: Iterable[str]) -> str:
     """Mask each line of each secret in a check's output, even if truncated at the end."""
     lines = {line.strip() for secret in secrets for line in secret.splitlines()}
-    lines |= {*secret_variables("=".join(s) for line in lines for s in _SETTING.findall(line))}
-    values = sorted((v for v in lines if len(v) >= _SHORTEST_SECRET), key=len, reverse=True)
-    for value in values:
+    # A secret may be a whole file of settings, of which a program prints only the password.
+    settings = ["=".join(setting) for line in lines for setting in _SETTING.findall(line)]
+    values = lines.union(secret_variables(settings))
+    # Longest first, or masking a short secret inside a long one would leave the rest readable.
+    masked = sorted((v for v in values if len(v) >= _SHORTEST_SECRET), key=len, reverse=True)
+    for value in masked:
         output = output.replace(value, MASK)
+    # The engine cuts a long output, and may leave the beginning of a secret at its end.
     text = output.removesuffix("...")
-    for value in values:
-        start = text.find(value[:_SHORTEST_SECRET], max(0, len(text) - len(value)))
-        while start >= 0 and not value.startswith(text[start:]):
-            start = text.find(value[:_SHORTEST_SECRET], start + 1)
+    for value in masked:
+        start = _start_of_cut_value(text, value)
         if start >= 0:
-            output = text = text[:start] + MASK
+            text = text[:start] + MASK
+            output = text
     return _URL_PASSWORD.sub(rf"\1{MASK}", output)
+
+
+def _start_of_cut_value(text: str, value: str) -> int:
+    """Where the beginning of a value stands at the very end of a text; -1 if it does not."""
+    head = value[:_SHORTEST_SECRET]
+    start = text.find(head, max(0, len(text) - len(value)))
+    while start >= 0 and not value.startswith(text[start:]):
+        start = text.find(head, start + 1)
+    return start
 
 
 def _last_lines(output: str) -> str:
