@@ -83,11 +83,15 @@ def _start_of_cut_value(text: str, value: str) -> int:
 
 
 def _last_lines(output: str) -> str:
-    lines = [" ".join(one_line(line).split()) for line in output.splitlines()]
-    *earlier, text = list(filter(None, lines)) or [""]
+    squeezed = (" ".join(one_line(line).split()) for line in output.splitlines())
+    lines = [line for line in squeezed if line]
+    text = lines.pop() if lines else ""
     if len(text) > LONGEST:
         return f"{text[: LONGEST // 2]}…{text[-LONGEST // 2 :]}"
-    while earlier and len(longer := f"{earlier.pop()} / {text}") <= SHORT:
+    for line in reversed(lines):
+        longer = f"{line} / {text}"
+        if len(longer) > SHORT:
+            break
         text = longer
     return text
 
