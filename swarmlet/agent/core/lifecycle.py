@@ -186,23 +186,34 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
 
 def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     """The next step of a task whose container runs. It is starting until it first serves."""
-    health, serving = observed.container and observed.container.health, observed.serving
+    container = observed.container
+    assert container is not None
+    health = container.health
+    serving = observed.serving
     if health == "unhealthy" or observed.must_stop(task):
         return _report_check(observed, TaskAction.STOP)
     if observed.shutdown is ShutdownPhase.WITHDRAWN:
-        return _with_serving(
-            LifecycleStep(TaskAction.WAIT), observed, Serving(serving.listens, HOST_SHUTS_DOWN)
-        )
-    if task.serving and observed.container and observed.container.state == "paused":
-        health = health if observed.state(task) <= TaskState.STARTING else ""
+        # It reports itself unready before it stops, or other nodes would still send it clients.
+        withdrawn = Serving(serving.listens, HOST_SHUTS_DOWN)
+        return _with_serving(LifecycleStep(TaskAction.WAIT), observed, withdrawn)
+    is_starting = observed.state(task) <= TaskState.STARTING
+    if task.serving and container.state == "paused":
+        # Its ports stay open, so clients would connect and hang.
         serving = Serving(serving.listens, "its container is paused; to go on: docker unpause")
+        if not is_starting:
+            health = ""  # no check runs in a pause, so the report must not wait for one
     is_undecided = health == "starting" or serving.is_pending
-    if observed.state(task) <= TaskState.STARTING and (is_undecided or serving.unready):
+    if is_starting and (is_undecided or serving.unready):
+        # RUNNING would tell an update to stop the next old task.
         step = _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
-        readiness = Serving(unready=serving.unready, timed_out=serving.timed_out)
-        return _with_serving(step, observed, Serving() if health == "starting" else readiness)
+        if health == "starting":
+            return _with_serving(step, observed, Serving())  # its time to serve has not begun
+        return _with_serving(
+            step, observed, Serving(None, serving.unready, timed_out=serving.timed_out)
+        )
     if is_undecided:
-        return _report_check(observed, TaskAction.WAIT)  # it was started again in place
+        # It was started again in place. A new status would bring clients before it is ready.
+        return _report_check(observed, TaskAction.WAIT)
     step = _report(
         observed, now, TaskState.RUNNING, "started", TaskAction.WAIT, err=observed.remark
     )
