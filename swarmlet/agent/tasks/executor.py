@@ -247,35 +247,56 @@ class TaskExecutor:
             self._watcher.mark_running(handle)
 
     async def _stop(self, handle: TaskHandle) -> None:
+        """Stop a task's container, after its clients have finished."""
         # No call limit here: a stop mostly waits for the grace period.
         has_spec = handle.task.spec.container_spec is not None  # an orphan has none
         grace = convert.stop_seconds(handle.task.spec) if has_spec else None
+        # The task at whose address the clients are; None if no client is to be waited for.
         served = handle.task if has_spec and _needs_draining(handle) else None
-        has_lost_main, stops_last = False, is_companion(handle.task.service_labels)
-        if handle.task.main_task and (container := handle.observed.container):
+        stops_last = is_companion(handle.task.service_labels)
+        has_lost_main = False
+        container = handle.observed.container
+        if handle.task.main_task and container:
             main = self._handles.main_of(handle)
             if main is None or sidecars.has_lost_namespace(main, container, handle.joined):
-                has_lost_main, served = True, None
-                if not (stops_last and main and main.must_stop):
+                has_lost_main = True
+                served = None  # it has no network any more, and so no clients
+                # A long grace period would delay the restart of its group. But a companion outlives
+                # its main task in every planned stop, and needs its time then.
+                is_planned = stops_last and main is not None and main.must_stop
+                if not is_planned:
                     grace = min(sidecars.LOST_GRACE, convert.stop_seconds(handle.task.spec))
-            elif served or main.must_stop:  # clients use the main's address
+            elif served or main.must_stop:
+                # Clients use the main task's address: at its own, a sidecar would find none.
                 served = replace(main.task, desired=max(main.task.desired, handle.task.desired))
         if served:
-            with trio.CancelScope() as scope:
-                handle.draining = scope
-                await self._networks.drain_connections(served)
-            handle.draining = None
-            if (owner := self._handles.get(served.task_id)) and _needs_draining(owner):
-                owner.is_drained = True
-            if stops_last:  # a client that removes a stack may remove the companion first
-                await trio.sleep(sidecars.COMPANION_WAIT)
-                if (main := self._handles.main_of(handle)) and main.needs(handle.task):
-                    return
+            await self._drain_connections(handle, served)
+            if stops_last and await self._is_needed_by_main(handle):
+                return
         with self._pauser.stopping(handle.container_ref) if self._pauser else nullcontext():
             await self._engine.stop(handle.container_ref, grace=grace)
         if has_lost_main:
-            handle.observe(host_ended=True)  # no failure, even if its main task recovers
+            # Otherwise its exit would count as a failure, even if its main task recovers.
+            handle.observe(host_ended=True)
         await self._watcher.inspect(handle)
+
+    async def _drain_connections(self, handle: TaskHandle, served: Assignment) -> None:
+        """Wait for the clients of ``served``, which is the task itself or its main task."""
+        with trio.CancelScope() as scope:
+            handle.draining = scope
+            await self._networks.drain_connections(served)
+        handle.draining = None
+        owner = self._handles.get(served.task_id)
+        if owner and _needs_draining(owner):
+            owner.is_drained = True  # or a main task would wait again after its sidecars
+
+    async def _is_needed_by_main(self, companion: TaskHandle) -> bool:
+        """Whether a companion must run on, because its main task has yet to stop."""
+        # A client that removes a stack may remove the companion first. Without the wait, it would
+        # stop just before the main task that needs it gets the same order.
+        await trio.sleep(sidecars.COMPANION_WAIT)
+        main = self._handles.main_of(companion)
+        return main is not None and main.needs(companion.task)
 
     # --- refusals -------------------------------------------------------------------------------
 
