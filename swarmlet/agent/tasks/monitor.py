@@ -132,30 +132,45 @@ class EngineWatcher:
 
     def observe(self, handle: TaskHandle, container: Container | None) -> None:
         """Update a task's handle with the state of its container; None if it has none."""
-        container = self._health_checker.with_health(container) if container else None
-        if container and healthcheck.is_unhealthy_from_pause(container, self._was_paused):
-            container = replace(container, health="starting" if container.running else "")
-        if container and (early := handle.early_health):
-            handle.early_health = healthcheck.next_early_health(early, container, self._was_paused)
-        if container and (early := handle.early_health):
-            failure = container.last_check if early.health.streak else None
-            container = replace(container, health=early.health.status, last_check=failure)
-        if container and container.state == "paused":
-            now = self._clock()  # Podman also shows the pauses for volumes, and not their ends
-            if self._was_paused(container.id, Instant(now - INSPECTED_WITHIN), now):
-                container = replace(container, state="running")
+        if container is not None:
+            container = self._corrected(handle, container)
         handle.observe(container=container)
         if container is not None and container.check is not None:
             self._update_check_report(handle, container)
         self._track_process(handle, container)
         self._handles.wake_group(handle)
-        if container is not None and container.running:
-            self.mark_running(handle)
-            if handle.seen_in != self._incarnation.name:
-                handle.seen_in = self._incarnation.name
-                self._changed()
-        else:
-            self._handles.wake_slot(handle)
+        if container is None or not container.running:
+            self._handles.wake_slot(handle)  # its successor may wait for this end
+            return
+        self.mark_running(handle)
+        if handle.seen_in != self._incarnation.name:
+            # This is kept on disk. With an outdated name, the task's next exit would be put down
+            # to a restart of the engine, and escape its restart policy.
+            handle.seen_in = self._incarnation.name
+            self._changed()
+
+    def _corrected(self, handle: TaskHandle, container: Container) -> Container:
+        """A container with the health and state that the agent knows better than its engine."""
+        container = self._health_checker.with_health(container)
+        if healthcheck.is_unhealthy_from_pause(container, self._was_paused):
+            # Otherwise a pause for the copy of a volume would get its task killed.
+            container = replace(container, health="starting" if container.running else "")
+        if handle.early_health:
+            handle.early_health = healthcheck.next_early_health(
+                handle.early_health, container, self._was_paused
+            )
+        if early := handle.early_health:
+            # The engine has not seen the early check pass. It would keep the task from serving,
+            # and forgive its failures for the rest of the start period.
+            failure = container.last_check if early.health.streak else None
+            container = replace(container, health=early.health.status, last_check=failure)
+        if container.state == "paused":
+            # Podman also shows the pauses for volumes, and not their ends. The task would stay
+            # unready.
+            now = self._clock()
+            if self._was_paused(container.id, Instant(now - INSPECTED_WITHIN), now):
+                container = replace(container, state="running")
+        return container
 
     def watch_serving(self, handle: TaskHandle) -> None:
         """Make sure that a task's ports and readiness are watched, before its next step."""
