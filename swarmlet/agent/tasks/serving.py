@@ -85,33 +85,46 @@ class ServingWatcher:
             nursery.start_soon(self._follow, handle, container)
 
     async def _follow(self, handle: TaskHandle, container: Container) -> None:
+        """Watch one process, until it ends or its task is to stop."""
         check = readiness_check(handle.task.spec.container.labels)
         judge = ServingJudge(container, handle.observed.status, has_check=check is not None)
-        began, check_at, port = trio.current_time(), -math.inf, 0
-        while (rule := handle.task.serving) and _needs_watching(handle, container):
+        began = trio.current_time()
+        check_at = -math.inf
+        port = 0
+        while _needs_watching(handle, container):
+            rule = handle.task.serving
+            assert rule is not None
             ports: OpenPorts | None = OpenPorts()
             if watched_ports(rule, container):
                 ports = await trio.to_thread.run_sync(open_ports, container)
             runs = handle.observed.state(handle.task) is TaskState.RUNNING
             judge.see_ports(rule, ports, runs=runs)
-            if check and judge.listens_as_required and trio.current_time() >= check_at:
-                if not (runs and port):  # a later change of a route must not fail all tasks at once
-                    port = check.port or rule.http_port
-                result = await self._check(handle, container, check._replace(port=port))
+
+            # While a port is closed, the task is unready whatever its check says.
+            due_check = check if judge.listens_as_required else None
+            if due_check and trio.current_time() >= check_at:
+                # A running task keeps its port, or a wrong change of a route would make all tasks
+                # unready at once.
+                if not (runs and port):
+                    port = due_check.port or rule.http_port
+                result = await self._check(handle, container, due_check._replace(port=port))
                 if result is not None:
                     age = trio.current_time() - began
                     judge.see_check(result.failure, age, timed_out=result.timed_out)
-                pause = check.interval / SECOND if runs else WAITING_PAUSE
+                # A starting task is checked often, or each step of an update would take an
+                # interval.
+                pause = due_check.interval / SECOND if runs else WAITING_PAUSE
                 check_at = trio.current_time() + pause
+
             verdict = judge.verdict(trio.current_time() - began)
+            # The process may have ended meanwhile. Its closed ports would then pass for the cause.
             is_alive = _needs_watching(handle, container) and not handle.halted
             if is_alive and verdict and verdict != handle.observed.serving:
                 handle.observe(serving=verdict)
                 handle.wake()
+
             wake_at = coarse_deadline(judge.pause(rule, trio.current_time() - began))
-            await trio.sleep_until(
-                min(wake_at, check_at) if check and judge.listens_as_required else wake_at
-            )
+            await trio.sleep_until(min(wake_at, check_at) if due_check else wake_at)
         self._watched.discard((container.id, container.pid))
         self._unfinished.pop(container.id, None)
 
