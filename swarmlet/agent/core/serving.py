@@ -59,6 +59,13 @@ def watched_ports(rule: ServingRule, container: Container) -> frozenset[int]:
     return container.exposed.union(rule.declared) if is_watched else frozenset()
 
 
+def _reports_serving(status: TaskStatus | None, container: Container) -> bool:
+    """Whether a status says that the container's present process serves."""
+    if status is None or status.container != container.status or status.halted:
+        return False
+    return status.state is TaskState.RUNNING and not status.unready
+
+
 class ServingJudge:
     """Decides whether one process serves. Times are seconds since it was first watched.
 
@@ -69,10 +76,12 @@ class ServingJudge:
     def __init__(self, container: Container, status: TaskStatus | None, *, has_check: bool) -> None:
         self._container = container
         self._listens = status.listens if status else None
-        is_same = status and status.container == container.status and not status.halted
-        runs = status is not None and status.state is TaskState.RUNNING
-        self._has_served = bool(is_same and runs and status and not status.unready)
-        self._open = frozenset(self._listens or () if self._has_served else ())
+        # A restarted daemon goes on from its last report. If it began anew, all tasks of its node
+        # would leave the load balancers until they were checked.
+        self._has_served = _reports_serving(status, container)
+        self._open = frozenset[int]()
+        if self._has_served and self._listens:
+            self._open = frozenset(self._listens)
         self._closed: list[int] = []
         self._local = frozenset[int]()
         self._is_in_doubt = self._is_blind = False
