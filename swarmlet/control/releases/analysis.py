@@ -277,8 +277,8 @@ class ReleaseAnalysis:
     def _why_clients_are_needed(self, step: ReleaseStep, now: float) -> str:
         """Why a step whose canaries have had no client must wait for one, or "".
 
-        A service in use would go on to a version that nobody has tried. But the release of an unused
-        one would never end.
+        A service in use would go on to a version that nobody has tried. But the release of an
+        unused one would never end.
         """
         seconds = (step.duration or 0) / SECOND
         in_use_since = now - max(seconds, MIN_IN_USE)
