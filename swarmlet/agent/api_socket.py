@@ -33,8 +33,10 @@ async def remount_sockets(
     Waits for an unavailable engine. A failure for one container is logged and skipped.
     """
     for container in await _containers(engine, retry):
+        if container["State"] not in {"running", "paused"}:
+            continue
         targets: defaultdict[Path, list[str]] = defaultdict(list)
-        for mount in container["Mounts"] if container["State"] in {"running", "paused"} else ():
+        for mount in container["Mounts"]:
             source = Path(mount.get("Source") or "")
             if source == socket or source.parent == viewers.directory:
                 targets[source].append(mount["Destination"])

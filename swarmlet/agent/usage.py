@@ -342,10 +342,11 @@ class UsageCollector:
             for service_id in request.services:
                 tasks |= self._last_step.get(service_id, {})
         history: dict[Instant, TaskUsage] = {}
-        for timestamp, encoded in self._hour if request.history_of else ():
-            sums = msgspec.msgpack.decode(encoded, type=dict[str, TaskUsage])
-            if request.history_of in sums:
-                history[timestamp] = sums[request.history_of]
+        if request.history_of:
+            for timestamp, encoded in self._hour:
+                sums = msgspec.msgpack.decode(encoded, type=dict[str, TaskUsage])
+                if request.history_of in sums:
+                    history[timestamp] = sums[request.history_of]
         return UsageResponse(seq=request.seq, tasks=tasks, history=history)
 
     def _sample(

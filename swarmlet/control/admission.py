@@ -54,7 +54,8 @@ def privileges(spec: ServiceSpec) -> list[str]:
 
 
 def _require_privileges_allowed(view: StoreView, spec: ServiceSpec) -> None:
-    if (labels := privileges(spec)) and not host_access.is_allowed(view.cluster_labels):
+    labels = privileges(spec)
+    if labels and not host_access.is_allowed(view.cluster_labels):
         raise NotAllowed(
             f"service {spec.name} asks for {', '.join(labels)}, which this swarm does not allow; "
             "swarmlet update --allow-privileged allows it to everybody who can create services"

@@ -114,8 +114,9 @@ class NodeInfo(msgspec.Struct):
                 _add(self.generic, kind, sign * amount)
             for name in named_resources(task.generic_resources or reservations.generic_resources):
                 _add(self.named, name, sign)
-        for port in host_ports(task.ports) if task.ports else ():
-            _add(self.ports, port, sign)
+        if task.ports:
+            for port in host_ports(task.ports):
+                _add(self.ports, port, sign)
 
     def recent_failures(self, service: str, spec_version: int, since: Instant) -> int:
         """How many tasks of a service and version have failed on this node since a time."""

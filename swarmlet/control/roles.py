@@ -63,7 +63,8 @@ def demotion_refusal(
         return FailedPrecondition(_PRECONDITION + LAST_MANAGER, advice=advice)
     if has_quorum(staying, answering):
         return None
-    silent = [node.hostname for v in staying if v not in answering and (node := view.node(v))]
+    silent_nodes = (view.node(voter) for voter in staying if voter not in answering)
+    silent = [node.hostname for node in silent_nodes if node is not None]
     advice = f"first start or demote the managers that do not answer: {', '.join(silent)}"
     return FailedPrecondition(_PRECONDITION + QUORUM_LOSS, advice=advice)
 

@@ -18,7 +18,10 @@ def check(view: StoreView, spec: ServiceSpec, old: Service | None, *, required: 
     A new service may wait for such a node; it is refused only if one is ``required`` now.
     """
     runtime = spec.task_template.container.runtime
-    if not runtime or not (lack := _lack(view, spec, old)):
+    if not runtime:
+        return []
+    lack = _lack(view, spec, old)
+    if not lack:
         return []
     is_changed = old is not None and old.spec.task_template.container.runtime != runtime
     if required or (old and is_changed and any(t.running_at for t in view.active_tasks(old.id))):

@@ -52,11 +52,10 @@ class TaskTemplate:
         total = len(versions.pop(self._service.spec_version, ()))
         for group in versions.values():
             by_node = not self._is_identical(group[0]) and self._is_equivalent(group[0])
-            total += (
-                sum(map(self.is_up_to_date, group))
-                if by_node
-                else len(group) * self.is_up_to_date(group[0])
-            )
+            if by_node:  # only the placement differs, so the answer depends on each task's node
+                total += sum(map(self.is_up_to_date, group))
+            elif self.is_up_to_date(group[0]):
+                total += len(group)
         return total
 
     def placement_spec(self, task: Task) -> TaskSpec:

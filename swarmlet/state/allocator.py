@@ -344,7 +344,8 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
     for port in new.spec.ports:
         protocol = port.protocol or "tcp"
         if port.published_port:
-            if port.publish_mode != "host" and (owner := reserved.get(port.key)):
+            owner = reserved.get(port.key)
+            if owner and port.publish_mode != "host":
                 return Refusal(
                     InvalidInput.code,
                     "rpc error: code = InvalidArgument desc = "
@@ -399,7 +400,9 @@ def _host_port_owners(store: StoreView, service_id: str) -> dict[PortKey, Servic
     """Map each port that other services publish in host mode to the first such service."""
     owners: dict[PortKey, Service] = {}
     for other in store.services():
-        for port in other.spec.ports if other.id != service_id else ():
+        if other.id == service_id:
+            continue
+        for port in other.spec.ports:
             if port.publish_mode == "host":
                 owners.setdefault(port.key, other)
     return owners

@@ -20,15 +20,16 @@ def serving_slots(
     view: StoreView, service_ids: Iterable[str], without: Container[str] = ()
 ) -> set[SlotKey]:
     """The slots with a task that serves on a ready node, and is not in ``without``."""
-    return {
-        task.slot_key
-        for service_id in service_ids
-        for task in view.active_tasks(service_id)
-        if task.serves
-        and task.id not in without
-        and (node := view.node(task.node_id))
-        and node.status.state is NodeState.READY
-    }
+    slots = set[SlotKey]()
+    for service_id in service_ids:
+        for task in view.active_tasks(service_id):
+            if not task.serves or task.id in without:
+                continue
+            # A node that is not ready may be dead, although its last report says that it serves.
+            node = view.node(task.node_id)
+            if node is not None and node.status.state is NodeState.READY:
+                slots.add(task.slot_key)
+    return slots
 
 
 def overdraws(view: StoreView, command: Command) -> bool:

@@ -60,7 +60,7 @@ def matching(kind: GrantKind, names: Iterable[str], name: str) -> list[str]:
         return bool(re.fullmatch(expression, text.replace(VARIABLE, "1")))
 
     if kind is not VOLUME:
-        return [name] * (name in names)
+        return [name] if name in names else []
     candidates = (n for n in names if n == name or VARIABLE in n or VARIABLE in name)
     return [n for n in candidates if n == name or produces(n, name) or produces(name, n)]
 

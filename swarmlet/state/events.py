@@ -51,7 +51,12 @@ def object_event(
     """The event of an object's creation (no ``before``), update, or removal (no ``after``)."""
     subject = after or before
     assert subject is not None
-    action = "update" if before and after else "create" if after else "remove"
+    if after is None:
+        action = "remove"
+    elif before is None:
+        action = "create"
+    else:
+        action = "update"
     return ClusterEvent(
         kind=_KINDS[type(subject)],
         action=action,

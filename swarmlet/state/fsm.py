@@ -141,11 +141,11 @@ def _change_nodes(store: Store, command: commands.ChangeNodes, now: Instant) -> 
         old = store.node(change.id)
         if old is None:
             continue
-        fields = {
-            name: value
-            for name in ("status", "description", "role", "manager_addr")
-            if (value := getattr(change, name)) is not None and value != getattr(old, name)
-        }
+        fields = {}
+        for name in ("status", "description", "role", "manager_addr"):
+            value = getattr(change, name)
+            if value is not None and value != getattr(old, name):
+                fields[name] = value
         if fields:  # a needless new version would fail an operator's update
             store.put_node(replace(old, **fields, version=store.index, updated_at=now))
 
@@ -307,8 +307,9 @@ def _write_service(store: Store, new: Service, old: Service | None, now: Instant
         new = replace(new, spec=sidecars.with_main_replicas(store, new))
     store.put_service(new)
     # No task may run on outside its new namespace, or inside its old one.
-    for task in _replay_order(store, store.active_tasks(new.id) if changes_group else ()):
-        _update_task(store, task, now, desired=TaskState.REMOVE)
+    if changes_group:
+        for task in _replay_order(store, store.active_tasks(new.id)):
+            _update_task(store, task, now, desired=TaskState.REMOVE)
     _refresh_groups(store, now, new, old or new)
 
 
@@ -673,8 +674,8 @@ def _delete_tasks(store: Store, command: commands.DeleteTasks, now: Instant) -> 
             store.delete_task(task_id)
             for sidecar in _replay_order(store, store.sidecar_tasks(task_id)):
                 _update_task(store, sidecar, now, desired=TaskState.REMOVE)
-            if not task.status.state.ended and (main := store.task(task.main_task)):
-                _refresh_group(store, main, now)
+            if not task.status.state.ended:
+                _refresh_group_of(store, task, now)
 
 
 @applies
@@ -748,8 +749,8 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
     if new.desired > max(task.desired, TaskState.RUNNING):
         for sidecar in _replay_order(store, store.sidecar_tasks(task.id)):
             _update_task(store, sidecar, now, desired=max(sidecar.desired, new.desired))
-    if task.main_task and (main := store.task(task.main_task)):
-        _refresh_group(store, main, now)
+    if task.main_task:
+        _refresh_group_of(store, task, now)
 
 
 def _write_task(store: Store, task: Task, now: Instant) -> Task:
@@ -762,9 +763,17 @@ def _write_task(store: Store, task: Task, now: Instant) -> Task:
     return task
 
 
+def _refresh_group_of(store: Store, sidecar: Task, now: Instant) -> None:
+    if main := store.task(sidecar.main_task):
+        _refresh_group(store, main, now)
+
+
 def _refresh_group(store: Store, main: Task, now: Instant) -> None:
     """Rewrite a main task if its sidecars have changed what it reserves, or whether it serves."""
-    if main.is_active and (new := sidecars.with_group(store, main)) != main:
+    if not main.is_active:
+        return
+    new = sidecars.with_group(store, main)
+    if new != main:
         _write_task(store, new, now)
 
 

@@ -126,10 +126,12 @@ def own_network(view: StoreView, service: Service, now: Instant) -> Network | Re
     """The network for a stack's confined services that name none. It may not be stored yet."""
     stack = stack_of(service.spec)
     name, labels = f"{stack}_implicit", {STACK_LABEL: stack}
-    if (network := view.network_by_name(name)) and labels.items() <= network.spec.labels.items():
+    network = view.network_by_name(name)
+    if network is not None and labels.items() <= network.spec.labels.items():
         return network
     is_taken = view.network_names.conflict(name, view.effective_format)
-    if is_taken or not (subnet := _free_subnet(view)):
+    subnet = "" if is_taken else _free_subnet(view)
+    if not subnet:
         reason = "that name is taken" if is_taken else "no subnet is free"
         message = f"service {service.spec.name} names no network, and {name} cannot be created"
         return Refusal(FailedPrecondition.code, f"{message}: {reason}; give it a network")

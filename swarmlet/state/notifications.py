@@ -65,8 +65,9 @@ def _delete_receiver(store: Store, command: DeleteReceiver, _now: Instant) -> Ou
         return Refusal(NotFound.code, f"there is no receiver {command.name}")
     store.delete(store.receivers, command.name)
     _trim_outbox(store)
-    for ident in () if store.receivers else list(store.reported_problems):
-        store.delete(store.reported_problems, ident)
+    if not store.receivers:
+        for ident in list(store.reported_problems):
+            store.delete(store.reported_problems, ident)
     return None
 
 

@@ -190,7 +190,9 @@ def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal 
 
     Only if that or a later deployment is atomic or a rollback: others may overlap, as in Docker.
     """
-    for stack, history in store.deployments.items() if command.deployment else ():
+    if not command.deployment:
+        return None
+    for stack, history in store.deployments.items():
         for index, own in enumerate(history):
             if own.id != command.deployment or own.state.is_open:
                 continue
@@ -289,7 +291,9 @@ def _initial_change(view: StoreView, old: Service | None) -> ServiceChange:
 
 
 def _name(old: Service | None, new: ServiceSpec | None) -> str:
-    return new.name if new else old.spec.name if old else ""
+    if new is not None:
+        return new.name
+    return old.spec.name if old else ""
 
 
 def is_same_version(old: ServiceSpec, new: ServiceSpec) -> bool:

@@ -240,7 +240,9 @@ class LogArchive:
         for task_id in task_ids:
             record = self.logs.pop(task_id)
             del self._sizes[task_id], self._ended_at[task_id]
-            if not self._has_container(task_id) and (spans := _spans(record)):
+            if self._has_container(task_id):
+                continue  # its lines can still be read from the engine
+            if spans := _spans(record):
                 first, last = min(span[0] for span in spans), max(span[1] for span in spans)
                 gap = LogGap(origin=record.origin, reason=reason, first=first, last=last)
                 self._merge_gaps([gap])

@@ -82,7 +82,9 @@ class ContainerLog:
     ) -> AsyncGenerator[list[LogEntry], None]:
         """Yield batches of pieces after the cursor. ``since`` and ``tail`` apply to a new one."""
         request = partial(self._request, cursor, since, tail, details=details)
-        for is_following in cycle((True, False)) if follow else (False,):
+        # After each rotation, all files are read once to catch up, and then followed again.
+        modes = cycle((True, False)) if follow else (False,)
+        for is_following in modes:
             with suppress(_RotatedError):
                 async with aclosing(request(follow=is_following)) as batches:
                     async for batch in batches:

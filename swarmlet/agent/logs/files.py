@@ -146,11 +146,12 @@ class LogFileWriter:
         """Compact the file: move the remaining blocks into the space of the dropped ones."""
         file = self._open()
         shift = self._blocks[0][0].offset - _BLOCK_HEADER.size - len(SIGNATURE)
-        for block, _ in self._blocks if shift else ():
-            start = file.seek(block.offset - _BLOCK_HEADER.size)
-            data = file.read(_BLOCK_HEADER.size + block.size)
-            file.seek(start - shift)
-            file.write(data)
+        if shift:
+            for block, _ in self._blocks:
+                start = file.seek(block.offset - _BLOCK_HEADER.size)
+                data = file.read(_BLOCK_HEADER.size + block.size)
+                file.seek(start - shift)
+                file.write(data)
         file.truncate()
         self._blocks = deque((b._replace(offset=b.offset - shift), n) for b, n in self._blocks)
 

@@ -62,7 +62,12 @@ class _PeerState:
     needed: int = 0
 
     def record(self, *, answered: bool) -> None:
-        self.misses, self.answers = (0, self.answers + 1) if answered else (self.misses + 1, 0)
+        if answered:
+            self.misses = 0
+            self.answers += 1
+        else:
+            self.misses += 1
+            self.answers = 0
         if self.is_silent:
             self.is_silent = self.answers < self.needed
         elif self.misses >= MISSES:

@@ -153,7 +153,10 @@ class PortOwnerResolver:
                 details = await self._engine.inspect(container)
                 copies = await self._bridges_of(details)
                 process = networks.container_pid(details)
-                if not _port_owners(details, copies) or (namespace := _open(process)) is None:
+                if not _port_owners(details, copies):
+                    return
+                namespace = _open(process)
+                if namespace is None:
                     return
                 files.callback(os.close, namespace)
                 # The PID may have been reused meanwhile.

@@ -69,14 +69,18 @@ def require_apart(view: StoreView, client: ApiClient) -> None:
 
 def require_no_overlap(view: StoreView, stack: str, but: str = "") -> None:
     """Refuse a stack name that overlaps a stack of any deployer, except the one named ``but``."""
-    for client in view.cluster.api_clients if view.cluster else ():
+    if view.cluster is None:
+        return
+    for client in view.cluster.api_clients:
         if client.role is ClientRole.DEPLOYER and client.name != but:
             require_distinct(client, stack)
 
 
 def require_distinct(deployer: ApiClient, stack: str) -> None:
     """Raise FailedPrecondition if another stack's name overlaps a deployer's: ``a``, ``a_b``."""
-    for own in () if stack in deployer.stacks else deployer.stacks:
+    if stack in deployer.stacks:
+        return
+    for own in deployer.stacks:
         shorter, longer = sorted((own, stack), key=len)
         if longer.startswith(f"{shorter}_"):
             raise FailedPrecondition(

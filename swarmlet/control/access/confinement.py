@@ -75,7 +75,9 @@ def _exemption(view: StoreView, service: Service) -> str:
 
 def limits(view: StoreView, stack: str) -> str:
     """What the tasks of a stack's deployers cannot do, with the grants that allow it; else ""."""
-    lacking = ["run on no manager (--managers)"] * avoids_managers(view, stack)
+    lacking = []
+    if avoids_managers(view, stack):
+        lacking.append("run on no manager (--managers)")
     if not grants_of(view, stack).of(OPEN_HOST):
         lacking.append("reach neither programs of the nodes nor a metadata address (--open-host)")
     return f"without a grant, a deployer's tasks {', and '.join(lacking)}" if lacking else ""

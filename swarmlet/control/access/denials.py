@@ -47,8 +47,11 @@ def shorten(text: str) -> str:
 
 
 def describe(denials: Sequence[Denial]) -> str:
+    parts = [str(denial) for denial in denials[:MAX_LISTED]]
     rest = len(denials) - MAX_LISTED
-    return "; ".join([*map(str, denials[:MAX_LISTED]), *([f"and {rest} more"] * (rest > 0))])
+    if rest > 0:
+        parts.append(f"and {rest} more")
+    return "; ".join(parts)
 
 
 def grant_remedy(stack: str, kind: GrantKind, value: str) -> str:

@@ -45,7 +45,8 @@ def peak_tasks(view: StoreView, spec: ServiceSpec) -> int:
     if spec.is_global:
         constraints = spec.task_template.effective_placement.constraints
         if is_by_deployer(view, spec) or view.service_by_name(spec.name) is None:
-            constraints += (WORKERS_ONLY,) * avoids_managers(view, stack_of(spec))
+            if avoids_managers(view, stack_of(spec)):
+                constraints += (WORKERS_ONLY,)
         count = max(1, sum(node_matches(constraints, node) for node in view.nodes()))
     else:
         _, maximum = replica_range(spec.labels) or (0, 0)

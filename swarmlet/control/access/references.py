@@ -82,8 +82,11 @@ def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment)
     if hostname := scope.spec.task_template.container.hostname:
         names["TaskTemplate.ContainerSpec.Hostname"] = hostname
     for field, alias in names.items():
-        pattern = _SERVICE_NAME.sub(lambda _: scope.spec.name, alias).partition("{{")
-        if not scope.owns(grants.ALIAS, pattern[0].lower() + VARIABLE * bool(pattern[1])):
+        start, template, _ = _SERVICE_NAME.sub(lambda _: scope.spec.name, alias).partition("{{")
+        pattern = start.lower()
+        if template:  # the rest of the name is known only when a task starts
+            pattern += VARIABLE
+        if not scope.owns(grants.ALIAS, pattern):
             reason = f"other stacks would resolve {shorten(alias)} in network {shorten(name)}"
             yield from scope.require(grants.ALIAS, alias, field, reason)
 

@@ -42,12 +42,15 @@ def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
         lost = lost_aliases(view, spec, attachment.target, [spec.name.removeprefix(f"{stack}_")])
         return replace(attachment, aliases=tuple(a for a in attachment.aliases if a not in lost))
 
-    affinities = {
-        label.name: ",".join(f"{stack}_" * (name in names) + name for name in partners)
-        for label in placement.AFFINITY_LABELS
-        if (partners := label.read(spec.labels))
-        and not any(RULES[label.name](StackScope.of(view, spec), "", ",".join(partners)))
-    }
+    affinities = {}
+    for label in placement.AFFINITY_LABELS:
+        partners = label.read(spec.labels)
+        if not partners:
+            continue
+        is_denied = any(RULES[label.name](StackScope.of(view, spec), "", ",".join(partners)))
+        if not is_denied:
+            full_names = (f"{stack}_{name}" if name in names else name for name in partners)
+            affinities[label.name] = ",".join(full_names)
     rules = template.effective_placement
     if avoids_managers(view, stack) and not _excludes_managers(rules.constraints):
         rules = replace(rules, constraints=(*rules.constraints, WORKERS_ONLY))
@@ -81,7 +84,9 @@ def judge_spec(view: StoreView, spec: ServiceSpec) -> list[Denial]:
 def _main_denials(scope: StackScope) -> Denials:
     """A sidecar has all the access of its main service, which must be within the grants too."""
     main = main_of(scope.view, Service(id="", spec=scope.spec))
-    if main is not None and (denials := judge_stored(scope.view, main)):
+    if main is None:
+        return
+    if denials := judge_stored(scope.view, main):
         reason = f"service {main.spec.name} exceeds the grants of its stack: {denials[0].reason}"
         yield Denial(f"Labels.{sidecars.OF.name}", reason, denials[0].remedy)
 

@@ -16,10 +16,10 @@ def volume_denials(scope: StackScope, path: str, name: str) -> Denials:
     """
     group = scope.view.volumes.get(name) or VolumeGroup(names=(name,))
     if not all(scope.owns(grants.VOLUME, member) for member in group.names):
-        subject = "is mounted with a volume that " * scope.owns(grants.VOLUME, name)
-        yield Denial(
-            path, f"volume {shorten(name)} {subject}does not belong to stack {scope.stack}"
-        )
+        subject = f"volume {shorten(name)}"
+        if scope.owns(grants.VOLUME, name):
+            subject += " is mounted with a volume that"
+        yield Denial(path, f"{subject} does not belong to stack {scope.stack}")
         return
     services = services_of(scope.view, group)
     users = {stack_of(service.spec) for service in services}

@@ -93,7 +93,9 @@ def _describe(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
     metric, value, base = target
     reading = load.readings[metric]
     if not reading.tasks:
-        why = reading.error or ("tasks are starting" if reading.starting else "no task runs")
+        why = reading.error
+        if not why:
+            why = "tasks are starting" if reading.starting else "no task runs"
         return f"{metric} unknown ({why})"
     average = format_figure(metric, reading.total / reading.tasks, base)
     remark = f", {reading.starting} starting" if reading.starting else ""
@@ -102,7 +104,8 @@ def _describe(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
     if load.serving is not None and load.serving < replicas:
         average = format_figure(metric, reading.total / min(reading.tasks, load.serving or 1), base)
         remark += f", {load.serving} of {replicas} tasks run"
-    remark += f", {reading.error}" if reading.error else ""
+    if reading.error:
+        remark += f", {reading.error}"
     return f"{metric} {average} per task (target {format_figure(metric, value, base)}{remark})"
 
 
@@ -404,9 +407,9 @@ def wake_command(
         reason = f"a client at {client} waits"
     elif traffic.sleep_blockers and is_load_balanced(service.spec):
         reason = "a node would not notice its clients"
-    elif not (
-        reason := affinity_reason(view, policies, service.id) or sidecar_reason(view, service)
-    ):
+    else:
+        reason = affinity_reason(view, policies, service.id) or sidecar_reason(view, service)
+    if not reason:
         return None
     return _scale_command(service, Recommendation(policy.clamp(1), reason), timestamp)
 

@@ -30,7 +30,8 @@ def with_login(service: Service, auth: str) -> Service:
         return auth if is_same_repository or _account(old) == account else old
 
     status = service.update_status
-    if status and (fallback := status.fallback):
+    if status and status.fallback:
+        fallback = status.fallback
         fallback = replace(fallback, registry_auth=renewed(fallback.spec, fallback.registry_auth))
         status = replace(status, fallback=fallback)
     previous = renewed(service.previous_spec, service.previous_registry_auth)

@@ -22,7 +22,10 @@ def image_source(view: StoreView, image: str) -> ImageSource | None:
     stored = view.images.resolve(image) if view.images else None
     if stored is not None and not stored.cached:
         return ImageSource(stored.id)
-    if "@" in image and view.format >= formats.V0_2 and (cache := settings(view).cache):
+    is_pinned = "@" in image
+    if not is_pinned or view.format < formats.V0_2:
+        return None
+    if cache := settings(view).cache:
         reference = ImageReference.parse(image)
         if reference.registry in cache and reference.is_valid:
             return ImageSource(f"{reference.repository}@{reference.digest}", cached=True)
@@ -84,7 +87,9 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
 
     Yields None between short steps, where the state may change.
     """
-    for service in list(view.services()) if view.images else ():
+    if not view.images:
+        return
+    for service in list(view.services()):
         earlier = (change.before for change in spec_changes(view, service))
         specs = (service.spec, service.previous_spec, *earlier)
         names = {spec.task_template.container.image for spec in specs if spec}
@@ -93,7 +98,9 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
             yield None
         for image in map(view.images.resolve, names):
             yield (image.id, service.spec.name) if image else None
-    for stack in list(view.deployments) if view.images else ():
+    if not view.images:
+        return
+    for stack in list(view.deployments):
         for spec in earlier_specs(view, stack):
             image = view.images.resolve(spec.task_template.container.image)
             yield (image.id, spec.name) if image else None

@@ -208,12 +208,14 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
 
 def gaps(view: StoreView, service: Service) -> Iterator[str]:
     """Where a service's policy does not hold yet."""
-    if not has_policy((spec := enforced_spec(view, service)).labels):
+    spec = enforced_spec(view, service)
+    if not has_policy(spec.labels):
         return
     name, tasks = spec.name, view.active_tasks(service.id)
     # Releases before 0.3 stored these labels unchecked.
     yield from (f"{label} of {name}: {reason}" for label, reason in unenforceable(spec))
-    if needs_address(spec) and (count := sum(not task.attachments for task in tasks)):
+    count = sum(not task.attachments for task in tasks) if needs_address(spec) else 0
+    if count:
         yield (
             f"the policy does not hold for {count} of the tasks of {name}, which are in no overlay "
             f"network, until an update replaces them (swarmlet service update --force {name})"

@@ -345,7 +345,9 @@ def _suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
 def _zone_advice(view: StoreView, policy: SchedulePolicy) -> Iterator[str]:
     """Advice to set the time zone label, since swarm-cronjob's TZ is lost when it is removed."""
     tool = view.cronjob_tool()
-    for variable in tool.spec.task_template.container.env if tool else ():
+    if tool is None:
+        return
+    for variable in tool.spec.task_template.container.env:
         name, _, zone = variable.partition("=")
         if name == "TZ" and zone != str(policy.times.zone) and "TZ=" not in policy.expression:
             yield f"to keep its times then, add the label {schedules.ZONE.name}={zone}"

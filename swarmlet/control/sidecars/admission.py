@@ -141,8 +141,9 @@ def warnings(
 
     ``in_stack``: the write is part of a deployment, which sends the main service next.
     """
-    if old is not None and (warning := change_warning(spec.name, old.labels, spec.labels)):
-        yield Notice(warning, NoticeCause.SIDECAR_CHANGED, (spec.name,))
+    if old is not None:
+        if warning := change_warning(spec.name, old.labels, spec.labels):
+            yield Notice(warning, NoticeCause.SIDECAR_CHANGED, (spec.name,))
     stored = view.service_by_name(spec.name)
     if stored is None or in_stack or not is_sidecar(spec):
         return

@@ -108,7 +108,8 @@ def route_refusal(
     """Why a service cannot have the routes of its labels; None if it can."""
     if refusal := _invalid_routes(as_format_reads(view, service.spec)):
         return refusal
-    if view.effective_format < formats.V0_4 and (names := public_wildcards(service.spec)):
+    names = public_wildcards(service.spec) if view.effective_format < formats.V0_4 else ()
+    if names:
         return Refusal(InvalidInput.code, f"an older manager cannot order {names[0]}")
     routes = _declared(view, service)
     for owner, route, refusal in _conflicts(view, service, routes):
@@ -250,10 +251,9 @@ def _replace_routes(store: Store, service: Service, routes: Routes) -> None:
 
 
 def _port_publisher_refusal(view: StoreView, service: Service) -> Refusal | None:
+    others = (other.spec for other in view.services() if other.id != service.id)
     publishers = sorted(
-        (other.spec.name, port)
-        for other in view.services()
-        if other.id != service.id and (port := published_proxy_port(other.spec))
+        (spec.name, port) for spec in others if (port := published_proxy_port(spec))
     )
     if not publishers:
         return None
