@@ -112,23 +112,28 @@ def as_unplaced(view: StoreView, task: Task) -> Task:
 
 
 def with_group(view: StoreView, task: Task) -> Task:
-    """A main task with its group brought up to date.
-
-    The task stays STARTING, whatever its node reports, until all members have come up.
-    """
+    """A main task with its group brought up to date."""
     if task.status.state.ended:
         return task
     if task.status.state <= TaskState.PENDING:
-        return as_unplaced(view, task)
-    state, before = task.status.state, task.group or TaskGroup(())
+        return as_unplaced(view, task)  # the scheduler must find room for the present sidecars
+    before = task.group or TaskGroup(())
     known = {member.service_id: member for member in before.members}
     members = tuple(
         _present_member(view, task, sidecar, known.get(sidecar.id))
         for sidecar in sidecars_of(view, view.service(task.service_id))
     )
+
+    # Updates and moves stop an old task as soon as its successor is RUNNING. So a main task stays
+    # STARTING until all members are up, whatever its node reports. A task that has been RUNNING is
+    # never held: states only advance.
+    state = task.status.state
     is_held = False
-    if not task.running_at and (before.is_held or state is TaskState.RUNNING):
-        is_held = any(member.is_missing for member in members) or not task.is_active
+    is_reported_running = before.is_held or state is TaskState.RUNNING
+    if is_reported_running and not task.running_at:
+        lacks_member = any(member.is_missing for member in members)
+        # One that is told to stop before its group was up must not count as having run.
+        is_held = lacks_member or not task.is_active
         state = TaskState.STARTING if is_held else TaskState.RUNNING
     group = TaskGroup(members, is_held) if members or is_held else None
     return replace(task, group=group, status=replace(task.status, state=state))
