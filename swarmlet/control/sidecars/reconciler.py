@@ -111,7 +111,7 @@ class _SidecarReconciler:
         if failures := self._check_failures(pairs):
             is_rollback = isinstance(failures[0], PutService)
             if is_rollback:
-                return Decision(tuple(failures))
+                return Decision(tuple(failures))  # the next decision collects the changes again
             return Decision((*change_commands(self._changes), *failures))
 
         # A group that lacks its sidecar gets no clients, so it is mended even while updates wait.
@@ -338,21 +338,26 @@ class _SidecarReconciler:
         if not outdated:
             return
         parallelism = self._policy.parallelism or len(pairs)
+        # Two counts keep to the parallelism: groups whose turn has begun, and groups that get no
+        # clients. Each group is compared with the others only, or it would wait for itself.
         busy = sum(map(self._is_busy, pairs))
         down = sum(awaits_update(self._view, pair.main) for pair in pairs)
+        # Untried groups come first, or one in which the update keeps failing would take each turn.
         for pair in sorted(outdated, key=lambda pair: pair.attempt is not None):
-            old, new = pair.running, pair.starting
+            old = pair.running
+            new = pair.starting
             if old is None or self._size >= limit:
                 break
             if new is None:
-                others = busy - self._is_busy(pair)
-                if others < parallelism and self._may_start(pair, self._service):
+                others_busy = busy - 1 if self._is_busy(pair) else busy
+                if others_busy < parallelism and self._may_start(pair, self._service):
                     self._create(pair, self._service)
-                    busy = others + 1
+                    busy = others_busy + 1
             elif self._is_prepared(old, new) and not self._is_useless(pair, new, self._service):
-                others = down - awaits_update(self._view, pair.main)
-                if others < parallelism and self._stop(old):
-                    down = others + 1
+                # Only now: an image that cannot be pulled must not cost the group its sidecar.
+                others_down = down - 1 if awaits_update(self._view, pair.main) else down
+                if others_down < parallelism and self._stop(old):
+                    down = others_down + 1
 
     def _stop(self, task: Task) -> bool:
         """Stop a task. Returns False, and tries again later, while a budget forbids that."""
