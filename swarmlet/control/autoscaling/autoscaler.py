@@ -315,19 +315,31 @@ class ServiceScaler:
         """Apply min, max, windows and rate limits to ``needed``; also returns why it was cut."""
         policy = self.policy
         needed = policy.clamp(needed)
-        lowest, highest = -self._negated_lowest.add(-needed, now), self._highest.add(needed, now)
+        # A service grows only to the lowest need of the up-window, and shrinks only to the highest
+        # of the down-window. Otherwise it would follow every spike and every lull.
+        lowest = -self._negated_lowest.add(-needed, now)
+        highest = self._highest.add(needed, now)
         stable = min(max(replicas, lowest), highest)
+
         periods = [limit.period for limit in policy.up_limits + policy.down_limits]
         while self._changes and self._changes[0][0] <= now - max(periods):
             self._changes.popleft()
-        direction = "up" if needed > replicas else "down"
-        limits = policy.up_limits if needed > replicas else policy.down_limits
-        sign = 1 if needed > replicas else -1
+        if needed > replicas:
+            direction = "up"
+            limits = policy.up_limits
+            sign = 1
+        else:
+            direction = "down"
+            limits = policy.down_limits
+            sign = -1
         step = abs(stable - replicas)
+        # The most generous limit counts. By a percentage alone, a small service would hardly grow.
         allowed = max((self._allowance(x, replicas, sign, now) for x in limits), default=step)
         wanted = policy.clamp(replicas + sign * min(step, allowed))
-        rule = f"{direction}-{'limit' if allowed < step else 'window'}"
-        return wanted, "" if wanted == needed else f"needs {needed}, but waits for the {rule}"
+        if wanted == needed:
+            return wanted, ""
+        rule = "limit" if allowed < step else "window"
+        return wanted, f"needs {needed}, but waits for the {direction}-{rule}"
 
     def _allowance(self, limit: ScalingLimit, replicas: int, sign: int, now: float) -> int:
         """How many tasks a rate limit allows to add (``sign`` 1) or to remove (-1) now."""
