@@ -250,7 +250,7 @@ class ServiceScaler:
         if replicas and undoes_manual:
             wanted = replicas
             remark = "held, because it was scaled by hand"
-        elif held and wanted < replicas:
+        elif held and wanted < replicas:  # it may still grow, or it would be overloaded meanwhile
             wanted = replicas
             remark = held
         if wanted != replicas:
@@ -374,8 +374,9 @@ class ServiceScaler:
 
 def _reason_to_hold(service: Service, load: ServiceLoad) -> str:
     """Why the autoscaler must not scale a service down now (as during an update), or ""."""
-    if load.serving and runs_once(service.spec):
+    if load.serving and runs_once(service.spec):  # their work would be cut short for good
         return "held, because its tasks are not started again"
+    # A service that fell asleep during an update would leave its new version untried.
     if service.is_paused:
         return "held while the update is paused"
     return "held until the update ends" if service.is_updating else ""
