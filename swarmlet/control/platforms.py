@@ -103,7 +103,7 @@ def _must_refuse(
         return False  # no task is to start, and scaling a service to 0 must stay possible
     if old is not None:
         return _is_harmed(view, old, spec)
-    # A global service is complete without a task, and gets one when a node that fits joins.
+    # A global service is for whichever nodes fit, and may be deployed before the first one joins.
     return required and not spec.is_global
 
 
