@@ -209,7 +209,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
     if old is None or _needs_new_version(store, command, old, endpoint, is_confined=is_confined):
         fields["spec_version"] = store.index
     else:
-        # A mere scaling or a new label must not begin a running update anew, or run a job again.
+        # A mere scaling or a new label must not make a running update forget its progress.
         fields["spec_version"] = old.spec_version
     if not command.keeps_execution:
         starts_update = fields["spec_version"] == store.index
