@@ -38,15 +38,16 @@ def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
         tasks = list(view.tasks_in_slot(key))
         service = view.service(key[0])
         if service is None:
-            orphans += [
-                TaskChange(id=task.id, desired=TaskState.REMOVE)
-                for task in tasks
-                if task.desired < TaskState.REMOVE and not task.status.state.ended
-            ]
-            deletable += [task.id for task in tasks if _is_deletable(view, task)]
+            for task in tasks:
+                # The state machine leaves the tasks of a large service as they are when it removes
+                # that service, to keep its step short. They would run for ever.
+                if task.desired < TaskState.REMOVE and not task.status.state.ended:
+                    orphans.append(TaskChange(id=task.id, desired=TaskState.REMOVE))
+                if _is_deletable(view, task):
+                    deletable.append(task.id)
             continue
         if len(tasks) < limit and all(_is_history(view, task) for task in tasks):
-            continue  # most slots: the history has room
+            continue  # a short cut for most slots: the history has room
         surplus, wake_at = _history(view, service, tasks, limit, now)
         deletable += surplus
         if wake_at is not None:
