@@ -160,6 +160,15 @@ def test_the_old_version_joins_the_networks_of_the_update_and_leaves_them_in_a_r
     assert not any(task.attachments for task in world.wanted())
 
 
+def test_a_failed_version_does_not_count_as_old_when_the_next_update_changes_the_networks():
+    world = Updating().change()
+    failed_version = world.found().spec_version
+    world.networks(a_network())
+    world.fates["app:3"] = TaskState.FAILED
+    fallback = world.change("app:3", networks=(a_network().id,)).found().fallback
+    assert fallback is None or fallback.spec_version < failed_version
+
+
 def test_an_update_eventually_replaces_an_old_version_task_that_hangs_while_starting():
     world = Updating(replicas=1).change(cpus=100)
     world.fates[GOOD] = TaskState.PREPARING

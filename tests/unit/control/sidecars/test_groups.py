@@ -231,6 +231,30 @@ def test_sidecar_is_updated_alone_and_one_group_at_a_time(world):
     assert world.found("log").update_status.state is UpdateState.COMPLETED
 
 
+def test_update_of_a_sidecar_does_not_wait_for_a_group_on_a_down_node(world):
+    start(world, sidecar(), a_service())
+    world.node_state("a", NodeState.DOWN)
+    world.run()
+    world.update(sidecar(image="log:2"))
+    assert world.finish("log").state is UpdateState.COMPLETED
+    assert [task.spec.container.image for task in world.wanted("log") if task.node_id == "a"] == [
+        "log:1"
+    ]
+
+
+def test_a_group_in_which_a_sidecars_update_fails_does_not_take_the_turns_of_the_others(world):
+    update = UpdateConfig(parallelism=1, failure_action="continue")
+    options = {"update": update, "restart": RestartPolicy(delay=0)}
+    start(world, sidecar(**options), a_service())
+    world.fates["log:2"] = TaskState.REJECTED
+    world.update(sidecar(image="log:2", **options))
+    for _ in range(3):
+        world.settle()
+        world.obey()
+    tasks = world.store.tasks_of_service("log")
+    assert sorted(task.slot for task in tasks if task.spec.container.image == "log:2") == [1, 2, 3]
+
+
 def test_sidecar_passes_its_generic_resource_to_its_successor(world):
     world.nodes(current_node("gpu", generic=named("gpu", "one")))
     start(world, sidecar(generic=counted("gpu", 1)), a_service(replicas=1))

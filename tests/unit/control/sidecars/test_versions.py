@@ -117,6 +117,18 @@ def test_a_rollback_of_a_release_restores_the_main_service_and_its_sidecar(world
     assert tuple(world.images()[name] for name in ("shop_web", "shop_log")) == OLD
 
 
+def test_a_client_that_rolls_back_a_sidecar_has_time_to_write_the_main_service_itself(world):
+    world.deploy(log(), web(labels=IN_STEPS))
+    world.write(log("log:2"))
+    world.write(web("web:2", labels=IN_STEPS))
+    world.tick(30)
+    roll_back(world, "shop_log")
+    world.tick(4)
+    assert world.images()["shop_web"] == "web:2"
+    world.tick(40)  # it does not, so the leader does
+    assert (groups(world), is_at_rest(world)) == ([OLD, OLD], True)
+
+
 @pytest.mark.parametrize("images", [("bad", "log:2"), ("web:2", "bad")])
 @pytest.mark.parametrize("actions", [("rollback", "pause"), ("rollback", "rollback")])
 def test_a_failure_of_the_main_service_or_its_sidecar_rolls_both_back(world, images, actions):
