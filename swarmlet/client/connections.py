@@ -23,6 +23,8 @@ from swarmlet.client.dial import (
     failure_reason,
 )
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.client.error_record import find_error_record
+from swarmlet.model import older_texts_answers
 
 #: TCP keepalive settings that detect a dead host within a minute.
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
@@ -77,29 +79,36 @@ class _SshConnection(http.client.HTTPConnection):
             if self.sock is None:
                 raise ConnectionResetError  # the daemon closed the connection
         except http.client.HTTPException as exc:
-            raise self._unreachable(self._last_error() or failure_reason(exc)) from exc
+            raise self._remote_error() or DaemonUnreachable(
+                self._address, failure_reason(exc)
+            ) from exc
         except OSError as exc:
-            if not (reason := self._last_error()):
-                raise
-            raise self._unreachable(reason) from exc
+            if error := self._remote_error():
+                raise error from exc
+            raise
         if self._needs_manager and response.getheader("Swarm") not in {None, "active/manager"}:
             raise ManagerGone(self._address)
 
-    def _unreachable(self, reason: str) -> DaemonUnreachable:
+    def _remote_error(self) -> DaemonUnreachable | None:
+        """The error of the remote swarmlet, or else ssh's last line; None without either."""
+        if self._stderr is None:
+            return None
+        self._stderr.seek(0)
+        output = self._stderr.read().decode(errors="replace").strip()
+        if not output:
+            return None
+        if record := find_error_record(output):
+            reason = record.why or record.message
+            is_denied = record.code == SocketDenied.code
+        else:
+            last_line = output.splitlines()[-1].strip()
+            reason = older_texts_answers.why_of_printed_error(output) or last_line
+            is_denied = older_texts_answers.is_socket_denied(reason)
         error = DaemonUnreachable(self._address, reason)
-        if reason == SocketDenied.why:
+        if is_denied:
             with_sudo = self._address._replace(sudo=True)
             error.advice = f"use the host '{with_sudo}', or add the user to the socket's group"
         return error
-
-    def _last_error(self) -> str:
-        """Return ssh's last error line, or the ``why:`` line of an error of the remote swarmlet."""
-        if self._stderr is None:
-            return ""
-        self._stderr.seek(0)
-        lines = [line.strip() for line in self._stderr.read().decode(errors="replace").splitlines()]
-        reasons = [line.removeprefix("why:").strip() for line in lines if line.startswith("why:")]
-        return next(filter(None, reversed(reasons or lines)), "")
 
     def end(self) -> None:
         """Stop the ssh process. Not in ``close``, which ``http.client`` calls too early."""

@@ -1,7 +1,6 @@
 """A machine that the client works on over ssh, and steps that run on several at once."""
 
 import json
-import re
 import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
@@ -16,7 +15,13 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.errors import CliError, PartialFailure, render_error
 from swarmlet.cli.machines import bundle, ssh
-from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts, parse_system_facts
+from swarmlet.cli.machines.core.facts import (
+    RESULT_MARK,
+    NodeFacts,
+    SystemFacts,
+    parse_script_result,
+    parse_system_facts,
+)
 from swarmlet.cli.machines.core.plan import ClusterNode, is_newer
 from swarmlet.cli.system.install import VERSIONS
 from swarmlet.client.dial import SshAddress
@@ -46,6 +51,7 @@ _DECODER: Final = msgspec.json.Decoder(NodeFacts)
 def _script(commands: str, *, engine: str = "yes") -> str:
     """Return a bash script that runs commands with the functions of ``packages.sh``."""
     variables = f"purpose=node engine={engine} python=present again='the command again'"
+    variables += f" mark={RESULT_MARK}"
     return f"{variables}\n{(_HERE / 'packages.sh').read_text()}\n{commands}"
 
 
@@ -118,9 +124,11 @@ class Machine:
         """Run a function of ``packages.sh``. Raises its error as CliError."""
         status, output = self.session.run_bash(_script(name), _STEP_WITHIN)
         if status:
-            why, _, error = output.rpartition("error: ")
-            message, _, advice = error.strip().partition("\n  fix:  ")
-            raise CliError(f"{self.name}: {message}", why=_last_lines(why), advice=advice)
+            result = parse_script_result(output)
+            if not result.error:  # bash has ended it
+                raise CliError(f"{self.name}: {result.printed.strip()}")
+            why = _last_lines(result.before_error)
+            raise CliError(f"{self.name}: {result.error}", why=why, advice=result.advice)
 
     def upload(self) -> None:
         """Copy the client's version into a folder of its own, and run the checks from there.
@@ -181,12 +189,13 @@ class Machine:
             status, output = self.request(
                 "install_packages", script=script, start_engine=not self.node.has_engine
             )
-        if names := " ".join(re.findall(r"^installed (.*)", output, re.MULTILINE)).split():
+        result = parse_script_result(output)
+        if result.installed:
             self.was_repaired = True
-            self.report(f"installed {', '.join(names)}")
-        for warning in re.findall(r"^warning: (.*)", output, re.MULTILINE):
+            self.report(f"installed {', '.join(result.installed)}")
+        for warning in result.warnings:
             self._app.warn(f"{self.name}: {warning}")
-        return _last_lines(output) if status else ""
+        return _last_lines(result.printed) if status else ""
 
     def complete(self) -> None:
         """Repair a node's installation, and install its missing packages."""
@@ -237,8 +246,6 @@ class Machine:
         """Raise CliError for the problems that doctor found, if there are any."""
         if problems:
             fixes = "; ".join(problem.fix for problem in problems)
-            if not self.node.program:  # the machine has no such command yet
-                fixes = re.sub(r"sudo swarmlet doctor --fix \S+; ", "", fixes)
             raise CliError(
                 f"{self.name} {verdict}: {'; '.join(problem.detail for problem in problems)}",
                 why=why,

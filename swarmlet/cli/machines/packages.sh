@@ -4,8 +4,16 @@
 #   engine   yes, running (the other programs of a node, but no engine) or no (Python, and ip for a node)
 #   python   a usable Python, or empty
 #   again    the command to repeat after an error
+#   mark     only from swarmlet setup: it begins the lines "NAME=VALUE" from which setup takes results
 
-fail() { printf 'error: %s\n  fix:  %s\n' "$1" "$2" >&2; exit 1; }
+tell() { [ -z "${mark:-}" ] || printf '%s%s=%s\n' "$mark" "$1" "$2" >&2; } # NAME VALUE
+fail() { # MESSAGE ADVICE
+  tell error "$1"
+  tell advice "$2"
+  printf 'error: %s\n  fix:  %s\n' "$1" "$2" >&2
+  exit 1
+}
+warn() { tell warning "$1"; echo "warning: $1"; }
 has() { command -v "$1" >/dev/null 2>&1; }
 
 PATH=$PATH:/usr/sbin:/sbin
@@ -132,7 +140,7 @@ install_packages() { # [options of apt-get]
     debian) NEEDRESTART_SUSPEND=1 when_unlocked apt-get install -qq -y --no-install-recommends \
       "$@" "${packages[@]}" ;;
     redhat) when_unlocked dnf install -q -y --setopt=exit_on_lock=False "${packages[@]}" ;;
-  esac && echo "installed ${packages[*]}"
+  esac && tell installed "${packages[*]}" && echo "installed ${packages[*]}"
 }
 
 enabled_units() {
@@ -146,7 +154,7 @@ install_packages_without_services() (
   disable_new_units() {
     for name in $(enabled_units); do
       grep -qxF -e "$name" <<<"$before" || systemctl disable --quiet "$name" ||
-        echo "warning: $name is enabled; to disable it: sudo systemctl disable $name" >&2
+        warn "$name is enabled; to disable it: sudo systemctl disable $name" >&2
     done
   }
   trap 'disable_new_units; rm -r "$stubs"' EXIT
@@ -206,15 +214,16 @@ install_required() {
 install_optional() {
   for program in rsync restic haproxy lego; do
     if [ $engine = no ] || has $program; then continue; fi
+    local say='echo'
     if [ "$(id -u)" = 0 ]; then
       update_package_lists
       packages=("$program")
-      if offered $program; then install_packages_without_services && continue; printf 'warning: '; fi
+      if offered $program; then install_packages_without_services && continue; say='warn'; fi
     fi
     case $program in
-      haproxy) echo "haproxy is not installed; only routes need it (docs/routes.md)" ;;
-      lego) echo "lego is not installed; only the DNS challenge needs it (docs/https.md)" ;;
-      *) echo "$program is not installed; only volumes need it (docs/volumes.md)" ;;
+      haproxy) $say "haproxy is not installed; only routes need it (docs/routes.md)" ;;
+      lego) $say "lego is not installed; only the DNS challenge needs it (docs/https.md)" ;;
+      *) $say "$program is not installed; only volumes need it (docs/volumes.md)" ;;
     esac
   done
 }

@@ -10,6 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import terminal
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.duplex import DuplexStream
+from swarmlet.client.error_record import recording_errors
 from swarmlet.runtime import console
 
 
@@ -17,6 +18,11 @@ from swarmlet.runtime import console
 @pass_app
 def dial_stdio(app: App) -> None:
     """Connect stdin and stdout to the daemon. swarmlet -H ssh://HOST runs this on HOST."""
+    with recording_errors():
+        _relay(app)
+
+
+def _relay(app: App) -> None:
     address = app.path
     if not isinstance(address, Path):
         raise BadValue(

@@ -6,7 +6,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from importlib import resources
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -21,6 +21,8 @@ from swarmlet.cli.common.options import YES
 from swarmlet.cli.errors import CliError, NotConfirmed
 from swarmlet.cli.system import man
 from swarmlet.client.api import Client, DaemonUnreachable
+from swarmlet.client.error_record import ASKS_FOR_RECORD, recording_errors
+from swarmlet.errors import About
 from swarmlet.host.repair import SYSCTL_FILE, detect_engine, engine_unit, uses_podman
 from swarmlet.runtime import durable, systemd
 
@@ -129,6 +131,10 @@ def local_install_paths() -> InstallPaths:
     )
 
 
+#: What the error of ``install`` is about if all is installed, but the daemon does not start.
+DAEMON_START: Final = About("daemon-start")
+
+
 def systemctl(*words: str) -> None:
     """Run ``systemctl``. Raises CliError with its error output.
 
@@ -195,6 +201,11 @@ def install(app: App) -> None:
 
     Run it again after an upgrade. It restarts no daemon.
     """
+    with recording_errors() if ASKS_FOR_RECORD in os.environ else nullcontext():
+        _install(app)
+
+
+def _install(app: App) -> None:
     program = systemd.program_path()
     if os.geteuid() != 0:
         raise NotConfirmed("only root can install the service", advice=f"sudo {program} install")
@@ -320,6 +331,7 @@ class Installer:
                 self._manage("start", name)
             except CliError as error:
                 error.advice = "journalctl -u swarmletd -n 50 says why"
+                error.about = DAEMON_START
                 raise
         note("swarmletd runs.")
         if not self._paths.member.exists():

@@ -3,16 +3,18 @@
 import json
 import os
 import shlex
+import socket
 import stat
 import sys
 from http.client import HTTPConnection
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import trustme
 from swarmlet.cli import contexts
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
-from swarmlet.cli.errors import BadValue, render_error
+from swarmlet.cli.errors import BadValue
 from swarmlet.client.api import Client, SshAddress, TlsAddress
 from swarmlet.client.dial import DEFAULT_SOCKET, SocketDenied
 
@@ -346,8 +348,19 @@ def test_unlock_finds_the_locked_manager_of_a_context(anywhere, lab, tmp_path):
         assert anywhere("--context", "prod", "unlock").status == 0
 
 
-def test_a_remote_user_who_may_not_open_the_socket_gets_the_host_with_sudo(anywhere, ssh, tmp_path):
-    denied = render_error(SocketDenied(DEFAULT_SOCKET), color=False)
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_remote_user_who_may_not_open_the_socket_gets_the_host_with_sudo(
+    anywhere, ssh, tmp_path, monkeypatch, is_older
+):
+    denied = (
+        "error: you are not allowed to open /run/swarmlet.sock\n  why:  only root and the "
+        "socket's group can open it, as it gives full control of the node\n  fix:  sudo"
+    )
+    if not is_older:
+        with monkeypatch.context() as patch:
+            patch.setattr(SocketDenied, "why", "any words")
+            patch.setattr(socket.socket, "connect", mock.Mock(side_effect=PermissionError))
+            denied = anywhere("-H", f"unix://{tmp_path}/denied.sock", "dial-stdio").err
     (tmp_path / "bin/swarmlet").write_text(f"#!/bin/sh\necho {shlex.quote(denied)} >&2; exit 7")
     assert "'ssh://lab-1?sudo'" in anywhere("-H", "ssh://lab-1", "service", "ls").err
 

@@ -1,5 +1,6 @@
 """What ``setup`` and ``upgrade`` find out about a machine."""
 
+from collections import defaultdict
 from contextlib import suppress
 from ipaddress import IPv4Interface
 from typing import Final, NamedTuple
@@ -72,6 +73,45 @@ def parse_system_facts(output: str) -> SystemFacts:
             values[name] = value
     texts = (values.get(name, "") for name in SystemFacts._fields[:-1])
     return SystemFacts._make([*texts, tuple(addresses)])
+
+
+#: Begins a line of ``packages.sh`` that is a value for the client, and no message for people.
+RESULT_MARK: Final = "@swarmlet-result@"
+
+
+class ScriptResult(NamedTuple):
+    """What functions of ``packages.sh`` have done. ``printed`` is their output for people."""
+
+    installed: list[str]
+    warnings: list[str]
+    error: str
+    advice: str
+    printed: str
+    #: The part of ``printed`` before the error, where a package manager says what went wrong.
+    before_error: str
+
+
+def parse_script_result(output: str) -> ScriptResult:
+    values = defaultdict[str, list[str]](list)
+    printed = ""
+    before_error = ""
+    for line in output.splitlines():
+        text, mark, result = line.partition(RESULT_MARK)  # a program may not have ended its line
+        if text:
+            printed += f"{text}\n"
+        if mark:
+            name, _, value = result.partition("=")
+            values[name].append(value)
+            if name == "error":
+                before_error = printed
+    return ScriptResult(
+        installed=" ".join(values["installed"]).split(),
+        warnings=values["warning"],
+        error=" ".join(values["error"]),
+        advice=" ".join(values["advice"]),
+        printed=printed,
+        before_error=before_error,
+    )
 
 
 class Build(NamedTuple):

@@ -6,7 +6,7 @@ import shlex
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -21,6 +21,7 @@ from swarmlet.cli.machines.remote import daemon_process
 from swarmlet.cli.machines.ssh import last_line
 from swarmlet.cli.system.doctor import check_this_machine
 from swarmlet.cli.system.install import (
+    DAEMON_START,
     LINKS,
     VERSIONS,
     Uninstaller,
@@ -30,10 +31,12 @@ from swarmlet.cli.system.install import (
     systemctl,
 )
 from swarmlet.client.api import Client, DaemonUnreachable
+from swarmlet.client.error_record import ASKS_FOR_RECORD, find_error_record
 from swarmlet.config import DEFAULT_FILE
 from swarmlet.errors import SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
+from swarmlet.model import older_texts_answers
 from swarmlet.model.json_types import Json
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable, systemd
@@ -57,6 +60,8 @@ def check() -> NodeFacts:
         version = next(part["Version"] for part in components if part["Name"] == "swarmlet")
         swarm = client.get("/info")["Swarm"]
     program, uses_systemd = _installed_program(daemon), _uses_systemd(daemon)
+    if not _can_run(program):
+        results = [_without_own_command(result, facts.engine.advice) for result in results]
     has_unit = systemd.is_installed() or not uses_systemd
     node_id, managers = _read_membership(StateDir(Path(settings.state_dir)))
     return NodeFacts(
@@ -78,6 +83,13 @@ def check() -> NodeFacts:
         is_manager=bool(swarm.get("ControlAvailable")),
         checks=tuple(results),
     )
+
+
+def _without_own_command(result: HostCheckResult, engine_advice: str) -> HostCheckResult:
+    """The result for a machine without ``swarmlet``, where doctor cannot start the engine."""
+    if result.check == "engine" and engine_advice:
+        return result._replace(fix=engine_advice)
+    return result
 
 
 def _read_membership(state: StateDir) -> tuple[str, list[str]]:
@@ -131,13 +143,14 @@ def install_packages(script: str, *, start_engine: bool) -> tuple[int, str]:
     return status, output
 
 
-def _run(command: Sequence[str]) -> tuple[int, str]:
+def _run(command: Sequence[str], variables: Mapping[str, str] = {}) -> tuple[int, str]:
+    inherited = {name: value for name, value in os.environ.items() if name != "SWARMLET_HOST"}
     process = subprocess.run(  # noqa: S603 - the client's own commands
         command,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
-        env={name: value for name, value in os.environ.items() if name != "SWARMLET_HOST"},
+        env={**inherited, **variables},
         check=False,
     )
     return process.returncode, process.stdout.decode(errors="replace")
@@ -152,17 +165,11 @@ def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True
     client = Client(Path(daemon_process.find_config().socket), timeout=_START_WITHIN)
     program = Path(installed or systemd.program_path())
     if _uses_systemd(daemon):
-        status, output = _run([str(program), "--quiet", "--context", "default", "install"])
+        install = [str(program), "--quiet", "--context", "default", "install"]
+        status, output = _run(install, {ASKS_FOR_RECORD: "1"})
         log = "journalctl -u swarmletd -n 50"
-        if status and "systemctl start " in output:
-            raise _start_failure(log)
         if status:
-            reasons = re.findall(r"^ *(?:error|why): *(.*)", output, re.MULTILINE)
-            raise CliError(
-                "cannot install the service",
-                why=": ".join(reasons) or last_line(output),
-                advice="correct that, then repeat the command",
-            )
+            raise install_failure(output, log)
         started = daemon_process.find_daemon()
         if restarts and not (started and started.is_current):
             try:
@@ -181,6 +188,20 @@ def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True
     sync_installation()  # an earlier version's install does not, and the daemon has made folders
     if unlock_key and client.get("/info")["Swarm"]["LocalNodeState"] == "locked":
         client.post("/swarm/unlock", {"UnlockKey": unlock_key})
+
+
+def install_failure(output: str, log: str) -> SwarmletError:
+    """The error for a failed ``swarmlet install``, which may be that of an older release."""
+    if record := find_error_record(output):
+        has_failed_to_start = record.about == DAEMON_START.kind
+        why = f"{record.message}: {record.why}" if record.why else record.message
+    else:
+        has_failed_to_start = older_texts_answers.install_failed_to_start(output)
+        why = older_texts_answers.install_failure(output) or last_line(output)
+    if has_failed_to_start:
+        return _start_failure(log)
+    advice = "correct that, then repeat the command"
+    return CliError("cannot install the service", why=why, advice=advice)
 
 
 def _wait_for_daemon(client: Client, log: str, *, has_exited: Callable[[], bool]) -> None:

@@ -4,6 +4,7 @@ import os
 import shlex
 import shutil
 import subprocess
+from contextlib import suppress
 from unittest.mock import Mock
 
 import pytest
@@ -12,14 +13,21 @@ from swarmlet.cli import contexts
 from swarmlet.cli.common import current_context
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines import bundle, rolling_upgrade
-from swarmlet.cli.machines.core.facts import Build, NodeFacts
+from swarmlet.cli.machines.core.facts import RESULT_MARK, Build, NodeFacts, parse_script_result
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
-from swarmlet.cli.machines.machine import Machine
+from swarmlet.cli.machines.machine import Machine, _script
+from swarmlet.cli.machines.remote import node as remote_node
 from swarmlet.cli.machines.remote.node import find_start_error
 from swarmlet.cli.machines.ssh import LoginFailed
+from swarmlet.cli.system.install import DAEMON_START
 from swarmlet.client.dial import DaemonUnreachable, SshAddress
-from swarmlet.host.core.checks import PROBLEM, HostCheckResult
+from swarmlet.client.error_record import recording_errors
+from swarmlet.config import DaemonConfig
+from swarmlet.errors import SwarmletError
+from swarmlet.host.core.checks import PROBLEM, CheckContext, HostCheckResult, run_checks
+from swarmlet.host.core.facts import EngineFacts, HostFacts
+from swarmlet.runtime.clock import Instant
 
 from tests.fakes import swarm
 
@@ -135,13 +143,69 @@ def test_repair_keeps_the_installed_version_if_that_works(cli, works):
     assert started == [("/old", False), ("own", False)][: 1 if works else 2]
 
 
-@pytest.mark.parametrize("program", ["", "/opt/swarmlet/bin/swarmlet"])
-def test_doctor_is_advised_only_where_swarmlet_is_installed(cli, program):
-    fix = "sudo swarmlet doctor --fix engine; see journalctl -u docker"
-    machine = _machine(cli, "a", NodeFacts(program=program))
+@pytest.mark.parametrize("is_installed", [False, True])
+def test_doctor_is_advised_only_where_swarmlet_is_installed(monkeypatch, tmp_path, is_installed):
+    facts = HostFacts(engine=EngineFacts(error="no answer", advice="see its journal"))
+    results = run_checks(CheckContext(facts, Instant(0), "1"), ["engine"])
+    config = DaemonConfig(state_dir=str(tmp_path))
+    monkeypatch.setattr(remote_node.daemon_process, "find_daemon", lambda: None)
+    monkeypatch.setattr(remote_node.daemon_process, "find_config", lambda: config)
+    monkeypatch.setattr(remote_node, "check_this_machine", lambda _: (facts, results))
+    monkeypatch.setattr(remote_node, "_installed_program", lambda _: f"{tmp_path}/bin/swarmlet")
+    monkeypatch.setattr(remote_node, "_can_run", lambda _: is_installed)
+    doctor = "sudo swarmlet doctor --fix engine; " if is_installed else ""
+    assert remote_node.check().checks[0].fix == f"{doctor}see its journal"
+
+
+def _recorded(error, capsys):
+    with suppress(SwarmletError), recording_errors():
+        raise error
+    return capsys.readouterr().err
+
+
+def test_a_failed_install_says_whether_the_daemon_did_not_start(monkeypatch, capsys):
+    monkeypatch.setattr(remote_node, "_run", lambda _: (0, "the log"))
+
+    def why(output):
+        return remote_node.install_failure(output, "journalctl").why
+
+    assert why(_recorded(CliError("any words", about=DAEMON_START), capsys)) == "the log"
+    assert why(_recorded(CliError("systemctl start x", why="b"), capsys)) == "systemctl start x: b"
+    assert why("error: systemctl start swarmletd.service failed\n  why:  b") == "the log"
+    assert why("error: a cannot be written\n  why:  b\n  fix:  c") == "a cannot be written: b"
+
+
+def _bash(script, _within=0):
+    done = subprocess.run(
+        ["bash", "-c", script],
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    )
+    return done.returncode, done.stdout
+
+
+def test_the_error_of_a_script_arrives_whatever_it_says(cli):
+    machine = _machine(cli, "a", NodeFacts())
+    machine._session = Mock(run_bash=_bash)
     with pytest.raises(CliError) as raised:
-        machine.refuse([HostCheckResult("engine", PROBLEM, "no answer", fix)], "cannot be a node")
-    assert raised.value.advice.endswith(fix if program else ": see journalctl -u docker")
+        machine.run_function("printf 'E: no space'; fail 'error: a=b' 'do this'")
+    error = raised.value
+    assert (error.message, error.why, error.advice) == (
+        f"{machine.name}: error: a=b",
+        "E: no space",
+        "do this",
+    )
+
+
+def test_only_the_script_says_what_it_has_installed_and_warns_of():
+    apt = "when_unlocked() { echo 'warning: of apt'; echo 'installed c'; }"
+    commands = f"system=debian packages=(a b); {apt}"
+    _, output = _bash(_script(f"{commands}; install_packages; warn 'own words'"))
+    result = parse_script_result(output)
+    assert (result.installed, result.warnings, result.error) == (["a", "b"], ["own words"], "")
+    assert RESULT_MARK not in result.printed
 
 
 def test_upgrade_stops_at_the_first_node_that_is_not_well(cli, api):
