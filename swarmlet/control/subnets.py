@@ -50,7 +50,7 @@ def reserved_subnets(view: StoreView, spec: NetworkSpec) -> tuple[str, ...]:
     ]
     if not conflicts:
         raise FailedPrecondition(reason, advice=f"remove unused networks, or {advice}")
-    widest = min(conflicts, key=lambda route: int(route.subnet.partition("/")[2]))
+    widest = min(conflicts, key=lambda route: ipaddress.IPv4Network(route.subnet).prefixlen)
     raise FailedPrecondition(
         f"{reason}: node {widest.hostname} has an address in {widest.subnet}, or a route to it",
         advice=f"remove that route, or {advice}",
@@ -68,7 +68,7 @@ def overlap_warnings(view: StoreView, spec: NetworkSpec) -> list[str]:
         route for route in _host_subnets(view) if subnet and find_overlap(subnet, [route.subnet])
     ]
     for overlap, hostname in hits:
-        length = int(overlap.partition("/")[2])
+        length = ipaddress.IPv4Network(overlap).prefixlen
         if length >= min(_LINK, ipaddress.IPv4Network(subnet).prefixlen):
             raise FailedPrecondition(
                 f"subnet {subnet} overlaps {overlap}, which node {hostname} has an address in or "

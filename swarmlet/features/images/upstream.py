@@ -3,12 +3,12 @@
 This client never logs in, so the cache holds only images that anybody may pull.
 """
 
-import re
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from functools import cache
 from typing import Any, Final
-from urllib.parse import urlencode
+from urllib.parse import urlencode, urlsplit
+from urllib.request import parse_http_list, parse_keqv_list
 
 import msgspec
 import trio
@@ -33,6 +33,18 @@ _ACCEPT: Final = ", ".join((*INDEX_TYPES, *manifests.MANIFEST_TYPES))
 class _Token(msgspec.Struct):
     token: str = ""
     access_token: str = ""
+
+
+def _challenge_parameters(challenge: str) -> dict[str, str]:
+    """The parameters behind the scheme of a ``WWW-Authenticate`` header (RFC 9110, 11.6.1)."""
+    items = parse_http_list(challenge.partition(" ")[2])
+    return parse_keqv_list([item for item in items if "=" in item[:-1]])  # it needs a value
+
+
+def _scheme(url: str) -> str:
+    with suppress(ValueError):
+        return urlsplit(url).scheme
+    return ""
 
 
 class UpstreamImage:
@@ -143,11 +155,11 @@ class UpstreamImage:
             wants_token = response.status == 401 and challenge.lower().startswith("bearer ")
             if not (wants_token and may_ask_for_token):
                 raise ConnectionLost(f"{self._url} answers HTTP {response.status}")
-            await self._get_token(dict(re.findall(r'(\w+)="([^"]*)"', challenge)))
+            await self._get_token(_challenge_parameters(challenge))
 
     async def _get_token(self, challenge: dict[str, str]) -> None:
         realm, peer = challenge.get("realm", ""), f"the token service of {self._url}"
-        if not realm.startswith(("https://", self._url.partition("//")[0])):
+        if _scheme(realm) not in {"https", _scheme(self._url)}:
             raise ConnectionLost(f"{self._url} names no usable token service: {realm[:80]!r}")
         query = urlencode({"service": challenge.get("service", ""), "scope": self._scope})
         url = f"{realm}{'&' if '?' in realm else '?'}{query}"

@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
+from urllib.parse import urlsplit
 
 import trio
 from msgspec.structs import replace
@@ -73,7 +74,10 @@ def may_read(call: ApiCall, origin: LogOrigin) -> bool:
 
 def routed_services(view: StoreView, reference: str) -> list[str]:
     """The names of the services with routes for a host name or URL; all if that is empty."""
-    host = reference.lower().split("://")[-1].partition("/")[0]
+    try:
+        host = urlsplit(reference if "://" in reference else f"//{reference}").hostname or ""
+    except ValueError:
+        return []
     routes = view.routes.of_host(host) or view.routes.of_host(f"*.{host.partition('.')[2]}")
     ids = [ident for ident, _ in routes.values()] if reference else view.routes
     return [service.spec.name for service in map(view.service, ids) if service]

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import CHUNK, BlobStore, NoSpace
+from swarmlet.features.images.upstream import _challenge_parameters
 from swarmlet.model.images.manifests import digest_of
 from swarmlet.model.images.store import (
     MAX_BLOB_BYTES,
@@ -291,6 +292,18 @@ async def test_a_download_that_breaks_off_continues_with_or_without_ranges(rig, 
     layer = random.Random(1).randbytes(3 * CHUNK)
     await cache(rig, {}, layer=layer, resumes=resumes)
     assert digest_of(layer) in rig.files("m1")
+
+
+@pytest.mark.parametrize(
+    ("challenge", "parameters"),
+    [
+        ('Bearer realm="a",scope="x:pull,push"', {"realm": "a", "scope": "x:pull,push"}),
+        ('Bearer realm="a", service=plain', {"realm": "a", "service": "plain"}),
+        ('Bearer realm=,service="",word', {"service": ""}),
+    ],
+)
+def test_the_parameters_of_a_challenge_may_be_quoted_or_plain(challenge, parameters):
+    assert _challenge_parameters(challenge) == parameters
 
 
 async def test_a_registry_may_name_a_web_service_for_tokens_but_no_local_file(rig, tmp_path):
