@@ -25,7 +25,7 @@ from swarmlet.cli.errors import (
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
-from swarmlet.model.notices import Notice
+from swarmlet.model.notices import SpecNotice
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -66,7 +66,7 @@ class App:
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
         #: What the user has been told. A daemon's warning that repeats one of these is skipped.
-        self.explained: set[Notice] = set()
+        self.explained: set[SpecNotice] = set()
         self._capture: CapturedOutput | None = None
 
     def configure(

@@ -8,7 +8,7 @@ from swarmlet.model.json_types import JsonObject
 
 
 class NoticeCause(enum.StrEnum):
-    """Why a warning is given. Each comment says what ``Notice.about`` holds."""
+    """Why a warning is given. Each comment says what ``SpecNotice.about`` holds."""
 
     OTHER = "other"
     RESTART_LIMIT = "restart-limit"
@@ -24,25 +24,25 @@ class NoticeCause(enum.StrEnum):
     VOLUME_UNMANAGED = "volume-unmanaged"
 
 
-class Notice(NamedTuple):
+class SpecNotice(NamedTuple):
     """A warning. ``cause`` is a :class:`NoticeCause`, or one that only a newer daemon knows."""
 
     text: str
     cause: str = NoticeCause.OTHER
     about: tuple[str, ...] = ()
 
-    def repeats(self, other: "Notice") -> bool:
+    def repeats(self, other: "SpecNotice") -> bool:
         """Whether both warn of the same thing, in whatever words."""
         if self.cause == NoticeCause.OTHER:
             return False
         return self.cause == other.cause and self.about == other.about
 
 
-def texts_of(notices: Iterable[Notice]) -> list[str]:
+def texts_of(notices: Iterable[SpecNotice]) -> list[str]:
     return [notice.text for notice in notices]
 
 
-def notices_to_json(notices: Sequence[Notice]) -> JsonObject:
+def notices_to_json(notices: Sequence[SpecNotice]) -> JsonObject:
     """Docker's ``Warnings``, and ``WarningCauses`` with an entry for each; {} without any."""
     if not notices:
         return {}
@@ -50,9 +50,9 @@ def notices_to_json(notices: Sequence[Notice]) -> JsonObject:
     return {"Warnings": texts_of(notices), "WarningCauses": causes}
 
 
-def notices_from_json(answer: JsonObject) -> list[Notice] | None:
+def notices_from_json(answer: JsonObject) -> list[SpecNotice] | None:
     """The warnings of an answer; None if it has no causes, as from releases up to 0.4."""
     if "WarningCauses" not in answer:
         return None
     pairs = zip(answer["Warnings"], answer["WarningCauses"], strict=True)
-    return [Notice(text, cause["Cause"], tuple(cause["About"])) for text, cause in pairs]
+    return [SpecNotice(text, cause["Cause"], tuple(cause["About"])) for text, cause in pairs]

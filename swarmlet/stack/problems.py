@@ -68,7 +68,7 @@ class LineIndex:
 class Diagnostic:
     """An error or a warning. ``path`` is like ``services.web.deploy.replicas``, "" for none.
 
-    ``cause`` and ``about`` are those of the daemon's :class:`Notice` that warns of the same thing.
+    ``cause`` and ``about`` are those of the daemon's :class:`SpecNotice` of the same thing.
     """
 
     mark: SourceLocation

@@ -35,6 +35,7 @@ DEVIATIONS: Final = {
     r"\.Description\b": "the fake node says little of itself (test_api_shapes compares it)",
     r"/networks/\w+ \.Containers: None": "the fake engine runs none of them (test_networks)",
     r"/services/create \+Warnings": "what Swarm stores in silence and no engine can do",
+    r"/services/create \+WarningCauses": "the causes of those warnings, for swarmlet's commands",
     r"/networks\[\] \.Labels: {} not None": "no labels are {} wherever they came from",
     r"/tasks/ID: 404": "a task that only the lines of a log name, which are not replayed",
     r"\.Options -com\.docker\.network\.driver\.overlay\.vxlanid_list": "all networks share a VXLAN",

@@ -29,7 +29,7 @@ from swarmlet.errors import InvalidInput
 from swarmlet.model import constraints
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
-from swarmlet.model.notices import Notice
+from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.runtimes import RUNTIME
@@ -53,7 +53,7 @@ class Admitted(NamedTuple):
 
     spec: ServiceSpec
     requested: ServiceSpec
-    warnings: list[Notice]
+    warnings: list[SpecNotice]
     scaling: ScalingStatus | None = None
 
 
@@ -71,7 +71,7 @@ async def admit(
     It skips validation and normalization, but not the checks of whether it may run today.
     """
     is_new = not is_restored
-    warnings: list[Notice] = []
+    warnings: list[SpecNotice] = []
     if is_new:
         spec, warnings = _with_group_labels(call, spec, old)
         spec = sidecars.without_default_network(spec)
@@ -83,8 +83,8 @@ async def admit(
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
         spec = spec if old else without_promotion(spec)
-    warnings += map(Notice, await _check_certificates(call, spec, old, is_restored=is_restored))
-    warnings += map(Notice, policy.warnings(call, spec, old))
+    warnings += map(SpecNotice, await _check_certificates(call, spec, old, is_restored=is_restored))
+    warnings += map(SpecNotice, policy.warnings(call, spec, old))
     spec = await policy.admit(call, spec, old)
     if is_new:
         spec = await with_network_ids(call, spec)
@@ -95,25 +95,28 @@ async def admit(
     if is_new:
         spec = await _normalized(call, requested, old)
     texts = await _check_state(call, replace(spec, mode=requested.mode), old, planned or {})
-    warnings += map(Notice, texts)
+    warnings += map(SpecNotice, texts)
     admitted = Admitted(spec, requested, conflicts + warnings)
     return _with_replicas(call, admitted, old) if is_new else admitted
 
 
-async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[Notice]:
+async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[SpecNotice]:
     """All warnings for the response to a request that writes one service, after the write."""
     view, spec, before = call.backend.view(), admitted.requested, old.spec if old else None
     return [
         *await call.step(service_warnings, spec),
-        *map(Notice, allowed_clients.warnings(view, spec)),
-        *map(Notice, network_policies.warnings(view, spec)),
+        *map(SpecNotice, allowed_clients.warnings(view, spec)),
+        *map(SpecNotice, network_policies.warnings(view, spec)),
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
-        *map(Notice, route_notes.write_warnings(view, spec, before)),
-        *map(Notice, constraints.preference_warnings(spec.task_template.effective_placement)),
-        *map(Notice, await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)),
+        *map(SpecNotice, route_notes.write_warnings(view, spec, before)),
+        *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),
+        *map(
+            SpecNotice,
+            await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec),
+        ),
         *volume_warnings(view, spec),
-        *map(Notice, serving.warnings(view, spec, before)),
-        *map(Notice, planned_work.update_warnings(view, old and view.service(old.id))),
+        *map(SpecNotice, serving.warnings(view, spec, before)),
+        *map(SpecNotice, planned_work.update_warnings(view, old and view.service(old.id))),
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
     ]
@@ -121,7 +124,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
 
 def _with_group_labels(
     call: ApiCall, spec: ServiceSpec, old: Service | None
-) -> tuple[ServiceSpec, list[Notice]]:
+) -> tuple[ServiceSpec, list[SpecNotice]]:
     """Keep a sidecar's labels: other clients ignore ``network_mode``, or replace all labels."""
     knows_groups = re.match(r"swarmlet/(?!0\.[12]\.)", call.exchange.request.header(b"user-agent"))
     kept = spec if old is None or knows_groups else sidecars.in_same_group(spec, old.spec)
@@ -131,7 +134,7 @@ def _with_group_labels(
         f"service {spec.name} stays a sidecar of {main_name(kept)}, although the update lacks the "
         f"label; to take it out: swarmlet service update --label-rm {OF.name} {spec.name}"
     )
-    return kept, [Notice(warning)]
+    return kept, [SpecNotice(warning)]
 
 
 async def _with_unsent_fields(call: ApiCall, spec: ServiceSpec, old: Service | None) -> ServiceSpec:
@@ -223,11 +226,11 @@ def _with_replicas(call: ApiCall, admitted: Admitted, old: Service | None) -> Ad
         old = view.service(old.id) or old
         spec, scaling = scaling_edits.edited_spec(old, wanted, call.backend.now())
     warnings = scaling_edits.edit_warnings(view, wanted, spec, old.spec if old else None)
-    notices = [*admitted.warnings, *map(Notice, warnings)]
+    notices = [*admitted.warnings, *map(SpecNotice, warnings)]
     return admitted._replace(spec=spec, scaling=scaling, warnings=notices)
 
 
-def _changed_volumes(service: Service, new: ServiceSpec) -> list[Notice]:
+def _changed_volumes(service: Service, new: ServiceSpec) -> list[SpecNotice]:
     """Warnings about volumes that differ between the new spec and the specs that tasks run."""
     in_use = [service.spec]
     if service.previous_spec and service.has_open_update:

@@ -16,7 +16,7 @@ from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
 from swarmlet.model.json_types import Json
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -43,10 +43,10 @@ async def ask_registry(call: ApiCall, image: str) -> Json:
 
 async def resolve_image(
     call: ApiCall, spec: ServiceSpec, old: Service | None
-) -> tuple[ServiceSpec, list[Notice]]:
+) -> tuple[ServiceSpec, list[SpecNotice]]:
     """The spec with a digest for a cached image whose registry fails, and warnings."""
     image, view = spec.template.container.image, call.backend.view()
-    warnings: list[Notice] = []
+    warnings: list[SpecNotice] = []
     before = old.spec.template.container.image if old else ""
     if view.images and image != before and (stored := view.images.resolve(image)):
         reference = ImageReference.parse(image)
@@ -54,13 +54,13 @@ async def resolve_image(
             spec, warnings = await _pin_without_registry(call, spec, before, stored.digest)
         elif not stored.cached and reference.tag in stored.tags and reference.registry != HUB:
             text = f"image {reference.name}:{reference.tag}: {FROM_STORE}"
-            warnings = [Notice(text, NoticeCause.IMAGE_FROM_STORE)]
+            warnings = [SpecNotice(text, NoticeCause.IMAGE_FROM_STORE)]
     return spec, warnings
 
 
 async def _pin_without_registry(
     call: ApiCall, spec: ServiceSpec, before: str, cached_digest: str
-) -> tuple[ServiceSpec, list[Notice]]:
+) -> tuple[ServiceSpec, list[SpecNotice]]:
     """If the registry fails, pin an image tag to the service's current digest or a cached one."""
     image = spec.template.container.image
     reference, current = ImageReference.parse(image), ImageReference.parse(before)
@@ -82,7 +82,9 @@ async def _pin_without_registry(
     template = spec.task_template
     container = replace(template.container, image=before if keeps_digest else pinned)
     spec = replace(spec, task_template=replace(template, container_spec=container))
-    return spec, [Notice(f"image {image} could not be accessed on a registry: {effect} ({reason})")]
+    return spec, [
+        SpecNotice(f"image {image} could not be accessed on a registry: {effect} ({reason})")
+    ]
 
 
 async def preview_platform(call: ApiCall) -> ApiResponse:

@@ -13,7 +13,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import PROXY_PORTS, has_routes
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE, publish_addresses
 from swarmlet.model.specs import PortConfig, ServiceSpec
@@ -24,7 +24,7 @@ from swarmlet.state.store import PortKey, StoreView, ingress_ports
 
 async def resolve_port_conflicts(
     backend: Backend, spec: ServiceSpec, old: Service | None = None
-) -> tuple[ServiceSpec, list[Notice]]:
+) -> tuple[ServiceSpec, list[SpecNotice]]:
     """The spec with its automatic ports moved off ports in use on the hosts, and warnings.
 
     Raises FailedPrecondition for an ssh port, and for a route whose ports are in use. Ports that
@@ -70,13 +70,13 @@ def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
 
 def _warn_or_refuse(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
-) -> list[Notice]:
+) -> list[SpecNotice]:
     port_conflicts = [] if OVERRIDE.name in spec.labels else _conflicts(spec, ports, hosts)
     for conflict in port_conflicts:
         if conflict.is_ssh:
             raise _refusal(conflict)
     return [
-        Notice(str(conflict), NoticeCause.PORT_IN_USE, (conflict.program,))
+        SpecNotice(str(conflict), NoticeCause.PORT_IN_USE, (conflict.program,))
         for conflict in port_conflicts
     ]
 

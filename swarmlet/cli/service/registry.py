@@ -22,7 +22,7 @@ from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segmen
 from swarmlet.model.images.store import FROM_STORE
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 
 # --- digests ------------------------------------------------------------------------------------
 
@@ -144,7 +144,7 @@ def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = F
     if isinstance(answer, PinnedImage):
         if answer.is_pushed:
             app.note(f"image {name}: {FROM_STORE} (swarmlet image rm {name} removes the tag)")
-            app.explained.add(Notice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
+            app.explained.add(SpecNotice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
         return
     if keeps_digest:
         effect = "the service keeps its old digest"

@@ -12,7 +12,7 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.model.images.store import FROM_STORE
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.stack.builds import ImageBuild, builders_of
 
 #: Options that only BuildKit has. Docker 20.10 uses it if asked; newer clients need buildx.
@@ -39,7 +39,7 @@ def build_images(
             app.out(f"image {image}  would be built and pushed")
         return {name: None for tags in names.values() for name in tags}
     app.client.get("/nodes")  # on a worker, fail before the builds
-    app.explained.add(Notice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
+    app.explained.add(SpecNotice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
     builder = _Builder(app, builds)
     for image in names:
         builder.build(image, bases[image])

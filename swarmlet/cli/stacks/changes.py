@@ -13,7 +13,7 @@ from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.schedules.labels import SCHEDULE, has_schedule
 from swarmlet.model.sidecars import change_warning, main_name_in
 from swarmlet.model.spec_diff import comparable, diff_specs
@@ -199,7 +199,7 @@ def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
         require_support(app, change.spec_json, old.labels)
         warnings = list(changed_volume_warnings(old, new))
         if text := change_warning(name, old.labels, new.labels):
-            warnings.append(Notice(text, NoticeCause.SIDECAR_CHANGED, (name,)))
+            warnings.append(SpecNotice(text, NoticeCause.SIDECAR_CHANGED, (name,)))
         for warning in warnings:
             app.warn(warning.text)
             app.explained.add(warning)

@@ -23,7 +23,7 @@ from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VERSION_LABEL
-from swarmlet.model.notices import Notice
+from swarmlet.model.notices import SpecNotice
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
@@ -100,7 +100,7 @@ def load_stack(
         stack = validate_stack(project, name, data_problems)
     for warning in stack.warnings:
         app.warn(warning.line)
-        app.explained.add(Notice(warning.message, warning.cause, warning.about))
+        app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
     return LoadedStack(stack, project.root, data, builds)
 
 

@@ -24,7 +24,7 @@ from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model import older_texts_answers
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.notices import Notice, NoticeCause, notices_from_json
+from swarmlet.model.notices import NoticeCause, SpecNotice, notices_from_json
 from swarmlet.model.quantities import format_bytes
 
 
@@ -224,7 +224,7 @@ def _lasting_warnings(answer: Json) -> list[str]:
     return [notice.text for notice in notices if not _is_settled_by_import(notice)]
 
 
-def _is_settled_by_import(notice: Notice) -> bool:
+def _is_settled_by_import(notice: SpecNotice) -> bool:
     if notice.cause == NoticeCause.PORT_IN_USE:
         return notice.about == ("dockerd",)  # the Swarm frees its ports when it stops
     return notice.cause == NoticeCause.VOLUME_UNMANAGED  # the import pins the volumes

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.sidecars.status import missing_main
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import (
@@ -136,18 +136,20 @@ def _has_own_replicas(spec: ServiceSpec, expected: int) -> bool:
 
 def warnings(
     view: StoreView, spec: ServiceSpec, old: ServiceSpec | None, *, in_stack: bool
-) -> Iterator[Notice]:
+) -> Iterator[SpecNotice]:
     """What a write of a service changes in its group, or fails to change.
 
     ``in_stack``: the write is part of a deployment, which sends the main service next.
     """
     if old is not None:
         if warning := change_warning(spec.name, old.labels, spec.labels):
-            yield Notice(warning, NoticeCause.SIDECAR_CHANGED, (spec.name,))
+            yield SpecNotice(warning, NoticeCause.SIDECAR_CHANGED, (spec.name,))
     stored = view.service_by_name(spec.name)
     if stored is None or in_stack or not is_sidecar(spec):
         return
     if reason := missing_main(view, stored):
-        yield Notice(f"service {spec.name} is a sidecar: {reason}")
+        yield SpecNotice(f"service {spec.name} is a sidecar: {reason}")
     elif spec.replicas > 1 and _has_own_replicas(spec, stored.spec.replicas):
-        yield Notice(f"the replicas have no effect: a sidecar follows those of {main_name(spec)}")
+        yield SpecNotice(
+            f"the replicas have no effect: a sidecar follows those of {main_name(spec)}"
+        )

@@ -8,7 +8,7 @@ from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import protection
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model.cron import NEVER
-from swarmlet.model.notices import Notice, NoticeCause, texts_of
+from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
@@ -46,12 +46,12 @@ _PREPARATIONS: Final = {
 }
 
 
-def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[Notice]:
+def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     """Why the data of a service is less safe in this cluster than its owner may think."""
     if labels.is_managed(spec) and view.format < formats.V0_2:
-        yield Notice(NEEDS_UPGRADE)
+        yield SpecNotice(NEEDS_UPGRADE)
     if missing := protection.missing_secret(view, spec.labels):
-        yield Notice(missing)
+        yield SpecNotice(missing)
     mounts = spec.task_template.container.mounts
     # A sidecar's volumes have the settings of its main service, which a deployment writes later.
     owner = view.service_by_name(main_name(spec))
@@ -59,16 +59,16 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[Notice]:
     is_known = is_covered or any(view.volumes.get(mount.source) for mount in mounts)
     if len(view.nodes()) > 1 and not is_known:
         for text in labels.unmanaged_warnings(spec):
-            yield Notice(text, NoticeCause.VOLUME_UNMANAGED)
+            yield SpecNotice(text, NoticeCause.VOLUME_UNMANAGED)
     if mounts:
-        yield from map(Notice, _writer_warnings(view, spec))
+        yield from map(SpecNotice, _writer_warnings(view, spec))
     for source in () if labels.is_opted_out(spec.labels) else labels.exclusive_sources(spec):
         tasks = volumes.tasks_of(view, source) if view.volumes.get(source) else ()
         main = main_name(spec) or spec.name
         members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}
         others = {task.service_name for task in tasks if task.is_active} - members
         if others:
-            yield Notice(
+            yield SpecNotice(
                 f"service {min(others)} also has volume {source} open; a database allows only one"
             )
 

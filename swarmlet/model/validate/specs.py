@@ -22,7 +22,7 @@ from swarmlet.model.field_errors import (
     name_problems,
 )
 from swarmlet.model.labels import Place
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.quantities import LARGEST
 from swarmlet.model.specs import (
     ClusterSpec,
@@ -151,27 +151,29 @@ def _update(path: str, config: UpdateConfig | None, option: str) -> FieldProblem
         yield FieldProblem(f"{path}.MaxFailureRatio", message)
 
 
-def service_warnings(spec: ServiceSpec) -> list[Notice]:
+def service_warnings(spec: ServiceSpec) -> list[SpecNotice]:
     """Warnings for the settings of a service that are stored but cannot have their effect."""
     return list(_warnings(spec))
 
 
-def _warnings(spec: ServiceSpec) -> Iterator[Notice]:
+def _warnings(spec: ServiceSpec) -> Iterator[SpecNotice]:
     template = spec.task_template
-    yield from map(Notice, _order_warnings("UpdateConfig", spec.update_config, spec))
-    yield from map(Notice, _order_warnings("RollbackConfig", spec.rollback_config, spec))
+    yield from map(SpecNotice, _order_warnings("UpdateConfig", spec.update_config, spec))
+    yield from map(SpecNotice, _order_warnings("RollbackConfig", spec.rollback_config, spec))
     if warning := restart_limit_warning(spec):
-        yield Notice(f"TaskTemplate.RestartPolicy.Window: {warning}", NoticeCause.RESTART_LIMIT)
+        yield SpecNotice(f"TaskTemplate.RestartPolicy.Window: {warning}", NoticeCause.RESTART_LIMIT)
     if RERUN.name in spec.labels and not spec.is_job:
-        yield Notice(f"Labels.{RERUN.name} has no effect: the service is no job")
+        yield SpecNotice(f"Labels.{RERUN.name} has no effect: the service is no job")
     for name, reason in chain(service_labels.warnings(spec), label_places.service_warnings(spec)):
-        yield Notice(f"Labels.{name}: {reason}", NoticeCause.LABEL, (name,))
+        yield SpecNotice(f"Labels.{name}: {reason}", NoticeCause.LABEL, (name,))
     if template.reservations.pids:
-        yield Notice("TaskTemplate.Resources.Reservations.Pids has no effect: only a limit has one")
-    yield from map(Notice, endpoint_warnings(spec))
-    yield from map(Notice, mount_warnings(template.container.mounts))
+        yield SpecNotice(
+            "TaskTemplate.Resources.Reservations.Pids has no effect: only a limit has one"
+        )
+    yield from map(SpecNotice, endpoint_warnings(spec))
+    yield from map(SpecNotice, mount_warnings(template.container.mounts))
     if template.resources and template.resources.memory_swappiness not in {None, -1}:
-        yield Notice(
+        yield SpecNotice(
             "TaskTemplate.Resources.MemorySwappiness: nodes with cgroup v2 have no such setting, "
             "and their Docker Engines ignore it"
         )

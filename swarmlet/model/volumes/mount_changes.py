@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
-from swarmlet.model.notices import Notice, NoticeCause
+from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.specs import Driver, Mount, ServiceSpec, VolumeOptions
 from swarmlet.model.template_expansion import expand_text
 from swarmlet.model.templates import FIELDS, LABELS, BadTemplate, TemplateScope
@@ -41,7 +41,7 @@ class _Storage(NamedTuple):
         return f"{noun} {self.source}" + (f" (subpath {self.subpath})" if self.subpath.name else "")
 
 
-def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[Notice]:
+def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[SpecNotice]:
     """Yield a warning for each path that loses its volume or gets another host path."""
     old_mounts, new_mounts = _mounts_by_path(old), _mounts_by_path(new)
     for path in sorted(old_mounts.keys() | new_mounts.keys()):
@@ -60,7 +60,7 @@ def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[Noti
                 f"service {new.name}: {path} changes from {before} to {after}; "
                 f"the data is not copied{way_back}"
             )
-        yield Notice(text, NoticeCause.VOLUME_CHANGED, (new.name, str(path), before.source))
+        yield SpecNotice(text, NoticeCause.VOLUME_CHANGED, (new.name, str(path), before.source))
 
 
 def _storage_at(path: PurePosixPath, mounts: Mapping[PurePosixPath, _Storage]) -> _Storage:

@@ -10,7 +10,7 @@ from swarmlet.cli.images.upload import _store_error
 from swarmlet.cli.swarm_import.takeover import _lasting_warnings
 from swarmlet.client import api
 from swarmlet.errors import UNKNOWN_ROUTE, About, InvalidInput, NotFound
-from swarmlet.model.notices import Notice, NoticeCause, notices_to_json
+from swarmlet.model.notices import NoticeCause, SpecNotice, notices_to_json
 from swarmlet.model.volumes.labels import POLICY
 
 
@@ -64,10 +64,12 @@ def sent(*notices):
 
 
 def test_a_warning_that_the_command_has_given_is_not_repeated():
-    app = mock.Mock(explained={Notice("is unknown", NoticeCause.LABEL, ("a",)), Notice("plain")})
-    same = Notice("any words", NoticeCause.LABEL, ("a",))
-    other = Notice("b is unknown", NoticeCause.LABEL, ("b",))
-    print_warnings(app, sent(same, other, Notice("without a cause")))
+    app = mock.Mock(
+        explained={SpecNotice("is unknown", NoticeCause.LABEL, ("a",)), SpecNotice("plain")}
+    )
+    same = SpecNotice("any words", NoticeCause.LABEL, ("a",))
+    other = SpecNotice("b is unknown", NoticeCause.LABEL, ("b",))
+    print_warnings(app, sent(same, other, SpecNotice("without a cause")))
     print_warnings(app, {"Warnings": ["Labels.a: is unknown", "older"]})
     shown = [call.args[0] for call in app.warn.call_args_list]
     assert shown == ["b is unknown", "without a cause", "older"]
@@ -75,9 +77,9 @@ def test_a_warning_that_the_command_has_given_is_not_repeated():
 
 def test_an_import_leaves_out_the_warnings_that_it_settles():
     answer = sent(
-        Notice("one", NoticeCause.VOLUME_UNMANAGED),
-        Notice("two", NoticeCause.PORT_IN_USE, ("dockerd",)),
-        Notice("not dockerd", NoticeCause.PORT_IN_USE, ("nginx",)),
+        SpecNotice("one", NoticeCause.VOLUME_UNMANAGED),
+        SpecNotice("two", NoticeCause.PORT_IN_USE, ("dockerd",)),
+        SpecNotice("not dockerd", NoticeCause.PORT_IN_USE, ("nginx",)),
     )
     assert _lasting_warnings(answer) == ["not dockerd"]
     older = ["port 80/tcp is in use by dockerd", f"set the service label {POLICY.name}", "other"]

@@ -40,6 +40,7 @@ async def test_requests_of_all_nodes_are_merged_searched_and_hidden_from_other_s
     assert await texts(api, "service=shop.test&last=2") == [2, 3]
     assert await texts(api, "service=Any.bank.test") == [9]
     assert await texts(api, "service=https://bank.test/api") == [9]
+    assert await texts(api, "service=https://bank.test:8443") == [9]
     assert await texts(api, f"service={shop}&grep=t+1") == [1]
     assert await texts(api, caller=VIEWER) == [0, 1, 2, 3]
     assert await texts(api, "service=bank.test", VIEWER) == 404
