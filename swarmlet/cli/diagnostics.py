@@ -11,7 +11,6 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import ApiNode, decode
-from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import print_object
 from swarmlet.cli.common.table import Column, TableRow, print_table
@@ -21,6 +20,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.model.json_types import Json
+from swarmlet.model.objects import NodeCause
 from swarmlet.runtime.plain_text import one_line
 
 T = TypeVar("T")
@@ -112,15 +112,15 @@ def list_check_targets(app: App) -> list[CheckTarget]:
 
 
 def _node(node: ApiNode) -> CheckTarget:
-    status, condition = node.status, node_condition(node)
+    status = node.status
     return CheckTarget(
         node.id,
         node.name,
         status.addr,
         up=status.state != "down",
-        heard=status.state == "ready" or condition is NodeCondition.HEARD_BY_OTHERS,
+        heard=status.state == "ready" or node.cause == NodeCause.HEARD_BY_OTHERS,
         manager=node.spec.role == "manager",
-        copied=status.message if condition is NodeCondition.COPIED else "",
+        copied=status.message if node.cause == NodeCause.COPIED else "",
     )
 
 

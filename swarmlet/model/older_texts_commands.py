@@ -14,3 +14,8 @@ def is_gap_until_return(gap: str) -> bool:
 def volume_lacks_target(drain_line: str) -> bool:
     """Whether a line about a drain, as 0.2 to 0.4 word it, says that no node can take a volume."""
     return "waiting for a node" in drain_line
+
+
+def errors_of_slot(message: str) -> tuple[str, ...]:
+    """The errors that 0.2 to 0.4 join to the message of a slot, among them those of its checks."""
+    return tuple(message.split("; "))

@@ -68,6 +68,8 @@ class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):
     lacking: tuple[str, ...] = ()
     #: Whether a node was refused because of the tasks that run there; None up to swarmlet 0.4.
     lacks_room: bool | None = None
+    #: The errors of health and readiness checks that ``message`` includes; None up to swarmlet 0.4.
+    check_errors: tuple[str, ...] | None = None
 
 
 class ReleaseReport(msgspec.Struct, frozen=True, rename="pascal"):
@@ -93,6 +95,19 @@ class Note(msgspec.Struct, frozen=True, rename="pascal"):
     message: str
 
 
+class ServiceVerdict(msgspec.Struct, frozen=True, rename="pascal"):
+    """What a manager concludes about a service, in words to show; each "" if it does not apply."""
+
+    #: Why the service will not converge unless somebody changes it.
+    failure: str = ""
+    #: That the cluster has rolled the last update back by itself, and why.
+    rollback: str = ""
+    #: Why the current update or rollback runs or has paused.
+    update_reason: str = ""
+    #: The budget that holds up the update.
+    budget_wait: str = ""
+
+
 class HealthReport(msgspec.Struct, frozen=True, rename="pascal"):
     """A decoded :class:`swarmlet.control.health.ServiceHealth`. Older managers omit some fields."""
 
@@ -114,3 +129,5 @@ class HealthReport(msgspec.Struct, frozen=True, rename="pascal"):
     unheard_nodes: dict[str, int] = {}
     release: ReleaseReport | None = None
     notes: tuple[Note, ...] = ()
+    #: None up to swarmlet 0.4.
+    verdict: ServiceVerdict | None = None

@@ -58,7 +58,11 @@ def _service(service: Json) -> Service:
         spec_version=_CURRENT,
         previous_spec=msgspec.convert(service.get("PreviousSpec"), ServiceSpec | None),
         update_status=update
-        and UpdateStatus(state=UpdateState(update["State"]), started_at=Instant(0)),
+        and UpdateStatus(
+            state=UpdateState(update["State"]),
+            started_at=Instant(0),
+            message=update.get("Message", ""),
+        ),
         job_status=job and JobStatus(iteration=_CURRENT, began_at=Instant(0)),
     )
 

@@ -14,6 +14,7 @@ from swarmlet.model import causes
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
+from swarmlet.model.service_verdict import Findings, verdict_on
 from swarmlet.state.store import StoreView
 
 
@@ -55,6 +56,7 @@ def health_to_json(
         "ReleaseAborted": bool(service.update_status and service.update_status.aborted),
         "Since": rfc3339(status.since) if status.since else "",
         "Remarks": json_array(_remarks(service, status, view, detailed=detailed)),
+        "Verdict": verdict_on(_findings(service, status), service.update_status),
         "UnheardNodes": Counter(_host(task, view) for task in status.unreachable),
     }
     if status.failing_checks:
@@ -69,6 +71,20 @@ def health_to_json(
         grouped = sorted(notes, key=lambda note: topics.index(note[0]))
         fields["Notes"] = [Note(topic, line) for topic, line in grouped]
     yield from json_object(fields)
+
+
+def _findings(service: Service, status: health.ServiceHealth) -> Findings:
+    counts = status.counts
+    return Findings(
+        state=status.state,
+        is_job=service.spec.is_job,
+        converged=status.converged,
+        wanted=health.total_completions(service, counts) if service.spec.is_job else counts.wanted,
+        running=counts.running,
+        updated=status.updated,
+        failed=sum(reason.cause is SlotProblemCause.FAILED for reason in status.reasons),
+        rolled_back_by_itself=status.automatic,
+    )
 
 
 def _remarks(
@@ -111,7 +127,18 @@ def _reason(reason: SlotProblem, view: StoreView, lacking: tuple[str, ...] = ())
         reason.times,
         lacking,
         causes.lacks_room(task.status),
+        _check_errors(reason),
     )
+
+
+def _check_errors(reason: SlotProblem) -> tuple[str, ...]:
+    """The errors of the task's checks that the message of this reason includes."""
+    status = reason.task.status
+    if reason.cause is SlotProblemCause.RESTARTING:
+        return ()
+    if reason.cause is SlotProblemCause.CHECK_FAILS:
+        return (status.failed_check,)
+    return tuple(filter(None, (status.failed_check, status.unready)))
 
 
 def _host(task: Task, view: StoreView) -> str:

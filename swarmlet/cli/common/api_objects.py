@@ -10,6 +10,7 @@ import msgspec
 from msgspec import field
 
 from swarmlet.cli.errors import CliError
+from swarmlet.model import older_texts_causes
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
 from swarmlet.model.service_health import HealthReport
@@ -66,11 +67,8 @@ class _TaskCounts(_Part, frozen=True):
 
 
 class _Status(_Part, frozen=True):
-    """The status of an update or of a node; only a node has an ``addr``."""
-
     state: str = ""
     message: str = ""
-    addr: str = ""
 
 
 class _JobStatus(_Part, frozen=True):
@@ -93,6 +91,13 @@ class ApiService(_Part, frozen=True):
     def ports(self) -> tuple[PortConfig, ...]:
         """The allocated ports, or else the requested ones."""
         return self.endpoint.ports or self.spec.ports
+
+    @property
+    def wanted_tasks(self) -> int:
+        """The tasks that must run, by its ``health``; for a job, all that must complete."""
+        if self.spec.is_job:
+            return self.completions(self.health.desired_tasks + self.health.completed_tasks)
+        return self.health.desired_tasks
 
     def completions(self, default: int) -> int:
         """The number of tasks that a job must complete; ``default`` if its spec names none."""
@@ -154,7 +159,8 @@ class ApiTask(_Part, frozen=True):
     @property
     def error(self) -> str:
         """The task's failed health check and its error in one line; "" if it has neither."""
-        error, code = " ".join(self.status.err.split()), self.status.container_status.exit_code
+        error = " ".join(self.status.err.split())
+        code = self.status.container_status.exit_code
         if not error and self.status.state == "failed" and code:
             error = f"task: non-zero exit ({code})"
         return "; ".join(filter(None, (self.status.failed_check, self.status.unready, error)))
@@ -175,6 +181,11 @@ class _Host(_Part, frozen=True):
     engine: _Engine = _Engine()
 
 
+class _NodeStatus(_Status, frozen=True):
+    addr: str = ""
+    cause: str = ""
+
+
 class _ManagerStatus(_Part, frozen=True):
     """Empty on a worker."""
 
@@ -193,13 +204,21 @@ class ApiNode(_Part, frozen=True):
     version: _Version = _Version()
     spec: _NodeSpec = field(default_factory=_NodeSpec)
     description: _Host = _Host()
-    status: _Status = _Status()
+    status: _NodeStatus = _NodeStatus()
     manager_status: _ManagerStatus = _ManagerStatus()
     connectivity: _Connectivity | None = None
 
     @property
     def name(self) -> str:
         return self.description.hostname or self.id
+
+    @property
+    def cause(self) -> str | None:
+        """Why the node is not ready, or what is wrong with it: a :class:`.objects.NodeCause`."""
+        if self.status.cause:
+            return self.status.cause
+        is_ready = self.status.state == "ready"
+        return older_texts_causes.node_cause(self.status.message, is_ready=is_ready)
 
 
 #: The dashboard runs commands in threads, and msgspec can crash if two are the first to use a type.

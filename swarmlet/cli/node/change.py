@@ -9,7 +9,6 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import current_context, polling, tasks
 from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.labels import warn_of_ignored_labels
-from swarmlet.cli.common.message_codes import NodeCondition, node_condition
 from swarmlet.cli.common.options import NODE, TIMEOUT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
@@ -18,6 +17,7 @@ from swarmlet.cli.node import reports
 from swarmlet.cli.node.show import get_node, resolve_node
 from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.json_types import Json
+from swarmlet.model.objects import NodeCause
 from swarmlet.model.volumes.reports import DrainWait
 from swarmlet.runtime.plain_text import one_line
 
@@ -235,7 +235,7 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
         if not drain.left:
             return
         # A node that has shut down stops its tasks, but cannot report that. Volumes may remain.
-        if not volume_lines and node_condition(drain.node) is NodeCondition.SHUT_DOWN:
+        if not volume_lines and drain.node.cause == NodeCause.SHUT_DOWN:
             app.note(f"{name} has left the cluster or shut down")
             return
         if drain.left != before:

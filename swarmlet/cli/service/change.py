@@ -8,6 +8,7 @@ import click
 from swarmlet.cli import secret
 from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
+from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.older_managers import require_support
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
@@ -227,16 +228,17 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
 def promote(app: App, service: str, timeout: str, *, full: bool, detach: bool) -> None:
     """Take the release of a service to its next step, and wait for the outcome."""
     limit = parse_timeout(timeout)
-    details = app.client.get(f"/services/{quote_segment(service)}", {"health": "true"})
-    if "Release" not in details.get("Health", {}):
+    document = app.client.get(f"/services/{quote_segment(service)}", {"health": "true"})
+    details = decode(document, ApiService)
+    if details.health.release is None:
         raise FailedPrecondition(
             f"service {service} has no release in progress",
             advice=f"swarmlet service why {service}",
         )
-    spec = details["Spec"]
-    spec["Labels"] = {**spec.get("Labels", {}), PROMOTE.name: "full" if full else "next"}
+    labels = details.spec.labels | {PROMOTE.name: "full" if full else "next"}
+    spec = document["Spec"] | {"Labels": labels}
     # Not repeated after a conflict: the other change may be a promotion, or another version.
-    services.write_service(app, details, spec)
+    services.write_service(app, document, spec)
     app.out(service)
     _wait_for_service(app, service, detach=detach, timeout=limit)
 

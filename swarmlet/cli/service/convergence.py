@@ -3,20 +3,19 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from swarmlet.cli.common import message_codes
+from msgspec.structs import replace
+
 from swarmlet.cli.common.api_objects import ApiService, decode
-from swarmlet.client.api import Client, encode_filters, quote_segment
-from swarmlet.display.cells import HALTED
+from swarmlet.cli.service import older_health
+from swarmlet.client.api import Client, quote_segment
 from swarmlet.model import autoscaling
-from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import (
-    NOT_UPDATED,
     HealthReport,
     ServiceState,
+    ServiceVerdict,
     SlotProblemCause,
     SlotReport,
-    update_cause,
 )
 from swarmlet.model.sidecars import main_name_in
 
@@ -34,6 +33,10 @@ class TaskProblem(NamedTuple):
     unschedulable: bool = False
     #: The constraints and resources that no node offers, if details were requested.
     lacking: Sequence[str] = ()
+    #: A node was refused to it because of the tasks that run there.
+    lacks_room: bool = False
+    #: The errors of health and readiness checks that the message includes.
+    check_errors: frozenset[str] = frozenset()
 
     def __str__(self) -> str:
         location = f" on {self.node}" if self.node else ""
@@ -42,6 +45,8 @@ class TaskProblem(NamedTuple):
 
 
 class ServiceProgress(NamedTuple):
+    """A service as a waiting command sees it: the manager's verdict, and what ends the wait."""
+
     name: str
     desired: int
     #: Tasks that run; for a job, tasks that have completed.
@@ -64,6 +69,8 @@ class ServiceProgress(NamedTuple):
     step: str = ""
     #: For whom a budget makes the update wait; "" if it does not.
     held: str = ""
+    #: Why the current update or rollback runs.
+    update_reason: str = ""
     #: The wait ends in this step, and leaves the release unfinished.
     ends_in_step: bool = False
 
@@ -153,8 +160,9 @@ def with_failing_checks(
     problems: Sequence[TaskProblem], checks: Sequence[TaskProblem]
 ) -> list[TaskProblem]:
     """Return the task problems, plus the failing health checks that they do not yet mention."""
-    messages = {problem.task: problem.message for problem in problems}
-    return [*problems, *(c for c in checks if c.message not in messages.get(c.task, ""))]
+    mentioned = {problem.task: problem.check_errors for problem in problems}
+    new_checks = [c for c in checks if not c.check_errors <= mentioned.get(c.task, frozenset())]
+    return [*problems, *new_checks]
 
 
 def fetch_progress(
@@ -162,82 +170,57 @@ def fetch_progress(
 ) -> tuple[ApiService, ServiceProgress]:
     """Fetch a service and its progress; ``detailed`` adds why tasks cannot be scheduled."""
     query = {"health": "why" if detailed else "true"}
-    service = client.get(f"/services/{quote_segment(name)}", query)
-    if "Health" not in service:
-        service["Health"] = _legacy_health(client, service)
-    details = decode(service, ApiService)
-    return details, parse_progress(details)
-
-
-def _legacy_health(client: Client, service: Json) -> Json:
-    """Compute the health from tasks and nodes, for a manager of swarmlet 0.1, which sends none."""
-    from swarmlet.api.core.legacy_health import health_of  # noqa: PLC0415 - a manager's code
-
-    owned = {"service": [service["ID"]]}
-    # Outdated tasks count only during an update, and after one that failed.
-    completed = service.get("UpdateStatus", {}).get("State", "completed") == "completed"
-    others = () if completed else client.get("/tasks", encode_filters(**owned))
-    up_to_date = client.get("/tasks", encode_filters(**owned, **{"_up-to-date": ["true"]}))
-    return health_of(service, client.get("/nodes"), up_to_date, others)
+    document = client.get(f"/services/{quote_segment(name)}", query)
+    service = decode(document, ApiService)
+    if not service.health.state:
+        service = replace(service, health=older_health.compute_health(client, document))
+    return service, parse_progress(service)
 
 
 def parse_progress(service: ApiService) -> ServiceProgress:
-    health, spec = service.health, service.spec
+    spec = service.spec
+    health = service.health
+    if health.verdict is None:
+        health = older_health.complete_health(service)
     if health.state == ServiceState.SCHEDULED:  # the tasks of its current run are not waited for
         checks = health.failing_checks
         health = HealthReport(health.state, failing_checks=checks, notes=health.notes)
         return ServiceProgress(spec.name, 0, 0, health, idle=True)
-    running, desired = health.running_tasks, health.desired_tasks
-    if spec.is_job:
-        running = health.completed_tasks
-        desired = service.completions(desired + running)
+    verdict = health.verdict or ServiceVerdict()
+    is_scaled_to_zero = spec.labels.get(autoscaling.CURRENT_LABEL) == "0"
     progress = ServiceProgress(
         spec.name,
-        desired,
-        running,
+        service.wanted_tasks,
+        health.completed_tasks if spec.is_job else health.running_tasks,
         health,
         problems=[_problem(r) for r in health.reasons if r.cause != SlotProblemCause.ENDED],
-        failed=_failure_message(service, desired),
-        rolled_back=_rollback_message(service),
+        failed=verdict.failure,
+        rolled_back=verdict.rollback,
         job=spec.is_job,
         idle=spec.mode.replicated is not None and not spec.replicas,
-        asleep=spec.labels.get(autoscaling.CURRENT_LABEL) == "0"
-        and autoscaling.MIN.read(spec.labels) == 0,
+        asleep=is_scaled_to_zero and autoscaling.MIN.read(spec.labels) == 0,
         main=main_name_in(spec.labels),
         step=service.update_status.message if health.release else "",
-        held=message_codes.budget_wait(service.update_status.message),
+        held=verdict.budget_wait,
+        update_reason=verdict.update_reason,
         ends_in_step=bool(health.release and health.release.awaits_promotion),
     )
     return progress._replace(accepts_partial=progress.partial and _is_rolled_out(service))
 
 
 def _problem(slot: SlotReport) -> TaskProblem:
-    task_id = slot.task_id if slot.task_state in ("failed", "complete") else ""
-    message, unplaced = slot.message or slot.task_state, slot.cause == SlotProblemCause.NO_PLACE
-    return TaskProblem(slot.task, slot.node, message, slot.times, task_id, unplaced, slot.lacking)
-
-
-def _failure_message(service: ApiService, desired: int) -> str:
-    update = service.update_status
-    if operation := HALTED.get(update.state):
-        return f"the {operation} was paused: {update_cause(update.message)}"
-    health = service.health
-    if update.state == "completed" and health.converged and not service.spec.is_job:
-        return NOT_UPDATED if health.running_tasks and not health.updated_tasks else ""
-    failed = sum(reason.cause == SlotProblemCause.FAILED for reason in health.reasons)
-    return f"{failed} of {desired} tasks failed and will not be started again" if failed else ""
-
-
-def _rollback_message(service: ApiService) -> str:
-    if not service.health.rolled_back_by_itself:
-        return ""
-    message, is_aborted = service.update_status.message, service.health.release_aborted
-    if is_aborted or (is_aborted is None and message_codes.is_aborted_release(message)):
-        return f"the update was {message.removeprefix('update ')}"
-    suffix = (
-        f": {update_cause(message)}" if service.update_status.state == "rollback_started" else ""
+    has_log = slot.task_state in ("failed", "complete")
+    return TaskProblem(
+        slot.task,
+        slot.node,
+        slot.message or slot.task_state,
+        slot.times,
+        task_id=slot.task_id if has_log else "",
+        unschedulable=slot.cause == SlotProblemCause.NO_PLACE,
+        lacking=slot.lacking,
+        lacks_room=bool(slot.lacks_room),
+        check_errors=frozenset(slot.check_errors or ()),
     )
-    return f"the update was rolled back{suffix}"
 
 
 def _is_rolled_out(service: ApiService) -> bool:

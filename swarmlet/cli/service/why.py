@@ -7,8 +7,8 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import ago, message_codes, task_lookup
-from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
+from swarmlet.cli.common import ago, task_lookup
+from swarmlet.cli.common.api_objects import ApiObject, ApiService, ApiTask, decode
 from swarmlet.cli.common.options import SERVICE, TASK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import fetch_problems_or_doubt
@@ -19,7 +19,7 @@ from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL
-from swarmlet.model.service_health import SlotProblemCause, update_cause
+from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.runtime.plain_text import one_line
 
@@ -57,8 +57,9 @@ def service(app: App, name: str) -> None:
 def _group_of(app: App, status: ServiceProgress) -> set[str]:
     """The names of a main service and its sidecars, which work only together."""
     main = status.main or status.name
-    specs = (s["Spec"] for s in app.client.get("/services", encode_filters(label=[SIDECAR_LABEL])))
-    return {main, *(spec["Name"] for spec in specs if main_name_in(spec["Labels"]) == main)}
+    answer = app.client.get("/services", encode_filters(label=[SIDECAR_LABEL]))
+    specs = [sidecar.spec for sidecar in decode(answer, list[ApiObject])]
+    return {main, *(spec.name for spec in specs if main_name_in(spec.labels) == main)}
 
 
 def _title(topic: str) -> str:
@@ -118,7 +119,7 @@ def _explain_status(status: ServiceProgress, details: ApiService) -> Iterator[st
         yield f"{status.failed[0].upper()}{status.failed[1:]}."
     if status.updating:
         change = "rolled back" if update.state == "rollback_started" else "updated"
-        yield ": ".join(filter(None, (f"It is being {change}", update_cause(update.message)))) + "."
+        yield ": ".join(filter(None, (f"It is being {change}", status.update_reason))) + "."
     elif status.rolled_back and not status.failed:
         past = " The last failure was:" if status.converged and status.problems else ""
         yield f"Its last update was rolled back, so it has the version from before.{past}"
@@ -168,7 +169,7 @@ def _advice(status: ServiceProgress, details: ApiService) -> Iterator[str]:
     if (
         starts_first
         and order == "start-first"
-        and any(message_codes.lacks_room(problem.message) for problem in status.problems)
+        and any(problem.lacks_room for problem in status.problems)
     ):
         yield "Its update order is start-first: a new task needs room beside the old one."
         command = f"swarmlet service update --update-order stop-first {status.name}"

@@ -146,13 +146,13 @@ def test_rollback_counts_as_automatic_if_the_service_has_no_previous_spec():
 @pytest.mark.parametrize(
     ("health", "message", "shown"),
     [
-        ({"ReleaseAborted": True}, "update undone in step 1", "undone in step 1"),
+        ({"ReleaseAborted": True}, "update rolled back in step 1", "rolled back in step 1"),
         ({"ReleaseAborted": False}, "update rolled back in step 1", "rolled back"),
         ({}, "update rolled back in step 1", "rolled back in step 1"),  # swarmlet 0.2
         ({}, "rollback completed", "rolled back"),
     ],
 )
-def test_rollback_message_names_the_step_only_for_an_aborted_release(health, message, shown):
+def test_older_managers_rollback_names_the_step_only_for_an_aborted_release(health, message, shown):
     web = swarm.health(swarm.service("web"), "running", RolledBackByItself=True, **health)
     web["UpdateStatus"] = {"State": "rollback_completed", "Message": message}
     assert (
