@@ -5,7 +5,7 @@ from typing import Final
 import click
 
 from swarmlet.cli.app import App, example, for_each_name, pass_app
-from swarmlet.cli.common import ago, message_codes
+from swarmlet.cli.common import ago
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.options import DETACH, SERVICE, TIMEOUT, list_options
 from swarmlet.cli.common.polling import poll
@@ -15,6 +15,7 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import quote_segment
 from swarmlet.display.amounts import run_time
 from swarmlet.errors import NotFound
+from swarmlet.model import older_texts_core
 from swarmlet.model.cron import parse_zone
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
@@ -174,7 +175,7 @@ def _run_row(record: Json, zone: str) -> TableRow:
     details = (
         "" if record["DueAt"] else "started by hand",
         f"{times} times" if times > 1 else "",
-        "" if message_codes.is_only_exit_code(record) else record["Message"],
+        "" if _has_only_exit_code(record) else record["Message"],
         log.strip().rpartition("\n")[2],
     )
     return {
@@ -187,6 +188,13 @@ def _run_row(record: Json, zone: str) -> TableRow:
         "Details": "; ".join(filter(None, details)),
         "Log": log,
     }
+
+
+def _has_only_exit_code(record: Json) -> bool:
+    """Whether the message of a run would only repeat the column of its exit code."""
+    if "OnlyExitCode" in record:
+        return bool(record["OnlyExitCode"])
+    return older_texts_core.run_has_only_exit_code(record["Message"], record["ExitCode"])
 
 
 def _format_time(stamp: str, zone: str) -> str:
