@@ -209,30 +209,49 @@ class _ProgressDeadline:
 
     def observe(self, service: ApiService, status: ServiceProgress, now: float) -> None:
         """Record a poll of the service; if it is stuck too long, set ``exceeded`` (seconds)."""
-        if status.step and (release := status.health.release):
+        release = status.health.release
+        if status.step and release is not None:
             self._observe_release(status, now, is_blocked=release.blocked)
             return
+        # Only a new best counts as progress: a task that keeps crashing also runs for a moment,
+        # and would reset the clocks for ever.
         if status.progress > self._best:
-            self._best, self._failing_since = status.progress, None
+            self._best = status.progress
+            self._failing_since = None
+            self._unready_since = now
             self._ended_tasks.clear()
-            self._unready_since = now
-        self.exceeded = 0.0
+        unready_for = self._overdue_unready(service, status, now)
+        stuck_for = self._overdue_stuck(service, status, now)
+        self.exceeded = stuck_for or unready_for
+
+    def _overdue_unready(self, service: ApiService, status: ServiceProgress, now: float) -> float:
+        """The seconds for which a task has taken no clients, if that is too long; else 0.
+
+        Such a task never exits, so no other rule would end the wait.
+        """
         is_unready = any(c.cause == SlotProblemCause.UNREADY for c in status.health.failing_checks)
-        self._unready_since = min(self._unready_since, now)
-        if not is_unready or status.converged or status.updating:  # an update fails by itself
+        # An update gives up on such a task by itself, and the wait must see whether it rolls back.
+        if not is_unready or status.converged or status.updating:
             self._unready_since = now
-        elif now - self._unready_since > TIMEOUT.get(service.spec.labels, DEFAULT_TIMEOUT) / NANOS:
-            self.exceeded = now - self._unready_since
+            return 0.0
+        self._unready_since = min(self._unready_since, now)
+        seconds = now - self._unready_since
+        limit = TIMEOUT.get(service.spec.labels, DEFAULT_TIMEOUT) / NANOS
+        return seconds if seconds > limit else 0.0
+
+    def _overdue_stuck(self, service: ApiService, status: ServiceProgress, now: float) -> float:
+        """The seconds for which tasks have kept exiting or found no node, if too long; else 0."""
         if status.converged or not status.problems:
-            return
+            return 0.0
         if self._failing_since is None:
             self._failing_since = now
+        # While another task still pulls its image or starts, the service is only slow.
         all_wait = status.others.keys() <= {"pending", "waiting", "complete"}
-        unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
-        stuck = self._is_crash_looping(service, status) or unplaced
+        is_unplaced = all_wait and all(problem.unschedulable for problem in status.problems)
+        is_stuck = self._is_crash_looping(service, status) or is_unplaced
+        seconds = now - self._failing_since
         limit = _update_deadline(service.spec) if status.updating else PROGRESS_DEADLINE
-        if stuck and now - self._failing_since > limit:
-            self.exceeded = now - self._failing_since
+        return seconds if is_stuck and seconds > limit else 0.0
 
     def _observe_release(self, status: ServiceProgress, now: float, *, is_blocked: bool) -> None:
         """Apply the deadline to a canary release, counting only the time while it is blocked."""
