@@ -440,35 +440,52 @@ class _ConvergenceWatcher:
 
     def _fetch_statuses(self) -> list[ServiceProgress]:
         now = dt.datetime.now(dt.UTC)
-        statuses, monitors = [], []
+        statuses = []
+        monitors = []
+        stable = set()
         for service_id in self.ids:
-            service, status = fetch_progress(self.app.client, service_id)
-            status = self._with_shortages(service_id, status)
-            has_unplaced = any(problem.unschedulable for problem in status.problems)
-            if status.step:  # a release is waited for, whoever started it
-                self._unchanged_ids.discard(service_id)
-            if service_id in self._unchanged_ids:
-                # Another command caused any rollback, and this one has added no replicas.
-                problems = () if status.rolled_back else status.problems
-                status = status._replace(
-                    rolled_back="", problems=problems, accepts_partial=status.partial
-                )
-            if self._scaling and status.step:
-                status = status._replace(ends_in_step=status.running == status.desired)
-            if self._needs_all and has_unplaced:
-                status = status._replace(accepts_partial=False, ends_in_step=False)
+            service, reported = fetch_progress(self.app.client, service_id)
+            status = self._as_awaited(service_id, self._with_shortages(service_id, reported))
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
-            monitors.append(service.spec.update_config.monitor if service.spec.update_config else 0)
-        self.monitor = max((m / NANOS for m in monitors if m), default=MONITOR)
-        self._stable = {
-            status.name
-            for status, service_id in zip(statuses, self.ids, strict=True)
-            if service_id in self._unchanged_ids
-            and (since := ago.parse_timestamp(status.health.since))
-            and (now - since).total_seconds() > self.monitor
-        }
+            if service.spec.update_config and service.spec.update_config.monitor:
+                monitors.append(service.spec.update_config.monitor / NANOS)
+        self.monitor = max(monitors, default=MONITOR)
+        for service_id, status in zip(self.ids, statuses, strict=True):
+            # Without this, a deployment that changes nothing would wait for the monitor time.
+            if service_id in self._unchanged_ids and _has_run_for(status, self.monitor, now):
+                stable.add(status.name)
+        self._stable = stable
         return statuses
+
+    def _as_awaited(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
+        """Adjust a service's progress to what this command is responsible for."""
+        has_unplaced = any(problem.unschedulable for problem in status.problems)
+        if status.step:
+            # A release is waited for, whoever started it. If it is rolled back, the service does
+            # not have the spec that this command found unchanged.
+            self._unchanged_ids.discard(service_id)
+        if service_id in self._unchanged_ids:
+            # Another command caused any rollback, and this one has added no replicas. It must not
+            # fail for that rollback, nor wait for replicas that had no room before.
+            problems = () if status.rolled_back else status.problems
+            status = status._replace(
+                rolled_back="", problems=problems, accepts_partial=status.partial
+            )
+        if self._scaling and status.step:
+            # A release may take hours, and ``service scale`` has asked only for the replicas.
+            status = status._replace(ends_in_step=status.running == status.desired)
+        if self._needs_all and has_unplaced:
+            # Who gives a timeout expects room to appear within it, and would be told too early
+            # that the service has converged.
+            status = status._replace(accepts_partial=False, ends_in_step=False)
+        return status
+
+
+def _has_run_for(status: ServiceProgress, seconds: float, now: dt.datetime) -> bool:
+    """Whether the newest task of a service has run for longer than this."""
+    since = ago.parse_timestamp(status.health.since)
+    return since is not None and (now - since).total_seconds() > seconds
 
 
 def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
