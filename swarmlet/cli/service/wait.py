@@ -386,18 +386,13 @@ class _ConvergenceWatcher:
         return error
 
     def _is_stable(self, statuses: list[ServiceProgress], now: float, view: ProgressView) -> bool:
+        """Show a poll, and return whether the wait may end. Raises if a service has failed."""
         for status in statuses:
-            if status.rolled_back:
-                # Only the first message has the reason.
-                self._rollbacks.setdefault(status.name, status.rolled_back)
-            failed = status.failed or (
-                "" if status.updating else self._rollbacks.get(status.name, "")
-            )
-            if failed:
+            if failure := self._failure_of(status):
                 view.show(statuses, stable_in=None)
                 self._culprit = status.name
                 # A task that an update gave up on while it started has left no failure behind.
-                raise _failure_error(status, failed, self._failed_checks.get(status.name))
+                raise _failure_error(status, failure, self._failed_checks.get(status.name))
         if self._until is not None:
             view.show(statuses, stable_in=None)
             return all(map(self._until, statuses))
@@ -405,14 +400,31 @@ class _ConvergenceWatcher:
             self._all_since = None
             view.show(statuses, stable_in=None)
             return False
-        if all(status.job or status.idle or status.name in self._stable for status in statuses):
+        if not any(map(self._needs_monitoring, statuses)):
             view.show(statuses, stable_in=None)
             return True
+        # A task that crashes soon after its start also counts as running for a moment.
         if self._all_since is None:
             self._all_since = now
         remaining = self.monitor - (now - self._all_since)
         view.show(statuses, stable_in=max(0.0, remaining))
         return remaining <= 0
+
+    def _failure_of(self, status: ServiceProgress) -> str:
+        """Why the wait for a service fails now; "" if it goes on."""
+        if status.rolled_back:
+            # Only the first message has the reason: a completed rollback no longer names it.
+            self._rollbacks.setdefault(status.name, status.rolled_back)
+        if status.failed:
+            return status.failed
+        if status.updating:
+            # The rollback is waited for, or the command would end before the old version is back.
+            return ""
+        return self._rollbacks.get(status.name, "")
+
+    def _needs_monitoring(self, status: ServiceProgress) -> bool:
+        """Whether the service has new tasks that must keep running."""
+        return not (status.job or status.idle or status.name in self._stable)
 
     def problems(self) -> list[TaskProblem]:
         """Return the latest problem of the service that made the wait fail, if it had one."""
