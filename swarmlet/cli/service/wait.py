@@ -431,7 +431,9 @@ class _ConvergenceWatcher:
         return [problem for name, problem in self._problems.items() if name == self._culprit]
 
     def _is_satisfied(self, status: ServiceProgress, now: float) -> bool:
-        if status.desired == 0 and status.others == {} and not status.updating and not status.idle:
+        has_no_tasks = status.desired == 0 and not status.others
+        if has_no_tasks and not status.updating and not status.idle:
+            # A new global service looks converged until the leader has made its first task.
             return now - self._started >= min(NO_NODE, self.monitor)
         return status.converged
 
