@@ -4,7 +4,7 @@ import datetime as dt
 import os
 import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from math import ceil, inf
 from typing import Final
@@ -138,8 +138,9 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     except DidNotConverge:
         print_failure_log(app, (problem.task_id for problem in watch.problems()))
         raise
-    for name in in_release(statuses) if until is None and not scaling else ():
-        app.note(f"to go on with the release: swarmlet service promote {name}")
+    if until is None and not scaling:
+        for name in in_release(statuses):
+            app.note(f"to go on with the release: swarmlet service promote {name}")
     return statuses
 
 
@@ -151,26 +152,33 @@ def in_release(statuses: Sequence[ServiceProgress]) -> list[str]:
 def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
     """Print a last line and the warnings for each service after a successful wait."""
     for status in statuses:
-        warnings = status.remarks
         if status.scheduled:
             app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
-            continue
-        if status.step:
+        elif status.step:
             continue  # the wait has printed the step of the release
-        if status.desired == 0 and not status.updating:
+        elif status.desired == 0 and not status.updating:
             state = status.idle_state if status.idle or status.main else "no node can run it"
             app.note(f"service {status.name}: {state}")
+            for remark in status.remarks:
+                app.warn(str(remark))
         else:
             state = "job complete" if status.job else "converged"
             suffix = f", {len(status.endings)} complete" if status.endings else ""
             app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
-            for problem in status.problems if status.accepts_partial else ():
-                app.warn(f"{problem}; it starts when a node has room")
-            if not status.job and (old := status.running - status.health.updated_tasks) > 0:
-                app.warn(f"{status.name}: an earlier version still runs in {count_of(old, 'task')}")
-            warnings += status.failing_checks[:SHOWN]
-        for warning in warnings:
-            app.warn(str(warning))
+            for warning in _shortcomings(status):
+                app.warn(warning)
+
+
+def _shortcomings(status: ServiceProgress) -> Iterator[str]:
+    """What is still wrong with a service that counts as converged."""
+    if status.accepts_partial:
+        for problem in status.problems:
+            yield f"{problem}; it starts when a node has room"
+    outdated = status.running - status.health.updated_tasks
+    if outdated > 0 and not status.job:
+        yield f"{status.name}: an earlier version still runs in {count_of(outdated, 'task')}"
+    yield from map(str, status.remarks)
+    yield from map(str, status.failing_checks[:SHOWN])
 
 
 def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
