@@ -92,7 +92,9 @@ class PlainProgress:
 
     def _print_problem(self, problem: TaskProblem) -> None:
         """Print a task's error only at its 1st, 2nd, 4th, 8th … occurrence."""
-        key = (problem.task, _DIGITS.sub("", problem.message), problem.times.bit_length())
+        # Errors of engines and checks have times, ports and IDs, so each would look new.
+        error = _DIGITS.sub("", problem.message)
+        key = (problem.task, error, problem.times.bit_length())
         if key not in self._printed:
             self._printed.add(key)
             self.print_line(f"  {problem}")
@@ -512,7 +514,9 @@ def _has_run_for(status: ServiceProgress, seconds: float, now: dt.datetime) -> b
 
 def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
     """Describe why a service has not converged: one task error and one failing health check."""
-    problems = status.problems[:1] or ([earlier] if earlier else [])
+    problems = status.problems[:1]
+    if not problems and earlier is not None:
+        problems = [earlier]
     reasons = (status.held, *with_failing_checks(problems, status.failing_checks[:1]))
     return "; ".join(map(str, filter(None, reasons)))
 
@@ -550,14 +554,17 @@ def _timeout_error(
             f"all tasks run, but {limit} s were too short to check that they keep running",
             advice="use a longer --timeout",
         )
-    name, others = culprit.name, sum(not status.converged for status in statuses) - 1
+    name = culprit.name
+    others = sum(not status.converged for status in statuses) - 1
     if culprit.converged:
         outcome = "keep running" if problem else "stay healthy"
         message = f"{name} did not {outcome} within {limit} s"
     else:
         rest = f" ({others} more services did not converge either)" if others else ""
         count = culprit.summary
-        if culprit.updating and culprit.running >= culprit.desired > culprit.health.updated_tasks:
+        all_run = culprit.running >= culprit.desired
+        if culprit.updating and all_run and culprit.health.updated_tasks < culprit.desired:
+            # "3 of 3 tasks run" would not say what is missing.
             count = f"{culprit.health.updated_tasks} of {culprit.desired} tasks were replaced"
         message = f"{name} did not converge within {limit} s: {count}{rest}"
     return ServiceDidNotConverge(
