@@ -70,28 +70,41 @@ def explanation_lines(
     status: ServiceProgress, details: ApiService, *, has_problems: bool = False
 ) -> list[str]:
     """Explain a service's state. With ``has_problems``, it is not called healthy."""
-    name, status = status.name, status._replace(ends_in_step=False)
-    warnings = [f"  {warning}" for warning in status.remarks]
-    notes, unheard = status.health.notes, status.health.unheard_nodes
+    # A release that waits for its promotion ends a wait, but the service does not yet run as asked.
+    status = status._replace(ends_in_step=False)
     # A fault of a route is measured for this answer, and is on the list some seconds later.
-    has_problems |= bool(status.troubles) or any(note.topic == "http" for note in notes)
+    has_route_fault = any(note.topic == "http" for note in status.health.notes)
+    has_problems = has_problems or has_route_fault or bool(status.troubles)
+    # After a rollback, or with tasks that have ended, "runs as asked" would hide what happened.
+    needs_explanation = has_problems or status.endings or status.rolled_back
     if status.scheduled:
+        name = status.name
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
         lines += _explain_problems(status)
-    elif status.converged and not (has_problems or status.endings or status.rolled_back):
-        lines = [_verdict(status, details)]
+    elif status.converged and not needs_explanation:
+        lines = [_describe_healthy(status, details)]
     else:
         lines = [_headline(status, details), *_explain_status(status, details)]
-        is_explained = status.failed or status.endings or status.step or unheard or warnings
-        if not (status.converged or status.rolled_back or is_explained or has_problems):
-            progress = "the job runs" if status.job else "the change is in progress"
-            # One of the notes may name what the service is waiting for.
-            no_error = "No task has failed so far" if notes else "There is no error so far"
-            lines.append(f"{no_error}: {progress}.")
-    return [*lines, *warnings, *_explain_unreachable(status)]
+        if not needs_explanation and not _has_other_explanation(status):
+            lines.append(_describe_progress(status))
+    lines += (f"  {remark}" for remark in status.remarks)
+    lines += _explain_unreachable(status)
+    return lines
 
 
-def _verdict(status: ServiceProgress, details: ApiService) -> str:
+def _has_other_explanation(status: ServiceProgress) -> bool:
+    """Whether another line says why a service has not converged, so "no error" would be wrong."""
+    return bool(status.failed or status.step or status.health.unheard_nodes or status.remarks)
+
+
+def _describe_progress(status: ServiceProgress) -> str:
+    progress = "the job runs" if status.job else "the change is in progress"
+    # One of the notes may name what the service is waiting for.
+    no_error = "No task has failed so far" if status.health.notes else "There is no error so far"
+    return f"{no_error}: {progress}."
+
+
+def _describe_healthy(status: ServiceProgress, details: ApiService) -> str:
     """Describe a service that has no problem."""
     if status.desired:
         return (
