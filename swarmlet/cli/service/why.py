@@ -177,13 +177,12 @@ def _advice(status: ServiceProgress, details: ApiService) -> Iterator[str]:
     ]
     if constraints and unmet:
         yield f"Its constraints: {', '.join(constraints)}."
-    order = details.spec.update_config and details.spec.update_config.order
-    starts_first = status.updating and not status.step and status.running >= status.desired
-    if (
-        starts_first
-        and order == "start-first"
-        and any(problem.lacks_room for problem in status.problems)
-    ):
+    config = details.spec.update_config
+    is_start_first = config is not None and config.order == "start-first"
+    old_tasks_remain = status.updating and not status.step and status.running >= status.desired
+    # To stop the old task first does not help a task that no node suits even when it is empty.
+    lacks_room = any(problem.lacks_room for problem in status.problems)
+    if is_start_first and old_tasks_remain and lacks_room:
         yield "Its update order is start-first: a new task needs room beside the old one."
         command = f"swarmlet service update --update-order stop-first {status.name}"
         yield f"To stop the old task first: {command}"
@@ -202,8 +201,10 @@ def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
 def task(app: App, name: str) -> None:
     """Explain the state of a task."""
     details = decode(task_lookup.find_latest_task(app, name), ApiTask)
-    names, status = NameCache(app), details.status
-    node_name, container = names.node(details.node_id), status.container_status
+    names = NameCache(app)
+    status = details.status
+    node_name = names.node(details.node_id)
+    container = status.container_status
     age = ago.describe_age(status.timestamp, after="")
     lines = [
         f"{names.task(details)} ({details.id}){f' on {node_name}' if node_name else ''}",
