@@ -134,9 +134,16 @@ class ServiceProgress(NamedTuple):
     def line(self) -> str:
         """The service's progress in one line, such as ``2/4  1 preparing · 1 starting``."""
         others = " · ".join(f"{n} {state}" for state, n in self.others.items())
-        goal = "updating" if self.updating else "completed" if self.job else "running"
-        detail = "scheduled" if self.scheduled else self.held or self.step or others or goal
+        detail = self.held or self.step or others or self._activity
         return f"{self.progress}/{self.desired}  {detail}".rstrip()
+
+    @property
+    def _activity(self) -> str:
+        if self.scheduled:
+            return "scheduled"
+        if self.updating:
+            return "updating"
+        return "completed" if self.job else "running"
 
     @property
     def progress(self) -> int:
