@@ -184,7 +184,7 @@ def _query(options: Mapping[str, Json]) -> dict[str, str]:
         "until": "0" if until.startswith("-") else until,
         "grep": options["grep"].encode(errors="replace").decode(),
         "last": options["last"].removeprefix("all"),
-        "ignore-case": "1" * options["ignore_case"],
+        "ignore-case": "1" if options["ignore_case"] else "",
     }
     return {
         "follow": str(int(options["follow"])),
@@ -275,7 +275,9 @@ class LogPrinter:
             return text
         head = self._head(line.task, err=err) if self._show_names and line.task else b""
         time = line.time + b" " if self._timestamps and line.time else b""
-        return b"\n" * (unfinished is not None) + head + time + text
+        # Another task's unfinished line must end first, or the two would read as one.
+        line_break = b"" if unfinished is None else b"\n"
+        return line_break + head + time + text
 
     def _head(self, task_id: str, *, err: bool) -> bytes:
         """Return the prefix of a line, such as ``web.1@wrk-1 | ``, padded to the widest so far."""
@@ -305,7 +307,8 @@ def read_older_logs(
         if query["tail"] != "all":  # few enough to be put in order
             all_lines = [line for lines in batches for line in lines]
             batches = iter([sorted(all_lines, key=attrgetter("time"))])
-    names, seen_ids = NameCache(app), {""}
+    names = NameCache(app)
+    seen_ids = {""}
     for lines in batches:
         new = {line.task: line for line in lines if line.task not in seen_ids}
         seen_ids.update(new)
@@ -324,7 +327,8 @@ def read_older_logs(
 
 def _task(app: App, names: NameCache, line: TaskLogLine) -> Json:
     task = app.client.find(f"/tasks/{quote_segment(line.task)}")
-    name, node = names.task(decode(task, ApiTask)) if task else line.task, names.node(line.node)
+    name = names.task(decode(task, ApiTask)) if task else line.task
+    node = names.node(line.node)
     return {"ID": line.task, "Name": name, "Node": node, "Ended": False}
 
 

@@ -171,7 +171,8 @@ def _job_row(job: Json) -> TableRow:
 
 
 def _run_row(record: Json, zone: str) -> TableRow:
-    log, times = record["Log"] or "", record["Times"]
+    log = record["Log"] or ""
+    times = record["Times"]
     details = (
         "" if record["DueAt"] else "started by hand",
         f"{times} times" if times > 1 else "",

@@ -35,7 +35,8 @@ def record_role(app: App, node_id: str, role: str | None) -> None:
     """Keep only managers as hosts of the current context. ``role`` is None for a removed node."""
     try:
         context = selected_context(app)
-        if context and (url := context.machines.get(node_id)):
+        url = context.machines.get(node_id) if context else None
+        if context and url:
             others = {key: other for key, other in context.machines.items() if key != node_id}
             is_manager = role == "manager"
             roles = {url: is_manager} if is_manager or url not in others.values() else {}

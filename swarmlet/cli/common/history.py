@@ -38,7 +38,8 @@ class HistoryView(NamedTuple):
         """Print the history of a service or stack; return its name and the number of entries."""
         command = f"swarmlet {self.noun} history"
         if name is None and diff not in (None, _ALL):
-            name, diff = diff, _ALL  # in "--diff web", click takes the name for a version
+            name = diff  # in "--diff web", click takes the name for a version
+            diff = _ALL
         if name is None:
             message = f"the name of the {self.noun} is missing"
             raise UsageError(message, advice=f"{command} {self.noun.upper()}")

@@ -38,7 +38,8 @@ def wait_until_gone(
 
     ``describe`` formats the count. After ``limit`` seconds, raises the error that ``late`` builds.
     """
-    start, before = app.monotonic(), -1
+    start = app.monotonic()
+    before = -1
     while (remaining := count()) > 0:
         if remaining != before:
             app.note(describe(remaining))
@@ -96,7 +97,8 @@ class RetryingPoller:
 
 def poll(app: App, read: Callable[[], T | None], limit: float | None = None) -> Iterator[T]:
     """Yield each answer of ``read`` other than None, through outages, for ``limit`` seconds."""
-    poller, start = RetryingPoller(app, app.note), app.monotonic()
+    poller = RetryingPoller(app, app.note)
+    start = app.monotonic()
     while True:
         if (answer := poller.poll(read)) is not None:
             yield answer

@@ -14,8 +14,11 @@ from swarmlet.runtime.plain_text import one_line
 
 def describe_service(service: ApiService) -> list[str]:
     """Describe a service with one line for each field that is set."""
-    spec, update, template = service.spec, service.update_status, service.spec.task_template
-    container, placement = template.container, template.effective_placement
+    spec = service.spec
+    update = service.update_status
+    template = service.spec.task_template
+    container = template.container
+    placement = template.effective_placement
     values = {
         "ID": service.id,
         "Name": spec.name,

@@ -19,7 +19,8 @@ def remove_each(app: App, path: str, names: Sequence[str]) -> None:
 
 def remove_object(app: App, client: Client, noun: str, reference: str) -> None:
     """Remove a service, a network, a secret or a config, and print ``reference``."""
-    path, found = f"/{noun}s/{quote_segment(reference)}", None
+    path = f"/{noun}s/{quote_segment(reference)}"
+    found = None
     with suppress(RemoteError):  # the removal reports it
         found = client.get(path)
     client.delete(path)

@@ -81,7 +81,8 @@ def _row(service: ApiService, *, no_trunc: bool) -> TableRow:
 
 def format_replicas(service: ApiService) -> str:
     """Format the REPLICAS column: ``2/3``, with completions, autoscaling or a limit per node."""
-    spec, counts = service.spec, service.service_status
+    spec = service.spec
+    counts = service.service_status
     text = f"{counts.running_tasks}/{counts.desired_tasks}"
     if spec.is_job:
         done = counts.completed_tasks
@@ -94,7 +95,8 @@ def format_replicas(service: ApiService) -> str:
 
 
 def _format_autoscaling(labels: Mapping[str, str]) -> str:
-    current, bounds = labels.get(autoscaling.CURRENT_LABEL), autoscaling.replica_range(labels)
+    current = labels.get(autoscaling.CURRENT_LABEL)
+    bounds = autoscaling.replica_range(labels)
     if current is None or bounds is None:
         return ""
     state = ", paused" if autoscaling.PAUSED.read(labels) else ""

@@ -96,7 +96,8 @@ def _shrink(columns: Sequence[Column], widths: list[int], width: int) -> None:
 def _line(
     cells: Sequence[str], widths: Sequence[int], *, color: bool = False, cut: int | None = None
 ) -> str:
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     for text, width in zip(cells, widths, strict=True):
         available = width if cut is None else min(width, cut - offset)
         if available <= 0:

@@ -80,7 +80,8 @@ def _natural(name: str) -> tuple[str, int]:
 
 
 def _row(task: ApiTask, name: str, node: str, error: str, *, no_trunc: bool) -> TableRow:
-    image, status = task.spec.container.image, task.status
+    image = task.spec.container.image
+    status = task.status
     if not no_trunc and len(error) > ERROR_CELLS:
         error = error[: ERROR_CELLS - 1] + "…"
     return {
@@ -101,10 +102,13 @@ def print_tasks(app: App, tasks: Sequence[ApiTask], *, no_resolve: bool) -> None
     tasks = sort_tasks(tasks, names)
     is_detailed = app.no_trunc and not app.quiet
     errors = _log_tails(app, tasks, names) | _shortages(app, tasks) if is_detailed else {}
-    cells, before = [], ""
+    cells = []
+    before = ""
     for task in tasks:
-        name, error = names.task(task), errors.get(task.id, task.error)
-        label, before = f" \\_ {name}" if name == before else name, name
+        name = names.task(task)
+        error = errors.get(task.id, task.error)
+        label = f" \\_ {name}" if name == before else name
+        before = name
         cells.append(_row(task, label, names.node(task.node_id), error, no_trunc=app.no_trunc))
     columns = COLUMNS if any(row["Ports"] for row in cells) else COLUMNS[:-1]
     print_table(app, columns, cells, key="ID")

@@ -26,7 +26,8 @@ def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
     """
     if not text or _SECONDS.fullmatch(text):
         return text
-    now, words = now or dt.datetime.now(dt.UTC), " ".join(text.split())
+    now = now or dt.datetime.now(dt.UTC)
+    words = " ".join(text.split())
     with suppress(ValueError):
         return f"{now.timestamp() - _parse_age(words.lower().removesuffix(' ago')):.6f}"
     try:
@@ -45,7 +46,8 @@ def period_query(since: str, until: str) -> dict[str, str]:
 
 
 def _parse_age(text: str) -> float:
-    if (match := _AGE.fullmatch(text)) and match[2] in _AGE_SECONDS:
+    match = _AGE.fullmatch(text)
+    if match and match[2] in _AGE_SECONDS:
         return (int(match[1]) if match[1].isdecimal() else 1) * _AGE_SECONDS[match[2]]
     return 0 if text in ("now", "just now") else quantities.parse_duration(text) / 1e9
 
@@ -53,23 +55,32 @@ def _parse_age(text: str) -> float:
 def _parse_moment(text: str, now: dt.datetime, *, is_start: bool) -> dt.datetime:
     """Parse a time. One without a date is today, or yesterday if a start would be in the future."""
     rest, _, name = text.rpartition(" ")
-    text, name = (rest, name.upper()) if rest and name.isalpha() else (text, "")
+    if rest and name.isalpha():
+        text = rest
+        name = name.upper()
+    else:
+        name = ""
     if not (match := _CLOCK.fullmatch(text)):
         moment = dt.datetime.fromisoformat(text)
         return moment.replace(tzinfo=_zone(name, moment)) if name and not moment.tzinfo else moment
     today = now.astimezone(_zone(name, now.replace(tzinfo=None)) if name else None)
-    clock = dt.time.fromisoformat("0" * (match[3][1] == ":") + match[3])
+    hour, _, minutes = match[3].partition(":")
+    clock = dt.time.fromisoformat(f"{hour.zfill(2)}:{minutes}")
     moment = dt.datetime.combine(today, clock, today.tzinfo if name else None)
     if match[1]:
         month = time.strptime(match[2], "%b").tm_mon
-        year = today.year - ((month, int(match[1])) > (today.month, today.day))
+        is_later_in_year = (month, int(match[1])) > (today.month, today.day)
+        year = today.year - 1 if is_later_in_year else today.year
         return moment.replace(year, month, int(match[1]))
-    return moment - dt.timedelta(days=is_start and moment.timestamp() > now.timestamp())
+    if is_start and moment.timestamp() > now.timestamp():
+        return moment - dt.timedelta(days=1)
+    return moment
 
 
 def _zone(name: str, moment: dt.datetime) -> dt.tzinfo:
     """The zone with an abbreviation such as CET: the local one, or else the only one."""
-    if (local := moment.astimezone()).tzname() == name and local.tzinfo:
+    local = moment.astimezone()
+    if local.tzname() == name and local.tzinfo:
         return local.tzinfo
     keys = () if name == "UTC" else zoneinfo.available_timezones()
     moments = [moment.replace(tzinfo=zoneinfo.ZoneInfo(k), fold=n) for k in keys for n in (0, 1)]

@@ -28,12 +28,15 @@ def watch(read: Callable[[], object]) -> None:
 
 
 def _redraw(app: App, read: Callable[[], object]) -> None:
-    frame, table, warnings = LiveRegion(), list[str](), list[str]()
+    frame = LiveRegion()
+    table = list[str]()
+    warnings = list[str]()
     retry = RetryingPoller(app, warnings.append)
     while True:
         output = retry.poll(lambda: _capture(app, read))
         if output is not None:
-            table, warnings[:] = output.data, output.warnings
+            table = output.data
+            warnings[:] = output.warnings
         lines = [*table, *warnings]
         console.echo(frame.render(lines, *shutil.get_terminal_size()), newline=False)
         app.sleep(PERIOD)
@@ -52,7 +55,8 @@ class LiveRegion:
         up = f"\x1b[{self._height}F" if self._height else ""
         if self._size not in ((0, 0), (columns, rows)):
             up = "\x1b[H"  # after a resize, the block's position is unknown
-        self._lines, self._size = lines, (columns, rows)
+        self._lines = lines
+        self._size = (columns, rows)
         max_lines = max(1, rows - 2)
         visible = (
             [*lines[:max_lines], f"… and {len(lines) - max_lines} more"]
@@ -65,7 +69,8 @@ class LiveRegion:
 
 
 def _follow(app: App, read: Callable[[], object]) -> None:
-    style, app.style = app.style, "json"  # so that the rows are captured
+    style = app.style  # so that the rows are captured
+    app.style = "json"
     compiled = (
         None if style.startswith("table") or style == "json" else template.FormatTemplate(style)
     )

@@ -148,7 +148,8 @@ class ImageUpload:
                 self._stopped.set()
         with self._connect() as stream, self._app.note_if_slow("copying it to other nodes"):
             *parts, top = archive.manifests
-            if is_rebuild and (earlier := self._same_but_attestations(stream, top)):
+            earlier = self._same_but_attestations(stream, top) if is_rebuild else None
+            if earlier:
                 # The store may have lost a part of it, and closes the connection after a refusal.
                 with suppress(RemoteError), self._connect() as other:
                     return self._put_manifest(other, self.reference.tag, earlier)
@@ -179,7 +180,8 @@ class ImageUpload:
     def _upload(self, stream: DuplexStream, archive: ImageArchive, digest: str) -> None:
         if self._request(stream, "HEAD", f"blobs/{digest}").status == 200:
             return
-        path, span = f"blobs/uploads/{digest}", archive.blobs[digest]
+        path = f"blobs/uploads/{digest}"
+        span = archive.blobs[digest]
         if (state := self._request(stream, "GET", path)).status == 201:
             return
         offset = min(int(state.headers["Range"].partition("-")[2]), len(span))

@@ -183,7 +183,11 @@ def _apply_labels(spec: Json, options: FlagValues) -> None:
 
 def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
     """Set or remove a label of the containers. Repeated options are joined with commas."""
-    text = ",".join(value) if isinstance(value, tuple) else "true" if value is True else value
+    text = value
+    if isinstance(value, tuple):
+        text = ",".join(value)
+    elif value is True:
+        text = "true"
     for path in (("Labels",), (*CONTAINER, "Labels")):  # the label may be on either
         _ensure_path(spec, path).pop(label.name, None)
     if text:

@@ -251,7 +251,8 @@ def _scalar_options() -> list[click.Option]:
 
 def label_option(label: Label[Any]) -> click.Option:
     """Build the click option that sets a ``swarmlet.*`` label: on/off, or with a value."""
-    flag, metavar = label.flag, label.metavar or None
+    flag = label.flag
+    metavar = label.metavar or None
     names = [flag if metavar else f"{flag}/--no-{flag.strip('-')}", param_name(flag)]
     multiple = bool(metavar) and (label.is_list or len(label.places) > 1)
     return click.Option(names, metavar=metavar, help=label.help, multiple=multiple, default=None)

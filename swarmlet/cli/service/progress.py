@@ -64,9 +64,8 @@ def render_progress(
     for status in visible:
         share = 1.0 if status.desired == 0 else min(1.0, status.progress / status.desired)
         done = int(BAR * share)
-        style = "red" if status.failed else ("green" if status.converged else "blue")
         text.append(f"service {one_line(status.name):<{name}}  ")
-        text.append(full * done + empty * (BAR - done), style=style)
+        text.append(full * done + empty * (BAR - done), style=_bar_colour(status))
         text.append(f" {one_line(status.line)}\n")
         for problem in status.troubles[:SHOWN_TROUBLES]:
             text.append(f"  {one_line(str(problem))}\n", style="yellow")
@@ -79,3 +78,9 @@ def render_progress(
         )
     text.right_crop(1)
     return text
+
+
+def _bar_colour(status: ServiceProgress) -> str:
+    if status.failed:
+        return "red"
+    return "green" if status.converged else "blue"

@@ -104,10 +104,12 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
         digest = str(distribution["Descriptor"]["digest"])
         platforms = [_platform(platform) for platform in distribution.get("Platforms") or ()]
     except (AttributeError, KeyError, TypeError):
-        digest, platforms = "", []
+        digest = ""
+        platforms = []
     if not _DIGEST.fullmatch(digest):
         return UnresolvedImage("the engine's answer has no digest")
-    name, source = full_name(image), distribution.get("Source")
+    name = full_name(image)
+    source = distribution.get("Source")
     pinned = PinnedImage(
         name if is_pinned(name) else f"{name}@{digest}", platforms, is_pushed=source == "store"
     )

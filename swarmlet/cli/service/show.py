@@ -133,7 +133,8 @@ def _row(change: Json) -> TableRow:
 
 
 def _print_details(app: App, change: Json) -> None:
-    when, origin = ago.describe_age(change["At"]), describe_origin(change["Author"])
+    when = ago.describe_age(change["At"])
+    origin = describe_origin(change["Author"])
     app.out(one_line(f"version {change['Version']['Index']}, {when}, {origin}"))
     if change["Reason"]:
         app.out(one_line(f"  {change['Reason']}"))

@@ -120,7 +120,8 @@ class _Builder:
     def build(self, image: str, bases: Sequence[str]) -> None:
         """Build and tag one image. Raises CliError."""
         self._app.note(f"image {image}  building")
-        build, quiet = self._builds[image], ["--quiet"] if self._app.quiet else []
+        build = self._builds[image]
+        quiet = ["--quiet"] if self._app.quiet else []
         arguments = list(build.arguments)
         # An attestation has the time of the build, which would give each build a new digest.
         variables = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1", **build.secrets}
@@ -138,6 +139,8 @@ class _Builder:
 
     def _pull(self, build: ImageBuild, bases: Sequence[str]) -> None:
         platform = [a for a in build.arguments if a.startswith("--platform=") and "," not in a]
-        for base in bases if build.dockerfile or build.stdin else ():
+        if not (build.dockerfile or build.stdin):
+            return
+        for base in bases:
             if "$" not in base:
                 self.engine.run("pull", "--quiet", *platform, "--", base)

@@ -183,7 +183,8 @@ def read_contents(
     files: Sequence[StackFileObject], variables: Mapping[str, str]
 ) -> tuple[list[bytes], list[Diagnostic]]:
     """Read the data of secrets and configs (b"" for external ones); also return all problems."""
-    payloads, problems = [], []
+    payloads = []
+    problems = []
     for file in files:
         data = b""
         if file.origin is not None:
@@ -219,7 +220,8 @@ def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
 
 
 def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:
-    name, labels = file.name, dict(file.labels)
+    name = file.name
+    labels = dict(file.labels)
     if not file.fixed:
         name = f"{name}.{content_digest(file, data)}"
         labels[VERSION_LABEL] = file.name

@@ -87,7 +87,8 @@ def _print_details(app: App, entry: Json) -> None:
     if entry["State"] == "unrecorded":
         app.out(f"version {entry['Version']}: {_UNRECORDED}")
         return
-    when, origin = ago.describe_age(entry["StartedAt"]), describe_origin(entry["Author"])
+    when = ago.describe_age(entry["StartedAt"])
+    origin = describe_origin(entry["Author"])
     heading = (f"version {entry['Version']}", when, origin, rollback_note(entry))
     app.out(f"{', '.join(filter(None, heading))}: {deployment_result(entry)}")
     if entry["Message"]:
