@@ -299,17 +299,9 @@ def read_older_logs(
     app: App, sources: Sequence[LogSource], query: Mapping[str, str]
 ) -> Iterator[LogPart]:
     """Yield the logs in the form of a merged log. ``query`` has follow, tail and since."""
-    readers = [partial(stream_lines, app, source, {**EVERYTHING, **query}) for source in sources]
-    if query["follow"] == "1":
-        batches = _read_concurrently(readers)
-    else:
-        batches = (lines for reader in readers for lines in reader())
-        if query["tail"] != "all":  # few enough to be put in order
-            all_lines = [line for lines in batches for line in lines]
-            batches = iter([sorted(all_lines, key=attrgetter("time"))])
     names = NameCache(app)
     seen_ids = {""}
-    for lines in batches:
+    for lines in _read_older_batches(app, sources, query):
         new = {line.task: line for line in lines if line.task not in seen_ids}
         seen_ids.update(new)
         errors = (
@@ -323,6 +315,20 @@ def read_older_logs(
                 for e in errors
             ],
         )
+
+
+def _read_older_batches(
+    app: App, sources: Sequence[LogSource], query: Mapping[str, str]
+) -> Iterator[list[TaskLogLine]]:
+    readers = [partial(stream_lines, app, source, {**EVERYTHING, **query}) for source in sources]
+    if query["follow"] == "1":
+        # A followed log never ends, so reading one after the other would show only the first.
+        return _read_concurrently(readers)
+    batches = (lines for reader in readers for lines in reader())
+    if query["tail"] == "all":
+        return batches  # whole logs may be too large to be sorted in memory
+    all_lines = [line for lines in batches for line in lines]
+    return iter([sorted(all_lines, key=attrgetter("time"))])
 
 
 def _task(app: App, names: NameCache, line: TaskLogLine) -> Json:
