@@ -97,13 +97,13 @@ class Rollout:
             # No command to follow it with: the deployment does not continue without this client.
             self.wait([service_id], follow="", until=is_satisfied)
         except DidNotConverge as error:
+            if self._record.atomic:
+                raise  # everything is taken back, so no dependent starts without it
             waiting = sorted(
                 other
                 for other, waits in self._dependencies.items()
                 if name in {w.service for w in waits}
             )
-            if self._record.atomic:
-                raise
             if any(dependency.required for dependency in needs):
                 effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
                 raise ServiceDidNotConverge(
