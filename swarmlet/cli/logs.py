@@ -131,7 +131,7 @@ def route(app: App, /, service: tuple[str, ...], **how: Json) -> None:
     --tail means --last.
     """
     last = how["tail"] if how["last"] == "all" else how["last"]
-    query = {"service": ",".join(service), **_query({**how, "last": last, "tail": "all"})}
+    query = {"service": ",".join(service), **_log_query({**how, "last": last, "tail": "all"})}
     printer = LogPrinter(app, timestamps=how["timestamps"], show_names=not how["raw"])
     printer.show_all(read_log_parts(app.client.stream("/swarmlet/routes/logs", query)))
 
@@ -152,7 +152,7 @@ def _show(
     *,
     show_names: bool = True,
 ) -> None:
-    query = _query(options)
+    query = _log_query(options)
     printer = LogPrinter(
         app, timestamps=options["timestamps"], show_names=show_names and not options["raw"]
     )
@@ -170,7 +170,7 @@ def _show(
         printer.show_all(read_older_logs(app, older_sources(), query))
 
 
-def _query(options: Mapping[str, Json]) -> dict[str, str]:
+def _log_query(options: Mapping[str, Json]) -> dict[str, str]:
     for name in ("tail", "last"):
         if not _COUNT.fullmatch(options[name]):
             raise BadValue(
@@ -308,7 +308,7 @@ def read_older_logs(
             line.text.decode(errors="replace") for line in lines if line.stream == SYSTEM_ERROR
         )
         yield LogPart(
-            [_task(app, names, line) for line in new.values()],
+            [_describe_task(app, names, line) for line in new.values()],
             [line for line in lines if line.stream != SYSTEM_ERROR],
             [
                 {"Message": older_texts_answers.missing_log_reasons(e), "Failed": True}
@@ -331,7 +331,7 @@ def _read_older_batches(
     return iter([sorted(all_lines, key=attrgetter("time"))])
 
 
-def _task(app: App, names: NameCache, line: TaskLogLine) -> Json:
+def _describe_task(app: App, names: NameCache, line: TaskLogLine) -> Json:
     task = app.client.find(f"/tasks/{quote_segment(line.task)}")
     name = names.task(decode(task, ApiTask)) if task else line.task
     node = names.node(line.node)

@@ -32,25 +32,27 @@ def describe_service(service: ApiService) -> list[str]:
         "Env": " ".join(container.env),
         "User": container.user,
         "Directory": container.dir,
-        "Mounts": "; ".join(map(_mount, container.mounts)),
+        "Mounts": "; ".join(map(_format_mount, container.mounts)),
         "Secrets": ", ".join(
-            _file(secret.secret_name, secret.file) for secret in container.secrets
+            _format_file(secret.secret_name, secret.file) for secret in container.secrets
         ),
         "Configs": ", ".join(
-            _file(config.config_name, config.file) for config in container.configs
+            _format_file(config.config_name, config.file) for config in container.configs
         ),
         "Constraints": ", ".join(placement.constraints),
         "Spread over": ", ".join(
             choice.spread.spread_descriptor for choice in placement.preferences if choice.spread
         ),
         "Max per node": str(placement.max_replicas or ""),
-        "Limits": _amounts(template.limits),
-        "Reserved": _amounts(template.reservations),
-        "Restart": _restart(template.restart_policy) if template.restart_policy else "",
+        "Limits": _format_resources(template.limits),
+        "Reserved": _format_resources(template.reservations),
+        "Restart": _format_restart_policy(template.restart_policy)
+        if template.restart_policy
+        else "",
         "Ports": services.format_ports(service),
         "Routes": services.format_routes(service),
     }
-    return _lines(values)
+    return _format_pairs(values)
 
 
 def describe_file_object(obj: Json) -> list[str]:
@@ -64,23 +66,23 @@ def describe_file_object(obj: Json) -> list[str]:
         "Created": ago.describe_age(obj["CreatedAt"]),
         "Updated": ago.describe_age(obj["UpdatedAt"]),
     }
-    return _lines(values)
+    return _format_pairs(values)
 
 
-def _lines(values: Mapping[str, str]) -> list[str]:
+def _format_pairs(values: Mapping[str, str]) -> list[str]:
     return [one_line(f"{name + ':':<14}{value}") for name, value in values.items() if value]
 
 
-def _file(name: str, target: FileTarget | None) -> str:
+def _format_file(name: str, target: FileTarget | None) -> str:
     return f"{name}->{target.name}" if target else name
 
 
-def _mount(mount: Mount) -> str:
+def _format_mount(mount: Mount) -> str:
     mode = " read-only" if mount.read_only else ""
     return f"{mount.type or 'bind'} {mount.source}->{mount.target}{mode}"
 
 
-def _amounts(resources: Resources) -> str:
+def _format_resources(resources: Resources) -> str:
     parts = []
     if resources.nano_cpus:
         parts.append(f"{resources.nano_cpus / quantities.NANOS:g} CPUs")
@@ -95,7 +97,7 @@ def _amounts(resources: Resources) -> str:
     return ", ".join(parts)
 
 
-def _restart(policy: RestartPolicy) -> str:
+def _format_restart_policy(policy: RestartPolicy) -> str:
     parts: list[str] = [policy.condition or "any"]
     if policy.delay is not None:
         parts.append(f"after {quantities.format_duration(policy.delay)}")

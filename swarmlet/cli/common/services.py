@@ -34,7 +34,7 @@ _LISTED_ROUTES: Final = 3
 def fetch_services(app: App, query: Mapping[str, str] | None = None) -> list[Json]:
     """Fetch services with their task counts, in natural order of names (web2 before web10)."""
     services = app.client.get("/services", {"status": "true", **(query or {})})
-    return sorted(services or (), key=lambda s: _natural(str(s["Spec"]["Name"])))
+    return sorted(services or (), key=lambda s: _natural_sort_key(str(s["Spec"]["Name"])))
 
 
 def list_services(app: App, query: Mapping[str, str] | None = None) -> list[ApiService]:
@@ -56,7 +56,7 @@ def write_service(
     )
 
 
-def _natural(name: str) -> list[tuple[int, str]]:
+def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     return [(int(p), "") if p.isdigit() else (-1, p) for p in re.split(r"(\d+)", name) if p]
 
 

@@ -71,10 +71,12 @@ def sort_tasks(tasks: Sequence[ApiTask], names: NameCache) -> list[ApiTask]:
     returns.
     """
     newest = sorted(tasks, key=lambda t: t.created_at, reverse=True)
-    return sorted(newest, key=lambda t: (_natural(names.task(t)), t.desired_state in ENDED))
+    return sorted(
+        newest, key=lambda t: (_natural_sort_key(names.task(t)), t.desired_state in ENDED)
+    )
 
 
-def _natural(name: str) -> tuple[str, int]:
+def _natural_sort_key(name: str) -> tuple[str, int]:
     head, _, tail = name.rpartition(".")
     return (head, int(tail)) if tail.isdigit() else (name, 0)
 
@@ -101,7 +103,9 @@ def print_tasks(app: App, tasks: Sequence[ApiTask], *, no_resolve: bool) -> None
     names = NameCache(app, resolve=not no_resolve)
     tasks = sort_tasks(tasks, names)
     is_detailed = app.no_trunc and not app.quiet
-    errors = _log_tails(app, tasks, names) | _shortages(app, tasks) if is_detailed else {}
+    errors = (
+        _log_tails(app, tasks, names) | _errors_with_shortages(app, tasks) if is_detailed else {}
+    )
     cells = []
     before = ""
     for task in tasks:
@@ -124,7 +128,7 @@ def _log_tails(app: App, tasks: Sequence[ApiTask], names: NameCache) -> dict[str
     }
 
 
-def _shortages(app: App, tasks: Sequence[ApiTask]) -> dict[str, str]:
+def _errors_with_shortages(app: App, tasks: Sequence[ApiTask]) -> dict[str, str]:
     """The errors of pending tasks with the constraint or resource that no node offers."""
     pending = {task.service_id for task in tasks if task.error and task.status.state == "pending"}
     return {

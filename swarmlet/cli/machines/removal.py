@@ -100,7 +100,7 @@ def delete_node(app: App, node: ClusterNode, *, force: bool) -> None:
     current_context.record_role(app, node.id, None)
 
 
-def _losses(app: App, node: ClusterNode, *, images: bool = True) -> list[str]:
+def _describe_losses(app: App, node: ClusterNode, *, images: bool = True) -> list[str]:
     """Fetch a line for each volume and for the images that only this node has."""
     lines = [loss.message for loss in reports.volume_losses(app, node.id)]
     if images:
@@ -111,7 +111,7 @@ def _losses(app: App, node: ClusterNode, *, images: bool = True) -> list[str]:
 def check_losses(app: App, node: ClusterNode, *, force: bool) -> None:
     """Raise FailedPrecondition if only this node has some data; with ``force``, warn of it."""
     # A node that runs hands its images over during a forced removal.
-    losses = _losses(app, node, images=not (force and node.is_ready))
+    losses = _describe_losses(app, node, images=not (force and node.is_ready))
     if losses and not force:
         remedy = "swarmlet volume move VOLUME NODE takes a volume along"
         if not node.is_ready:
@@ -198,7 +198,7 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
 
 
 def _effects_of_drain(app: App, node: ClusterNode, outlook: Outlook) -> Iterator[str]:
-    for loss in _losses(app, node):
+    for loss in _describe_losses(app, node):
         yield f"{loss}, until the drain has copied it"
     for name in sorted(outlook.staying):
         yield f"{name} stops, or starts without its data"

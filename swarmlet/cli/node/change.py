@@ -92,7 +92,7 @@ def set_spec(app: App, name: str, key: str, value: str) -> bool:
     return has_changed
 
 
-def _role(app: App, names: tuple[str, ...], role: str) -> None:
+def _set_roles(app: App, names: tuple[str, ...], role: str) -> None:
     def set_role(name: str) -> None:
         has_changed = set_spec(app, name, "Role", role)
         app.out(f"Node {name} {'is now' if has_changed else 'was already'} a {role}.")
@@ -105,7 +105,7 @@ def _role(app: App, names: tuple[str, ...], role: str) -> None:
 @pass_app
 def promote(app: App, node: tuple[str, ...]) -> None:
     """Make nodes managers, and wait until they vote."""
-    _role(app, node, "manager")
+    _set_roles(app, node, "manager")
 
 
 @click.command(epilog=example("swarmlet node demote mgr-3"))
@@ -113,7 +113,7 @@ def promote(app: App, node: tuple[str, ...]) -> None:
 @pass_app
 def demote(app: App, node: tuple[str, ...]) -> None:
     """Make managers workers. A manager that the quorum needs stays a manager."""
-    _role(app, node, "worker")
+    _set_roles(app, node, "worker")
 
 
 @click.command(epilog=example("swarmlet node lead mgr-2"))
@@ -243,7 +243,7 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
             app.note(f"{name}: {count_of(drain.left, 'task')} still running")
         if limit is None:
             # Without a time limit, a drain that cannot end would be waited for for ever.
-            obstacle = _obstacle(name, drain, patient=patient)
+            obstacle = _drain_obstacle(name, drain, patient=patient)
             if obstacle is None:
                 last_hope = app.monotonic()
             elif app.monotonic() - last_hope > polling.SILENCE:
@@ -257,7 +257,7 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
             )
 
 
-def _obstacle(name: str, drain: _Drain, *, patient: bool) -> DidNotConverge | None:
+def _drain_obstacle(name: str, drain: _Drain, *, patient: bool) -> DidNotConverge | None:
     """The error for a drain that cannot end as things are; None if waiting may help."""
     if drain.node.status.state == "down":
         return DidNotConverge(

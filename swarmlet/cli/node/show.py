@@ -47,14 +47,14 @@ def _row(node: ApiNode, own_id: str, *, mark: bool) -> TableRow:
         "Hostname": node.description.hostname,
         "Status": node.status.state.capitalize(),
         "Availability": node.spec.availability.capitalize(),
-        "ManagerStatus": _manager(node),
+        "ManagerStatus": _format_manager_status(node),
         "EngineVersion": node.description.engine.engine_version,
         "Self": "true" if node.id == own_id else "false",
-        "Network": _network(node),
+        "Network": _format_connectivity(node),
     }
 
 
-def _network(node: ApiNode) -> str:
+def _format_connectivity(node: ApiNode) -> str:
     if node.connectivity is None:
         return ""
     parts = ["behind NAT"] if node.connectivity.behind_nat else []
@@ -63,7 +63,7 @@ def _network(node: ApiNode) -> str:
     return "; ".join(parts)
 
 
-def _manager(node: ApiNode) -> str:
+def _format_manager_status(node: ApiNode) -> str:
     return "Leader" if node.manager_status.leader else node.manager_status.reachability.capitalize()
 
 
@@ -112,11 +112,11 @@ def inspect(app: App, node: tuple[str, ...], *, pretty: bool) -> None:
             "State": f"{details.status.state} {details.status.message}",
             "Availability": details.spec.availability,
             "Address": details.status.addr,
-            "Manager": _manager(details) or "no",
+            "Manager": _format_manager_status(details) or "no",
             "Engine": details.description.engine.engine_version,
             "Labels": format_labels(details.spec.labels),
         }
-        if network := _network(details):
+        if network := _format_connectivity(details):
             facts["Network"] = network
         for name, value in facts.items():
             app.out(f"{name + ':':<14} {value}".rstrip())

@@ -26,7 +26,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE
 
 
-def _wait(
+def _wait_and_report(
     app: App, ids: list[str], timeout: float | None, follow: str, *, scaling: bool = False
 ) -> None:
     statuses = wait.wait_for_convergence(app, ids, timeout=timeout, follow=follow, scaling=scaling)
@@ -58,14 +58,14 @@ def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> Non
     require_support(app, spec, {})
     secret.resolve_references(app, spec)
     headers = edit.registry_headers(image, with_auth=given["with_registry_auth"])
-    _pin(app, {**given, "image": image}, is_new=True)(spec, "")
+    _image_pinner(app, {**given, "image": image}, is_new=True)(spec, "")
     # A command that waits should fail at once if no node can run the image.
     query = None if given["detach"] else {"requirePlatform": "1"}
     answer = app.client.post("/services/create", spec, query, headers)
     print_warnings(app, answer)
     app.out(str(answer["ID"]))
     if not given["detach"]:
-        _wait(
+        _wait_and_report(
             app, [answer["ID"]], timeout, f"swarmlet service ps {spec.get('Name') or answer['ID']}"
         )
         _print_routes(app, answer["ID"], spec)
@@ -132,7 +132,7 @@ def _with_network_ids(app: App, options: Json) -> Json:
 
 def edit_service(app: App, name: str, options: Json) -> None:
     """Read a service, apply options to its spec, write it back."""
-    pin = _pin(app, options)
+    pin = _image_pinner(app, options)
 
     def update() -> None:
         service = services.get_service(app, name)
@@ -150,7 +150,7 @@ def edit_service(app: App, name: str, options: Json) -> None:
     retry_on_conflict(update)
 
 
-def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, str], None]:
+def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, str], None]:
     """Resolve the digest of a new image once; return a function that writes it into a spec."""
     image = options.get("image")
     if image is None:
@@ -181,7 +181,7 @@ def _pin(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, st
 def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | None) -> None:
     if not detach:
         service = services.get_service(app, name)
-        _wait(app, [str(service["ID"])], timeout, f"swarmlet service ps {name}")
+        _wait_and_report(app, [str(service["ID"])], timeout, f"swarmlet service ps {name}")
         _print_routes(app, service["ID"], service["Spec"])
 
 
@@ -213,7 +213,7 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
     require_allowed(app, Replicas={name: int(count) for name, count in replicas.items()})
     for_each_name(app, list(replicas), scale_service)
     if not detach:
-        _wait(app, done, limit, "swarmlet service ls", scaling=True)
+        _wait_and_report(app, done, limit, "swarmlet service ls", scaling=True)
 
 
 @click.command(

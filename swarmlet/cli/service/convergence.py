@@ -109,7 +109,7 @@ class ServiceProgress(NamedTuple):
     @property
     def failing_checks(self) -> list[TaskProblem]:
         """The starting or running tasks whose health check fails."""
-        return list(map(_problem, self.health.failing_checks))
+        return list(map(_problem_of_slot, self.health.failing_checks))
 
     @property
     def remarks(self) -> list[TaskProblem]:
@@ -200,7 +200,7 @@ def parse_progress(service: ApiService) -> ServiceProgress:
         service.wanted_tasks,
         health.completed_tasks if spec.is_job else health.running_tasks,
         health,
-        problems=[_problem(r) for r in health.reasons if r.cause != SlotProblemCause.ENDED],
+        problems=[_problem_of_slot(r) for r in health.reasons if r.cause != SlotProblemCause.ENDED],
         failed=verdict.failure,
         rolled_back=verdict.rollback,
         job=spec.is_job,
@@ -215,7 +215,7 @@ def parse_progress(service: ApiService) -> ServiceProgress:
     return progress._replace(accepts_partial=progress.partial and _is_rolled_out(service))
 
 
-def _problem(slot: SlotReport) -> TaskProblem:
+def _problem_of_slot(slot: SlotReport) -> TaskProblem:
     has_log = slot.task_state in ("failed", "complete")
     return TaskProblem(
         slot.task,

@@ -83,7 +83,7 @@ def update_spec(before: Json, options: FlagValues) -> Json:
     if options.get("args") is not None:
         container["Args"] = parse_option("--args", parse_command, options["args"])
     for list_flag in MANY:
-        _remove(spec, list_flag, options.get(param_name(list_flag.flag + "-rm")) or ())
+        _remove_items(spec, list_flag, options.get(param_name(list_flag.flag + "-rm")) or ())
     if options.get("route_rm"):
         route_flags.remove_routes(_ensure_path(spec, ("Labels",)), options["route_rm"])
     _remove_superseded(spec, options)
@@ -155,15 +155,15 @@ def _apply(spec: Json, options: FlagValues) -> None:
             _ensure_path(spec, path[:-1])[path[-1]] = switch
     _apply_labels(spec, options)
     for name in options.get("env_file") or ():
-        _add(spec, MANY[0], _env_file(name))
+        _add_items(spec, MANY[0], _env_file(name))
     for list_flag in MANY:
         for suffix in ("", "-add"):
-            _add(spec, list_flag, options.get(param_name(list_flag.flag + suffix)) or ())
+            _add_items(spec, list_flag, options.get(param_name(list_flag.flag + suffix)) or ())
     _add_routes(spec, options)
     if options.get("no_healthcheck"):
         _disable_healthcheck(spec, options)
     if options.get("replicas") is not None:
-        _replicas(spec, options["replicas"])
+        _set_replicas(spec, options["replicas"])
     if options.get("max_concurrent") is not None:
         _set_max_concurrent(spec, options["max_concurrent"])
 
@@ -211,7 +211,7 @@ def _disable_healthcheck(spec: Json, options: FlagValues) -> None:
     _ensure_path(spec, CONTAINER)["Healthcheck"] = {"Test": ["NONE"]}
 
 
-def _replicas(spec: Json, text: str) -> None:
+def _set_replicas(spec: Json, text: str) -> None:
     number = parse_option("--replicas", quantities.parse_count, text)
     mode = spec.setdefault("Mode", {})
     if mode.get("ReplicatedJob") is not None:
@@ -243,7 +243,7 @@ def _ensure_path(spec: Json, path: Sequence[str]) -> Json:
     return spec
 
 
-def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
+def _add_items(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     """Add a repeatable option's values to a spec, replacing the items with the same key."""
     if not texts:
         return
@@ -260,7 +260,7 @@ def _add(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     parent[list_flag.path[-1]] = [merged[key] for key in keys]
 
 
-def _remove(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
+def _remove_items(spec: Json, list_flag: RepeatedFlag, texts: Sequence[str]) -> None:
     if not texts:
         return
     parent = _ensure_path(spec, list_flag.path[:-1])

@@ -54,19 +54,19 @@ class RepeatedFlag(NamedTuple):
     rm_key: Callable[[Json], str] | None = None
 
 
-def _time(flag: str, path: tuple[str, ...], help_: str) -> ScalarFlag:
+def _duration_flag(flag: str, path: tuple[str, ...], help_: str) -> ScalarFlag:
     return ScalarFlag(flag, path, quantities.parse_duration, "TIME", help_)
 
 
-def _update(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
+def _update_flags(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
     operation = prefix.strip("-")
     undone = ("rollback",) if operation == "update" else ()
     after = values.OneOf("pause", "continue", *undone)
     return (
         ScalarFlag(f"{prefix}-parallelism", (section, "Parallelism"), quantities.parse_count, "N",
             f"Tasks to replace at the same time during the {operation}; 0 is all."),
-        _time(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
-        _time(f"{prefix}-monitor", (section, "Monitor"),
+        _duration_flag(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
+        _duration_flag(f"{prefix}-monitor", (section, "Monitor"),
               "Time during which a new task is watched for failures; 0 means 5s."),
         ScalarFlag(f"{prefix}-failure-action", (section, "FailureAction"), after, "WORD",
             f"What to do after a failure: {', '.join(after.words)}."),
@@ -78,7 +78,7 @@ def _update(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
     )  # fmt: skip
 
 
-def _files(kind: references.FileObjectKind) -> RepeatedFlag:
+def _file_flag(kind: references.FileObjectKind) -> RepeatedFlag:
     return RepeatedFlag(
         f"--{kind.noun}", (*CONTAINER, kind.field), values.file_reference_parser(kind),
         values.file_target, "OPTIONS",
@@ -101,7 +101,7 @@ SCALARS: Final = (
         "Log driver, such as json-file."),
     ScalarFlag("--stop-signal", (*CONTAINER, "StopSignal"), str, "SIGNAL",
         "Signal that stops the containers."),
-    _time("--stop-grace-period", (*CONTAINER, "StopGracePeriod"),
+    _duration_flag("--stop-grace-period", (*CONTAINER, "StopGracePeriod"),
           "Time for containers to stop before they are killed."),
     ScalarFlag("--limit-cpu", (*_LIMITS, "NanoCPUs"), quantities.parse_cpus, "N",
         "Maximum CPUs of a task."),
@@ -123,21 +123,21 @@ SCALARS: Final = (
     ScalarFlag("--restart-condition", (*_RESTART, "Condition"),
         values.OneOf("none", "on-failure", "any"), "WORD",
         "When a task that ended is replaced: none (never), on-failure, any."),
-    _time("--restart-delay", (*_RESTART, "Delay"), "Pause before a task is replaced."),
+    _duration_flag("--restart-delay", (*_RESTART, "Delay"), "Pause before a task is replaced."),
     ScalarFlag("--restart-max-attempts", (*_RESTART, "MaxAttempts"), quantities.parse_count, "N",
         "Maximum number of replacements; 0 is no limit."),
-    _time("--restart-window", (*_RESTART, "Window"), "Time in which replacements are counted."),
-    *_update("--update", "UpdateConfig"),
-    *_update("--rollback", "RollbackConfig"),
+    _duration_flag("--restart-window", (*_RESTART, "Window"), "Time in which replacements are counted."),
+    *_update_flags("--update", "UpdateConfig"),
+    *_update_flags("--rollback", "RollbackConfig"),
     ScalarFlag("--health-cmd", (*_HEALTH, "Test"), values.parse_health_command, "COMMAND",
         "Command that checks whether a container is healthy."),
-    _time("--health-interval", (*_HEALTH, "Interval"),
+    _duration_flag("--health-interval", (*_HEALTH, "Interval"),
           "Time between two checks; 0 means the image's, else 30s."),
-    _time("--health-timeout", (*_HEALTH, "Timeout"),
+    _duration_flag("--health-timeout", (*_HEALTH, "Timeout"),
           "Maximum time for one check; 0 means the image's, else 30s."),
-    _time("--health-start-period", (*_HEALTH, "StartPeriod"),
+    _duration_flag("--health-start-period", (*_HEALTH, "StartPeriod"),
           "Time after the start in which failed checks do not count."),
-    _time("--health-start-interval", (*_HEALTH, "StartInterval"),
+    _duration_flag("--health-start-interval", (*_HEALTH, "StartInterval"),
           "Time between two checks during the start period; 0 means the image's, else 5s."),
     ScalarFlag("--health-retries", (*_HEALTH, "Retries"), quantities.parse_count, "N",
         "Failed checks in a row after which a container is unhealthy."),
@@ -170,7 +170,7 @@ MANY: Final = (
         "Resource reserved for a task, such as gpu=1.", rm=values.generic_rm),
     RepeatedFlag("--mount", (*CONTAINER, "Mounts"), values.parse_mount, itemgetter("Target"),
         "OPTIONS", "Mount: type=volume|bind|tmpfs,source=…,target=…[,readonly]."),
-    *(_files(kind) for kind in (references.SECRET, references.CONFIG)),
+    *(_file_flag(kind) for kind in (references.SECRET, references.CONFIG)),
     RepeatedFlag("--publish", ("EndpointSpec", "Ports"), values.parse_port, values.port_key,
         "OPTIONS", "Port: published=8080,target=80,mode=host, or 8080:80.", short="-p",
         rm=values.port_rm, rm_key=values.port_target),
@@ -223,14 +223,14 @@ def param_name(flag: str) -> str:
     return "f_" + flag.strip("-").replace("-", "_")
 
 
-def _short(flag: str) -> list[str]:
+def _short_names(flag: str) -> list[str]:
     return [_SHORT_FLAGS[flag]] if flag in _SHORT_FLAGS else []
 
 
 def _scalar_options() -> list[click.Option]:
     options = [
         click.Option(
-            [*_short(s.flag), s.flag, param_name(s.flag)],
+            [*_short_names(s.flag), s.flag, param_name(s.flag)],
             metavar=s.metavar,
             help=s.help,
             type=OpenChoiceType(*s.parse.words) if isinstance(s.parse, values.OneOf) else None,
@@ -239,7 +239,7 @@ def _scalar_options() -> list[click.Option]:
     ]
     options += [
         click.Option(
-            [*_short(flag), f"{flag}/--no-{flag.strip('-')}", param_name(flag)],
+            [*_short_names(flag), f"{flag}/--no-{flag.strip('-')}", param_name(flag)],
             default=None,
             help=help_,
         )

@@ -102,7 +102,7 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
         return UnresolvedImage(error.why)
     try:
         digest = str(distribution["Descriptor"]["digest"])
-        platforms = [_platform(platform) for platform in distribution.get("Platforms") or ()]
+        platforms = [_spec_platform(platform) for platform in distribution.get("Platforms") or ()]
     except (AttributeError, KeyError, TypeError):
         digest = ""
         platforms = []
@@ -116,7 +116,7 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
     return UnresolvedImage(distribution["RegistryError"], pinned) if source == "cache" else pinned
 
 
-def _platform(platform: Json) -> Json:
+def _spec_platform(platform: Json) -> Json:
     return {"Architecture": platform.get("architecture", ""), "OS": platform.get("os", "")}
 
 
@@ -242,7 +242,7 @@ def auth_header(image: str) -> dict[str, str]:
             advice="log in with a DOCKER_CONFIG directory that has no credsStore",
         )
     try:
-        return _header(_entry(config.get("auths") or {}, server), server)
+        return _login_header(_login_entry(config.get("auths") or {}, server), server)
     except (AttributeError, TypeError, ValueError) as exc:
         raise BadValue(
             f"cannot read the login for {server} in {file}",
@@ -251,18 +251,18 @@ def auth_header(image: str) -> dict[str, str]:
         ) from exc
 
 
-def _entry(auths: Json, server: str) -> Json:
+def _login_entry(auths: Json, server: str) -> Json:
     """Find a registry's entry in ``auths``; an old key is a URL, whose host is compared."""
     if server in auths:
         return auths[server]
-    return next((auths[key] for key in auths if _host(key) == _host(server)), {})
+    return next((auths[key] for key in auths if _server_host(key) == _server_host(server)), {})
 
 
-def _host(server: str) -> str:
+def _server_host(server: str) -> str:
     return server.rpartition("://")[2].partition("/")[0]
 
 
-def _header(entry: Json, server: str) -> dict[str, str]:
+def _login_header(entry: Json, server: str) -> dict[str, str]:
     login: dict[str, str] = {"serveraddress": server}
     if entry.get("identitytoken"):
         login["identitytoken"] = str(entry["identitytoken"])

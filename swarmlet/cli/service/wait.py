@@ -131,7 +131,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     needs_all = timeout is not None and not is_default_timeout
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
     try:
-        with _view(app) as view:
+        with _progress_view(app) as view:
             statuses = watch.run(view, timeout, check)
     except KeyboardInterrupt:
         if follow:
@@ -197,7 +197,7 @@ def print_failure_log(app: App, task_ids: Iterable[str]) -> None:
         console.echo(one_line(line), err=True)
 
 
-def _view(app: App) -> AbstractContextManager[ProgressView]:
+def _progress_view(app: App) -> AbstractContextManager[ProgressView]:
     if app.is_terminal(err=True) and not app.quiet and os.environ.get("TERM") != "dumb":
         return live_progress(color=app.uses_color(err=True))
     return nullcontext(PlainProgress(app))
@@ -347,7 +347,7 @@ class _ConvergenceWatcher:
             if timeout is None:
                 self._require_progress(statuses)
             elif now - self._started > timeout:
-                culprit = _culprit(statuses, self._problems)
+                culprit = _service_to_blame(statuses, self._problems)
                 self._culprit = culprit.name if culprit else ""
                 error = _timeout_error(
                     statuses, culprit, timeout, self._problems.get(self._culprit)
@@ -364,7 +364,7 @@ class _ConvergenceWatcher:
                 earlier = self._problems.get(status.name)
                 # Without a task's error, the cluster's message has said what the update waits for.
                 if status.name == error.service and (status.troubles or earlier):
-                    error.why = _reason(status, earlier)
+                    error.why = _describe_obstacle(status, earlier)
             raise
 
     def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
@@ -374,7 +374,7 @@ class _ConvergenceWatcher:
                 error = ServiceDidNotConverge(
                     status.name,
                     f"{status.name} made no progress for {seconds:.0f} s: {status.summary}",
-                    why=status.step or _reason(status, None),
+                    why=status.step or _describe_obstacle(status, None),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
@@ -512,7 +512,7 @@ def _has_run_for(status: ServiceProgress, seconds: float, now: dt.datetime) -> b
     return since is not None and (now - since).total_seconds() > seconds
 
 
-def _reason(status: ServiceProgress, earlier: TaskProblem | None) -> str:
+def _describe_obstacle(status: ServiceProgress, earlier: TaskProblem | None) -> str:
     """Describe why a service has not converged: one task error and one failing health check."""
     problems = status.problems[:1]
     if not problems and earlier is not None:
@@ -527,12 +527,12 @@ def _failure_error(
     return ServiceDidNotConverge(
         status.name,
         f"{status.name} did not converge: {failed}",
-        why=_reason(status, earlier),
+        why=_describe_obstacle(status, earlier),
         advice=f"swarmlet service why {status.name}",
     )
 
 
-def _culprit(
+def _service_to_blame(
     statuses: Sequence[ServiceProgress], problems: Container[str]
 ) -> ServiceProgress | None:
     """Pick the service that a timeout error names, preferring one whose tasks had errors."""
@@ -570,6 +570,6 @@ def _timeout_error(
     return ServiceDidNotConverge(
         name,
         message,
-        why=_reason(culprit, problem) or culprit.line,
+        why=_describe_obstacle(culprit, problem) or culprit.line,
         advice=f"swarmlet service why {name}; the cluster keeps trying",
     )

@@ -49,7 +49,7 @@ def service(app: App, name: str) -> None:
             "The command of a service must keep running. To run it once: --mode replicated-job"
         )
     notes = (n for n in status.health.notes if not report.explains(n.message, status.name))
-    lines += [f"{_title(note.topic)}: {note.message}" for note in notes]
+    lines += [f"{_topic_title(note.topic)}: {note.message}" for note in notes]
     for line in lines:
         app.out(one_line(line))
 
@@ -62,7 +62,7 @@ def _group_of(app: App, status: ServiceProgress) -> set[str]:
     return {main, *(spec.name for spec in specs if main_name_in(spec.labels) == main)}
 
 
-def _title(topic: str) -> str:
+def _topic_title(topic: str) -> str:
     return topic.upper() if topic in {"http", "tls"} else topic.capitalize()
 
 
@@ -143,7 +143,7 @@ def _explain_status(status: ServiceProgress, details: ApiService) -> Iterator[st
     yield from (f"  {ending.task} {_explain_completion(details)}" for ending in status.endings)
     if any(check.cause == SlotProblemCause.CHECK_FAILS for check in status.health.failing_checks):
         yield "A task whose health check keeps failing after its start period is stopped."
-    yield from _advice(status, details)
+    yield from _advise_on_placement(status, details)
 
 
 def _explain_problems(status: ServiceProgress) -> Iterator[str]:
@@ -169,7 +169,7 @@ def _explain_completion(details: ApiService) -> str:
     return f"ended with exit code 0; {reason}"
 
 
-def _advice(status: ServiceProgress, details: ApiService) -> Iterator[str]:
+def _advise_on_placement(status: ServiceProgress, details: ApiService) -> Iterator[str]:
     """Name the settings that keep tasks from being scheduled."""
     constraints = details.spec.task_template.effective_placement.constraints
     unmet = [

@@ -29,7 +29,7 @@ def build_images(
     Returns the pushed images by name and tag; in a ``dry`` run, each is None.
     """
     builds = loaded.builds
-    bases = {image: build.base_images(_dockerfile(build)) for image, build in builds.items()}
+    bases = {image: build.base_images(_read_dockerfile(build)) for image, build in builds.items()}
     names = {
         image: list(dict.fromkeys(map(registry.full_name, (image, *builds[image].tags))))
         for image in build_order(app, builds, bases)
@@ -64,7 +64,7 @@ def _push(
         }
 
 
-def _dockerfile(build: ImageBuild) -> str | None:
+def _read_dockerfile(build: ImageBuild) -> str | None:
     """Read a build's Dockerfile; None if it is remote or unreadable, which the builder reports."""
     if not build.dockerfile:
         return build.stdin or None

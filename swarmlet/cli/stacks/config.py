@@ -189,11 +189,11 @@ def read_contents(
         data = b""
         if file.origin is not None:
             try:
-                data = _data(file.origin, variables)
+                data = _read_data(file.origin, variables)
             except BadValue as error:
                 messages = [": ".join(filter(None, (error.message, error.why)))]
             else:
-                messages = _refusals(file, data)
+                messages = _file_refusals(file, data)
             problems += [Diagnostic(file.origin.mark, file.origin.path, text) for text in messages]
         payloads.append(data)
     return payloads, problems
@@ -208,7 +208,7 @@ def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> li
     ]
 
 
-def _data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
+def _read_data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
     """Read inline content, a file or an environment variable. Raises BadValue."""
     if origin.source == "content":
         return origin.text.encode()
@@ -241,7 +241,7 @@ def content_digest(file: StackFileObject, data: bytes) -> str:
     return hashlib.scrypt(metadata, salt=salt, n=2**14, r=8, p=1, dklen=_DIGEST).hex()
 
 
-def _refusals(file: StackFileObject, data: bytes) -> list[str]:
+def _file_refusals(file: StackFileObject, data: bytes) -> list[str]:
     """Validate a secret or config as the cluster would, and return the problems."""
     name = file.name if file.fixed else f"{file.name}.{'0' * 2 * _DIGEST}"
     driver = Driver(name=file.driver) if file.driver else None

@@ -170,7 +170,9 @@ class RecordedDeployment:
             if is_default_timeout and self._leaves_release_running(record, error):
                 # A release may take hours. To report a failure now would roll it back, although
                 # the user has set no time limit.
-                _extend(error, "the release goes on, and the cluster takes all back if it fails")
+                _add_outcome(
+                    error, "the release goes on, and the cluster takes all back if it fails"
+                )
                 raise
             self._report_failure(error)
             is_refused = self.atomic and isinstance(error, RemoteError)
@@ -230,10 +232,10 @@ class RecordedDeployment:
                 explain = self._explain_rollback if self.atomic else self._explain_leftovers
                 explain(error, record.version)
             elif self.atomic:
-                _extend(error, "nothing was taken back", self._history_advice)
+                _add_outcome(error, "nothing was taken back", self._history_advice)
         except SwarmletError:
             advice = self._history_advice if self.id else ""
-            _extend(error, f"the state of {self.stack} is not known", advice)
+            _add_outcome(error, f"the state of {self.stack} is not known", advice)
 
     def _explain_without_history(self, error: SwarmletError) -> None:
         documents = list_stack_services(self._app, self.stack) if self.updated else []
@@ -244,7 +246,7 @@ class RecordedDeployment:
             and service.update_status.state not in _ROLLBACK_STATES
         ]
         undo = "; ".join(f"swarmlet service rollback {name}" for name in changed)
-        _extend(error, _stays_changed(changed), undo and f"to undo that: {undo}")
+        _add_outcome(error, _stays_changed(changed), undo and f"to undo that: {undo}")
 
     @property
     def _history_advice(self) -> str:
@@ -257,10 +259,10 @@ class RecordedDeployment:
         plan = rollback.request(self._app, self.stack, target, dry_run=True)
         changed = plan.services(Action.UPDATE, Action.CREATE, Action.REMOVE)
         if not changed:
-            _extend(error, rollback.describe_jobs(plan))
+            _add_outcome(error, rollback.describe_jobs(plan))
             return
         undo = f"rollback --to {target}" if target else "rm"
-        _extend(
+        _add_outcome(
             error,
             _stays_changed(changed),
             f"to undo the deployment: swarmlet stack {undo} {self.stack} ({rollback.LIMITS})",
@@ -276,14 +278,14 @@ class RecordedDeployment:
         undo = rollback.wait_for_successor(app, stack, version)
         target = undo.returns_to
         if target is None:
-            _extend(
+            _add_outcome(
                 error, "another deployment began before it was taken back", self._history_advice
             )
             return
         outcome = rollback.follow(app, stack, undo.id, timeout=None)
         if outcome.state != DeploymentState.SUCCEEDED:
             failure = outcome.message or "another deployment began"
-            _extend(error, f"taking it back failed too: {failure}", self._history_advice)
+            _add_outcome(error, f"taking it back failed too: {failure}", self._history_advice)
             return
         plan = rollback.request(app, stack, target, dry_run=True)
         for warning in _warnings_with_guards_kept(plan):
@@ -294,7 +296,7 @@ class RecordedDeployment:
         else:
             result = "its services were removed"
             rest = f"swarmlet stack rm {stack} removes what is left"
-        _extend(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
+        _add_outcome(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
 
 
 def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:
@@ -319,7 +321,7 @@ def _stays_changed(names: Sequence[str]) -> str:
     return f"{name_first(names, _MAX_NAMES)} {verb} changed" if names else ""
 
 
-def _extend(error: SwarmletError, outcome: str, advice: str = "") -> None:
+def _add_outcome(error: SwarmletError, outcome: str, advice: str = "") -> None:
     """Add the state of the stack, and advice, to an error."""
     error.outcome = outcome
     error.advice = "; ".join(filter(None, (error.advice, advice)))
