@@ -112,6 +112,9 @@ def compare(world: World) -> None:
     shown["Health"] = msgspec.json.decode(join_fragments(document))
     details = decode(shown, ApiService)
     now = parse_progress(details)
+    older = decode(shown | {"Health": shown["Health"] | {"Verdict": None}}, ApiService)
+    assert parse_progress(older).failed == now.failed
+    assert parse_progress(older).rolled_back == now.rolled_back
     row = board.service_row(service, result_of(health.evaluate_health(world.store, service)))
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
     assert (now.running, now.desired) == (dashboard.ready_count(no_tasks, row), row.wanted)

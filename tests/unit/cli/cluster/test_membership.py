@@ -276,9 +276,14 @@ def test_drain_waits_until_images_stored_only_on_the_node_are_copied(cli, api, h
     assert bool(result.status) == has_failed
 
 
-def test_drain_succeeds_when_the_node_shuts_down(cli, api):
+@pytest.mark.parametrize(
+    "status",
+    [{"Message": "it said goodbye", "Cause": "shut-down"}, {"Message": "the node shut down"}],
+    ids=["field", "text of 0.4"],
+)
+def test_drain_succeeds_when_the_node_shuts_down(cli, api, status):
     _node_routes(api, "wrk-1")
-    node = swarm.node("wrk-1") | {"Status": {"State": "down", "Message": "the node shut down"}}
+    node = swarm.node("wrk-1") | {"Status": {"State": "down", **status}}
     api.on(f"GET /nodes/{node['ID']}", node)
     api.on("GET /tasks", [swarm.task(swarm.service("web"), 1)])
     result = cli("node", "drain", "--wait", "wrk-1")

@@ -267,8 +267,13 @@ def test_uninstall_keeps_a_node_whose_data_the_drain_did_not_copy(cli, world):
 
 
 @pytest.mark.parametrize("force", [[], ["--force"]])
-def test_uninstall_does_not_wait_for_ever_for_a_volume_that_no_node_takes(cli, world, force):
-    world.report("mgr-3", "moving-volumes", ["volume db: waiting for a node that suits its tasks"])
+@pytest.mark.parametrize(
+    "wait",
+    [{"Message": "db is stuck", "LacksTarget": True}, "volume db: waiting for a node that suits"],
+    ids=["field", "text of 0.4"],
+)
+def test_uninstall_does_not_wait_for_ever_for_a_volume_that_no_node_takes(cli, world, force, wait):
+    world.report("mgr-3", "moving-volumes", lambda r: [wait] if r.query["details"] else [])
     result = cli(*UNINSTALL, *force, "mgr-3")
     assert world.steps == (TAKING_OUT if force else TAKING_OUT[:1])
     assert ("or add --force" in result.err) != bool(force)
@@ -279,6 +284,27 @@ def test_forced_uninstall_waits_for_a_long_move(cli, world):
     answers = [[], *[[stuck, copying]] * 500]
     world.report("mgr-3", "moving-volumes", lambda _: answers.pop())
     assert (cli(*UNINSTALL, "--force", "mgr-3").status, answers) == (0, [])
+
+
+@pytest.mark.parametrize(
+    "outlook",
+    [
+        {
+            "Gaps": [
+                {"Service": "agent", "Kind": "until-return", "Text": "agent, for a while"},
+                {"Service": "web", "Kind": "while-moving", "Text": "web, whenever it moves"},
+            ],
+            "Interrupted": ["agent, for a while", "web, whenever it moves"],
+        },
+        {"Interrupted": ["agent, until the node is back", "web, whenever it moves"]},
+    ],
+    ids=["field", "text of 0.4"],
+)
+def test_uninstall_names_no_interruption_that_ends_with_the_nodes_return(cli, world, outlook):
+    world.report("wrk-1", "reboot", outlook)
+    lines = cli(*UNINSTALL, "wrk-1").err.splitlines()
+    gaps = [line for line in lines if "interrupts" in line]
+    assert gaps == ["wrk-1: interrupts web, whenever it moves"]
 
 
 def _strand(world):

@@ -129,3 +129,19 @@ def test_without_restarts_a_failure_ends_the_wait():
         == "1 of 2 tasks failed and will not be started again"
     )
     assert job_progress(job, done).line == "1/1  completed"
+
+
+@pytest.mark.parametrize(
+    ("fields", "details"),
+    [
+        ({"Message": "it exited with 3", "OnlyExitCode": True}, ""),
+        ({"Message": "non-zero exit (3)", "OnlyExitCode": False}, "non-zero exit (3)"),
+        ({"Message": "non-zero exit (3)"}, ""),  # swarmlet 0.4
+        ({"Message": "no such image"}, "no such image"),
+    ],
+)
+def test_history_hides_a_message_that_only_repeats_the_exit_code(api, cli, fields, details):
+    run = {"Number": 1, "State": "failed", "ExitCode": 3, "Times": 1, "Node": "wrk-1", "Log": ""}
+    run |= {"DueAt": swarm.ago(9), "StartedAt": swarm.ago(9), "Duration": None}
+    api.on("GET /swarmlet/jobs/sums", {"Zone": "UTC", "Runs": [run | fields]})
+    assert cli("job", "history", "--format={{.Details}}", "sums").out == f"{details}\n"

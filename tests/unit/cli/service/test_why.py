@@ -104,3 +104,46 @@ def test_task_ls_shows_the_failed_health_check_once_before_the_last_log_lines(
     api.on("GET /tasks", [task])
     monkeypatch.setattr("swarmlet.cli.common.tasks.last_lines", lambda *_: ["bye"])
     assert f'"{CHECK}; unhealthy: bye"' in cli("task", "ls", "--no-trunc").out
+
+
+def test_commands_show_the_managers_verdict_and_do_not_judge_again(api, cli):
+    serve(api, "running", Verdict={"Failure": "it has no future"})
+    assert why(cli) == ["web: 1 of 1 tasks run.", "It has no future."]
+    result = cli("service", "create", "--name", "web", "nginx")
+    assert result.status == 9
+    assert "web did not converge: it has no future" in result.err
+    serve(api, "running", update="completed", UpdatedTasks=0, Verdict={})
+    assert cli("service", "create", "--name", "web", "nginx").status == 0
+    serve(api, "running", update="completed", UpdatedTasks=0)  # swarmlet 0.4 has no verdict
+    assert cli("service", "create", "--name", "web", "nginx").status == 9
+
+
+def test_a_wait_names_the_budget_that_holds_the_update(api, cli):
+    serve(api, "updating", update="updating", Verdict={"BudgetWait": "db needs it"})
+    result = cli("service", "create", "--timeout", "1s", "--name", "web", "nginx")
+    assert "service web: 0/1  db needs it\n" in result.err
+
+
+@pytest.mark.parametrize(("errors", "lines"), [(["exit 1"], 1), (["exit 2"], 2), ([], 2)])
+def test_a_failing_check_is_left_out_if_a_failure_has_the_same_error(api, cli, errors, lines):
+    failure = FAILURE | {"Message": "some words", "CheckErrors": errors}
+    check = FAILING_CHECK | {"Message": "other words", "CheckErrors": ["exit 1"]}
+    serve(api, "starting", failure, running=0, FailingChecks=[check], Verdict={})
+    assert sum(line.startswith("  web.1: ") for line in why(cli)) == lines
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_advised"),
+    [
+        ({"Message": "other words", "LacksRoom": True}, True),
+        ({"Message": "insufficient resources", "LacksRoom": False}, False),
+        ({"Message": "no suitable node (insufficient resources on 1 node)"}, True),
+        ({"Message": "no suitable node (unsupported platform on 1 node)"}, False),
+    ],
+)
+def test_stop_first_is_advised_only_if_it_makes_room(api, cli, fields, is_advised):
+    web = swarm.service("web", UpdateConfig={"Order": "start-first"})
+    verdict = {"Verdict": {}} if "LacksRoom" in fields else {}  # swarmlet 0.4 sends neither
+    reason = swarm.reason("no-place", "web.1") | fields
+    api.on("GET /services/web", swarm.health(web, "updating", reason, **verdict))
+    assert ("--update-order stop-first" in why(cli)[-1]) is is_advised

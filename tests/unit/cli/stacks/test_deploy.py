@@ -427,8 +427,13 @@ def _serve_log(api, task, text):
         ([("failed", 90), ("running", 5)], []),
     ],
 )
+@pytest.mark.parametrize(
+    "blame",
+    [{"Message": "shop_web is fine", "FailedService": "shop_db"}, {"Message": "shop_db: x"}],
+    ids=["field", "text of 0.4"],
+)
 def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task_once(
-    api, cli, attempts, shown
+    api, cli, attempts, shown, blame
 ):
     web, db = _member("web", "nginx:1.28"), _member("db", "postgres:17")
     _running(api, web, db)
@@ -441,7 +446,7 @@ def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task_once(
     crash = swarm.reason("failing", "shop_db.1", "exit (1)", state="failed")
     _serve_log(api, tasks["shop_db"][0] | {"ID": crash["TaskID"]}, "seen by the wait")
     api.on(f"GET /services/{db['ID']}", swarm.health(db, "failing", crash, running=0))
-    failed = {"State": "failed", "Version": 2, "Message": "shop_db: x", "StartedAt": swarm.ago(60)}
+    failed = {"State": "failed", "Version": 2, "StartedAt": swarm.ago(60), **blame}
     path = "/swarmlet/stacks/shop/deployments"
     api.on(f"POST {path}", {"ID": "d"})
     api.on(f"POST {path}/d", {})
@@ -451,6 +456,7 @@ def test_failure_that_the_cluster_saw_first_shows_the_log_of_its_task_once(
     result = cli("--quiet", "stack", "deploy", *words, stdin=ORDERED)
     assert result.status == 9
     assert [line[4:] for line in result.err.splitlines() if line.startswith("  | ")] == shown
+    assert "  why:  shop_db.1: exit (1)\n" in result.err
 
 
 @pytest.mark.parametrize("options", [(), ("--quiet",)])
@@ -579,7 +585,7 @@ def test_rm_does_not_wait_for_a_node_that_is_down(api, cli):
     api.on("GET /nodes", [swarm.node("mgr-1", state="down"), swarm.node("wrk-1", state="down")])
     result = cli("stack", "rm", "--yes", "shop")
     assert result.status == 0
-    assert "stopping" not in result.err
+    assert cli.now == 0
 
 
 NETWORKS = """

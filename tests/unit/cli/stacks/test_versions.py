@@ -8,8 +8,10 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from msgspec.structs import replace
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
+from swarmlet.cli.stacks import rollback
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
@@ -129,6 +131,35 @@ async def test_an_atomic_rollback_warns_that_a_routes_allow_list_stays(cluster):
     failed = await cluster.deploy("--atomic", labels=guarded, worker="bad")
     assert "warning: a.test stays guarded by swarmlet.http.allow" in failed.err
     assert "a.test is no longer guarded" in (await cluster.run("rollback", "--to=2", "shop")).err
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+async def test_a_kept_guard_is_known_by_its_field_or_by_an_older_managers_text(
+    cluster, monkeypatch, is_older
+):
+    real_request = rollback.request
+
+    def request(*args, **options):
+        plan = real_request(*args, **options)
+        if is_older:
+            warning = "a.test is no longer guarded by swarmlet.http.allow"
+            return replace(plan, warnings=(warning,), dropped_guards=None)
+        [guard] = plan.dropped_guards
+        assert guard.warning in plan.warnings
+        return replace(plan, warnings=("open",), dropped_guards=(replace(guard, warning="open"),))
+
+    monkeypatch.setattr(rollback, "request", request)
+    route = "swarmlet.http.hosts: a.test, swarmlet.http.port: '80'"
+    await cluster.deploy(labels=route)
+    failed = await cluster.deploy(
+        "--atomic", labels=f"{route}, swarmlet.http.allow: '::1'", worker="bad"
+    )
+    assert "warning: a.test stays guarded by swarmlet.http.allow\n" in failed.err
+
+
+async def test_a_command_that_gives_up_records_the_service_that_it_waited_for(cluster):
+    await cluster.deploy("--timeout=5s", migrate="endless")
+    assert cluster.world.history[-1].failed_service == "shop_migrate"
 
 
 async def test_slow_dependency_is_not_mistaken_for_a_disconnected_client(cluster):
