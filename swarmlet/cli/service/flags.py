@@ -54,7 +54,7 @@ class RepeatedFlag(NamedTuple):
     rm_key: Callable[[Json], str] | None = None
 
 
-def _duration_flag(flag: str, path: tuple[str, ...], help_: str) -> ScalarFlag:
+def _time_flag(flag: str, path: tuple[str, ...], help_: str) -> ScalarFlag:
     return ScalarFlag(flag, path, quantities.parse_duration, "TIME", help_)
 
 
@@ -65,9 +65,9 @@ def _update_flags(prefix: str, section: str) -> tuple[ScalarFlag, ...]:
     return (
         ScalarFlag(f"{prefix}-parallelism", (section, "Parallelism"), quantities.parse_count, "N",
             f"Tasks to replace at the same time during the {operation}; 0 is all."),
-        _duration_flag(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
-        _duration_flag(f"{prefix}-monitor", (section, "Monitor"),
-              "Time during which a new task is watched for failures; 0 means 5s."),
+        _time_flag(f"{prefix}-delay", (section, "Delay"), "Pause between two batches of tasks."),
+        _time_flag(f"{prefix}-monitor", (section, "Monitor"),
+            "Time during which a new task is watched for failures; 0 means 5s."),
         ScalarFlag(f"{prefix}-failure-action", (section, "FailureAction"), after, "WORD",
             f"What to do after a failure: {', '.join(after.words)}."),
         ScalarFlag(f"{prefix}-max-failure-ratio", (section, "MaxFailureRatio"),
@@ -101,7 +101,7 @@ SCALARS: Final = (
         "Log driver, such as json-file."),
     ScalarFlag("--stop-signal", (*CONTAINER, "StopSignal"), str, "SIGNAL",
         "Signal that stops the containers."),
-    _duration_flag("--stop-grace-period", (*CONTAINER, "StopGracePeriod"),
+    _time_flag("--stop-grace-period", (*CONTAINER, "StopGracePeriod"),
           "Time for containers to stop before they are killed."),
     ScalarFlag("--limit-cpu", (*_LIMITS, "NanoCPUs"), quantities.parse_cpus, "N",
         "Maximum CPUs of a task."),
@@ -123,21 +123,22 @@ SCALARS: Final = (
     ScalarFlag("--restart-condition", (*_RESTART, "Condition"),
         values.OneOf("none", "on-failure", "any"), "WORD",
         "When a task that ended is replaced: none (never), on-failure, any."),
-    _duration_flag("--restart-delay", (*_RESTART, "Delay"), "Pause before a task is replaced."),
+    _time_flag("--restart-delay", (*_RESTART, "Delay"), "Pause before a task is replaced."),
     ScalarFlag("--restart-max-attempts", (*_RESTART, "MaxAttempts"), quantities.parse_count, "N",
         "Maximum number of replacements; 0 is no limit."),
-    _duration_flag("--restart-window", (*_RESTART, "Window"), "Time in which replacements are counted."),
+    _time_flag("--restart-window", (*_RESTART, "Window"),
+        "Time in which replacements are counted."),
     *_update_flags("--update", "UpdateConfig"),
     *_update_flags("--rollback", "RollbackConfig"),
     ScalarFlag("--health-cmd", (*_HEALTH, "Test"), values.parse_health_command, "COMMAND",
         "Command that checks whether a container is healthy."),
-    _duration_flag("--health-interval", (*_HEALTH, "Interval"),
+    _time_flag("--health-interval", (*_HEALTH, "Interval"),
           "Time between two checks; 0 means the image's, else 30s."),
-    _duration_flag("--health-timeout", (*_HEALTH, "Timeout"),
+    _time_flag("--health-timeout", (*_HEALTH, "Timeout"),
           "Maximum time for one check; 0 means the image's, else 30s."),
-    _duration_flag("--health-start-period", (*_HEALTH, "StartPeriod"),
+    _time_flag("--health-start-period", (*_HEALTH, "StartPeriod"),
           "Time after the start in which failed checks do not count."),
-    _duration_flag("--health-start-interval", (*_HEALTH, "StartInterval"),
+    _time_flag("--health-start-interval", (*_HEALTH, "StartInterval"),
           "Time between two checks during the start period; 0 means the image's, else 5s."),
     ScalarFlag("--health-retries", (*_HEALTH, "Retries"), quantities.parse_count, "N",
         "Failed checks in a row after which a container is unhealthy."),
