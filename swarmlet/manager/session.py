@@ -276,16 +276,27 @@ class DispatcherSession:
         self, view: StoreView, sync: ForwardingSync, is_draining: Callable[[str], bool]
     ) -> Iterable[SessionMessage]:
         """The messages with all changes since the last call, or since :meth:`snapshot`."""
-        staged, self._staged = self._staged or (), None
+        staged = self._staged or ()
+        self._staged = None
         # In a large cluster, only a task that is new to the node needs current records.
         unknown = {t for t in self._dirty if not (self.cluster_size and t in self._sent)}
         dirty = self._staged_tasks | self._dirty
-        self._staged_tasks, self._dirty, self._work_due = {}, {}, math.inf
+        self._staged_tasks = {}
+        self._dirty = {}
+        self._work_due = math.inf
+
+        # Secrets and configs come before the tasks that need them.
         messages: list[SessionMessage] = [*self._payloads.next_messages(view, dirty)]
-        update = self._difference(view, [t for t in dirty if not (is_draining(t) and view.task(t))])
+        # The order to stop is held back while other nodes may still send the task new connections.
+        sendable = [
+            task_id for task_id in dirty if not (is_draining(task_id) and view.task(task_id))
+        ]
+        update = self._difference(view, sendable)
         if update.gone or any(task.desired is TaskState.REMOVE for task in update.tasks):
             self._removed_at = trio.current_time()
         if update.gone or update.tasks:
+            # Without the position, the node could later obey a leader that does not know these
+            # orders.
             messages += self.take_position(orders=True)
         if update.gone:
             messages.append(Assignments(full=False, gone=update.gone))
@@ -293,6 +304,8 @@ class DispatcherSession:
             self._assigned_at = trio.current_time()
         pieces = assignments.chunk_assignments(update.tasks)
         assigned = (Assignments(full=False, tasks=piece) for piece in pieces if piece)
+
+        # Records wait for their batch, unless a new task would have to start without its networks.
         needs_records = any(task.attachments and task.task_id in unknown for task in update.tasks)
         if not needs_records and self._records_due > trio.current_time():
             return chain(staged, messages, assigned)
