@@ -66,13 +66,20 @@ def is_dispatchable(task: Task) -> bool:
 
 def build_assignment(view: StoreView, task: Task) -> Assignment:
     service = view.service(task.service_id)
-    if service is not None and not service.is_canary(task):
-        service = service.stable
-    spec = (
-        task.spec if task.is_active or service is None else _with_time_to_stop(task.spec, service)
-    )
-    if service and (old := service.fallback) and task.spec_version <= old.spec_version:
-        service = old
+    spec = task.spec
+    if service is not None:
+        # An old task gets the labels, ports and login of its own version. Those of a new version
+        # could keep it from serving, or from pulling its image.
+        if not service.is_canary(task):
+            service = service.stable
+        if not task.is_active:
+            spec = _with_time_to_stop(spec, service)
+        old = service.fallback
+        if old and task.spec_version <= old.spec_version:
+            service = old
+        labels = service.spec.labels
+    else:
+        labels = view.removed_labels(task.service_id) or {}
     stack = stack_of(service.spec) if service and spec.container.mounts else ""
     grants = grants_of(view, stack)
     is_confined = task.service_name in grants.confined
@@ -91,9 +98,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         generic_resources=task.generic_resources,
         registry_auth=service.registry_auth if service and task.is_active else "",
         image_source=image_source(view, spec.container.image),
-        service_labels=service.spec.labels
-        if service
-        else view.removed_labels(task.service_id) or {},
+        service_labels=labels,
         job=task.job_iteration is not None,
         volumes=_managed_volumes(view, task),
         confined_to=stack if is_confined else "",
