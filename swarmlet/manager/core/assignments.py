@@ -122,7 +122,9 @@ def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule 
     rule, inherited = rule_of(service.spec), inherited_ports(view, task)
     moved = moved_targets(service.previous_spec, service.spec)
     inherited += tuple(after for before, after in moved if before in inherited)
-    if (main := main_of(view, service)) and (main_task := view.task(task.main_task)):
+    main = main_of(view, service)
+    main_task = view.task(task.main_task)
+    if main and main_task:
         shared = rule_of(main.spec)
         declared = (*rule.declared, *shared.declared)
         rule = replace(rule, listen=rule.listen and shared.listen, declared=declared)
