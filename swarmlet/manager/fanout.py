@@ -306,7 +306,9 @@ class Fanout:
                 session.resend(task.id)
 
     def _refresh_task(self, view: StoreView, task: Task) -> None:
-        session, current = self._session_of(task.node_id), view.task(task.id)
+        """Pass on a task's change: to its node, and as a forwarding record to all others."""
+        session = self._session_of(task.node_id)
+        current = view.task(task.id)
         if session is not None:
             if current is None:
                 session.mark_task_removed(task.id)
@@ -315,10 +317,8 @@ class Fanout:
             elif not session.is_up_to_date(current):
                 session.assign(view, current)
         self._delay_shutdown(view, task)
-        if has_policy(view.removed_labels(task.service_id) or {}) or (
-            task.service_id in self._table.records and view.service(task.service_id) is None
-        ):
-            self._other_backlog.add(task.service_id)  # its policy ends with its last task
+        if self._has_leftover_record(view, task.service_id):
+            self._other_backlog.add(task.service_id)  # or the record would stay after the last task
         record_id = task.main_task or task.id  # a sidecar stops after its main task's withdrawal
         if not task.attachments and record_id not in self._table.records:
             self._stopping.discard(task.id)
@@ -329,8 +329,15 @@ class Fanout:
         if record is None or not (forwarding.is_stopping(task) or _awaits_withdrawal(view, task)):
             self._stopping.discard(task.id)
         elif task.id not in self._stopping:
+            # If it stopped before all nodes have withdrawn it, their new connections would fail.
             self._stopping.add(task.id)
             self._to_withdraw[record.exposure].append(task.id)
+
+    def _has_leftover_record(self, view: StoreView, service_id: str) -> bool:
+        """Whether a removed service may have a record: its policy holds while it has tasks."""
+        if has_policy(view.removed_labels(service_id) or {}):
+            return True
+        return service_id in self._table.records and view.service(service_id) is None
 
     # --- broadcasts -----------------------------------------------------------------------------
 
