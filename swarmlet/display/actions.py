@@ -3,7 +3,6 @@
 The commands are those that a user would type, and the dialog shows them so that users learn them.
 """
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -11,7 +10,7 @@ from swarmlet.display import amounts
 from swarmlet.display.cells import ENDED
 from swarmlet.display.cluster import ClusterModel, service_health, task_summary
 from swarmlet.display.resources import nodes, services, tasks
-from swarmlet.model.dashboard import NodeRow, ServiceRow, image_version
+from swarmlet.model.dashboard import NodeRow, ServiceRow, TaskRow, image_version
 
 SelectedRows = Sequence[Any]
 
@@ -110,32 +109,34 @@ def _drain_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     """What a drain does to the tasks, and to the other nodes."""
     leaving = {row.id for row in rows}
     moving = [t for t in cluster.tasks.values() if t.node in leaving and t.state not in ENDED]
-    owners = Counter(task.service for task in moving)
+    others = [n for n in cluster.nodes.values() if n.id not in leaving and _takes_tasks(n)]
+    owners = {task.service for task in moving}
+    task_count = amounts.format_count(len(moving), "task")
+    service_count = amounts.format_count(len(owners), "service")
+    node_count = amounts.format_count(len(others), "other node")
+    lines = [f"{task_count} of {service_count} will move to {node_count}."]
     affected = [cluster.services[owner] for owner in owners if owner in cluster.services]
     stuck = sorted(service.name for service in affected if service.mode.startswith("global"))
-    others = [n for n in cluster.nodes.values() if n.id not in leaving and _takes_tasks(n)]
-    summary = (
-        f"{amounts.format_count(len(moving), 'task')} of "
-        f"{amounts.format_count(len(owners), 'service')}"
-    )
-    lines = [f"{summary} will move to {amounts.format_count(len(others), 'other node')}."]
     if stuck:
         lines.append(f"! {', '.join(stuck)}: global, so the task here stops and is not replaced")
     if not others:
-        return [*lines, "! no other node can run them: they will stay pending"]
-    moving_memory = sum(tasks.task_usage(cluster, task).memory for task in moving)
-    used_memory = sum(nodes.node_usage(cluster, node).memory for node in others)
-    total_memory = sum(node.memory for node in others)
-    before, after = (
-        amounts.format_percent(used_memory, total_memory),
-        amounts.format_percent(used_memory + moving_memory, total_memory),
-    )
-    if used_memory and total_memory:
-        lines.append(
-            f"{'!' if used_memory + moving_memory > total_memory else ' '} memory of the other "
-            f"nodes: {before} → {after}"
-        )
+        lines.append("! no other node can run them: they will stay pending")
+    elif memory_line := _memory_after_drain(cluster, moving, others):
+        lines.append(memory_line)
     return lines
+
+
+def _memory_after_drain(cluster: ClusterModel, moving: list[TaskRow], others: list[NodeRow]) -> str:
+    """A line on the memory of the nodes that take the tasks; "" if their use is not known."""
+    used = sum(nodes.node_usage(cluster, node).memory for node in others)
+    total = sum(node.memory for node in others)
+    if not used or not total:
+        return ""
+    needed = used + sum(tasks.task_usage(cluster, task).memory for task in moving)
+    mark = "!" if needed > total else " "
+    before = amounts.format_percent(used, total)
+    after = amounts.format_percent(needed, total)
+    return f"{mark} memory of the other nodes: {before} → {after}"
 
 
 def _takes_tasks(node: NodeRow) -> bool:
