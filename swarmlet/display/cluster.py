@@ -67,12 +67,14 @@ def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskS
     reason, completed = "", 0
     for _, group in groupby(ordered, slot_key):
         slot = list(group)
-        if slot[0].state == "complete" == slot[0].desired:
+        latest = slot[0]
+        if latest.state == "complete" and latest.desired == "complete":
             completed += 1
             continue
-        live += [
-            t for t in slot if t.state not in ENDED or (t is slot[0] and t.state not in STOPPED)
-        ]
+        # The latest task counts also if it has ended by itself, or a failed slot would not show.
+        if latest.state not in STOPPED:
+            live.append(latest)
+        live += [task for task in slot[1:] if task.state not in ENDED]
         reason = reason or _slot_error(slot)
     running = [t for t in live if t.state == "running" and t.desired not in STOPPED]
     return TaskSummary(
