@@ -79,7 +79,8 @@ class Orchestrator:
         commands: list[AnyCommand] = []
         wakeups: dict[DirtyKey, Instant] = {}
         deferred: set[DirtyKey] = set()
-        room, gate = self._limit, Gate(view, now)
+        room = self._limit
+        gate = Gate(view, now)  # one for all, or services that share a budget would each use it up
         for service_id in sorted(set(services), key=self._order):
             if room <= 0:
                 deferred.add(service_id)
@@ -88,7 +89,8 @@ class Orchestrator:
             service = view.service(service_id)
             if service is None:  # removed: its tasks are the reaper's
                 room -= self._drop_index(service_id)
-                deferred |= {service_id} & self._indexes.keys()
+                if service_id in self._indexes:  # a large one is dropped in several steps
+                    deferred.add(service_id)
                 continue
             is_bound = is_sidecar(service.spec)
             decide_sidecar = partial(sidecar_reconciler.decide, gate=gate)
@@ -107,7 +109,7 @@ class Orchestrator:
             index = self._indexes[service_id]
             # Slots from all over a large index cost twice as much as those at its end.
             room -= index.refresh(view, service, now, max(1, self._limit // 2), steady_since)
-            if index.stale:
+            if index.stale:  # with outdated counts, it could create or stop too many tasks
                 deferred.add(service_id)
                 continue
             reconciler_type = _reconciler_for(service.spec)
@@ -117,7 +119,8 @@ class Orchestrator:
             plan.reconcile()
             commands += plan.commands()
             room -= plan.size
-            if (wake_at := earlier(plan.wake_at, runs.wake_at)) is not None:
+            wake_at = earlier(plan.wake_at, runs.wake_at)
+            if wake_at is not None:
                 wakeups[service_id] = wake_at
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
