@@ -181,7 +181,8 @@ class _ReplicatedReconciler(ServiceReconciler):
         busy = set(self.service.scaling.busy if self.service.scaling else ())
         spared = []
         for position in running:
-            if busy and (task := self.index.at(position).task) and task.id in busy:
+            task = self.index.at(position).task if busy else None
+            if task and task.id in busy:
                 spared.append(position)
             else:
                 yield position
