@@ -24,7 +24,7 @@ from swarmlet.control.slot_status import (
 from swarmlet.control.updater import fits_instead
 from swarmlet.model.objects import Service, Task, TaskState, WaitCause
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.commands import AnyCommand, PutService
+from swarmlet.state.commands import AnyCommand, PutService, TaskChange
 from swarmlet.state.store import SlotKey, StoreView
 from swarmlet.state.volumes import must_stop_first
 
@@ -69,22 +69,34 @@ class ServiceReconciler(BaseReconciler):
         return not must_stop_first(self.view, self.service, task)
 
     def reconcile(self) -> None:
-        """Collect the task changes. An update waits until all other stops have been issued."""
-        if self.service.release and (rollback := canaries.check_failures(self)):
+        """Collect the task changes of the service."""
+        rollback = canaries.check_failures(self) if self.service.release else None
+        if rollback:
+            # It comes first, or the failed canary would simply be replaced.
             self._update_command = rollback
             return
         is_scaled = self.scale()
         actionable = self.first_slots(SlotCondition.ACTIONABLE)
-        for change in (change for slot in actionable for change in slot.stops):
-            if change.desired is TaskState.SHUTDOWN and (task := self.view.task(change.id)):
-                self.stop(task)
-            else:
-                self._changes.append(change)
-        if is_scaled and len(actionable) == self.index.count(SlotCondition.ACTIONABLE):
+        for slot in actionable:
+            for change in slot.stops:
+                self._stop_or_remove(change)
+        # An update waits until all other stops have been issued. Otherwise it would choose its
+        # next slots from counts that are about to change.
+        has_all_stops = len(actionable) == self.index.count(SlotCondition.ACTIONABLE)
+        if is_scaled and has_all_stops:
             self._update()
         for slot in actionable:
+            # These changes were worked out for the task that the update has just replaced.
             if slot.key not in self._replaced_slots:
                 self._changes += slot.followups
+
+    def _stop_or_remove(self, change: TaskChange) -> None:
+        """Collect a slot's change. A stop obeys the task's budget."""
+        task = self.view.task(change.id) if change.desired is TaskState.SHUTDOWN else None
+        if task:
+            self.stop(task)
+        else:
+            self._changes.append(change)
 
     def commands(self) -> list[AnyCommand]:
         """The collected task changes, followed by any change of the update's status."""
