@@ -164,10 +164,12 @@ class ServiceReconciler(BaseReconciler):
             return
         step = updater.UpdateStep(self.service, self.now, view=self.view)
         total = self._count(SlotCondition.IN_SCOPE) + self.new_slots
+        # Failures are counted before the next slots are taken, or each would cost one more task.
         if step.is_failed(self._count(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
             failures = ((s.decided_at or 0, s.attempt.id, s.attempt) for s in failed if s.attempt)
-            self._update_command = step.check_failures(max(failures)[2])
+            _, _, last_failed = max(failures)
+            self._update_command = step.check_failures(last_failed)
             return
         self._advance()
         if self._is_complete():
@@ -178,9 +180,15 @@ class ServiceReconciler(BaseReconciler):
         elif self._waits_for:
             self._update_command = step.report_reason(WaitCause.BUDGET, self._waits_for)
         else:
-            waiting = SlotCondition.SKIPPED if self._is_untried else SlotCondition.WAITING
-            slot = next(self.index.slots(waiting), None)
-            self._update_command = step.report_waiting(slot.beside or slot.task if slot else None)
+            self._update_command = step.report_waiting(self._awaited_task())
+
+    def _awaited_task(self) -> Task | None:
+        """The first new task that holds up the update, if one does."""
+        waiting = SlotCondition.SKIPPED if self._is_untried else SlotCondition.WAITING
+        slot = next(self.index.slots(waiting), None)
+        if slot is None:
+            return None
+        return slot.beside or slot.task
 
     def _restore_premature(self) -> None:
         """Recreate old-version tasks in slots that lost theirs before the new task was running."""
