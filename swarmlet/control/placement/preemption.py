@@ -128,12 +128,19 @@ class Preemptor:
         return victims
 
     def _possible_victims(self, load: NodeInfo) -> Iterator[Task]:
-        evicted = filter(None, map(self._view.task, self._evicted))
-        taken = Counter(task.service_id for task in evicted) if self._takes_spares else Counter()
+        """The tasks on a node that may be preempted, highest slot first."""
+        taken = Counter[str]()  # the replicas that each service has lost in this decision
+        if self._takes_spares:
+            taken.update(
+                task.service_id for task in filter(None, map(self._view.task, self._evicted))
+            )
         own_priority = self._priority(self._needs.service_id)
         for task in sorted(self._view.tasks_on_node(load.node.id), key=lambda t: (-t.slot, t.id)):
-            stays = task.is_active and task.id not in self._evicted and task.is_placed
-            if not stays or task.job_iteration is not None or not self._gain(task.service_id):
+            if not task.is_active or task.id in self._evicted or not task.is_placed:
+                continue  # its room counts as free already, and would count twice
+            if task.job_iteration is not None:
+                continue  # it would do its work a second time
+            if not self._gain(task.service_id):
                 continue
             service = self._view.service(task.service_id)
             if (
@@ -143,6 +150,8 @@ class Preemptor:
             ):
                 yield task
             elif taken[service.id] < spare_replicas(self._view, service):
+                # Of a service with the same priority, only what the autoscaler has added may go.
+                # Otherwise a waking service could take it below its minimum.
                 taken[service.id] += 1
                 yield task
 
