@@ -163,21 +163,22 @@ class Preemptor:
 
     def _gain_from(self, service_id: str) -> tuple[int, int, int] | None:
         """A service's priority, and CPU and memory reservation; None if not preemptible."""
-        service, priority = self._view.service(service_id), self._priority(service_id)
-        if (
-            service is None
-            or not self._may_give_way(service)
-            or service.spec.is_global
-            or is_sidecar(service.spec)
-            or runs_once(service.spec)
-            or self._is_protected(service_id)
-        ):
+        service = self._view.service(service_id)
+        if service is None or not self._may_give_way(service):
+            return None
+        if service.spec.is_global:
+            return None  # its task could go to no other node
+        if is_sidecar(service.spec):
+            return None  # its main task holds its room, so its stop would free nothing
+        if runs_once(service.spec):
+            return None  # its successor would do the work a second time
+        if self._is_protected(service_id):
             return None
         template = group_spec(self._view, service).task_template
         if has_local_data(template, service.spec.labels):
-            return None
+            return None  # its successor would wait for this node, or start without its data
         reserved = template.reservations
-        return priority, reserved.nano_cpus, reserved.memory_bytes
+        return self._priority(service_id), reserved.nano_cpus, reserved.memory_bytes
 
     def _is_protected(self, service_id: str) -> bool:
         """Whether a service of equal or higher priority needs this one on its node (affinity)."""
