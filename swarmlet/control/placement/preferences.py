@@ -107,17 +107,24 @@ class PolicyIndex:
 
         def named_by(owner: Service, kind: str) -> dict[str, str]:
             names = getattr(self.policy(owner.id), kind)
-            partners = ((name, find_partner(view, owner, name)) for name in names)
-            return dict((s.id, s.spec.name) if s else (f"?{name}", name) for name, s in partners)
+            partners = {}
+            for name in names:
+                partner = find_partner(view, owner, name)
+                if partner:
+                    partners[partner.id] = partner.spec.name
+                else:
+                    # No node has this ID, so an affinity with a missing service is never met.
+                    partners[f"?{name}"] = name
+            return partners
 
         def naming(kind: str) -> dict[str, str]:
-            return {
-                other.id: FOREIGN_SERVICE
-                if is_hidden_from(view, service, other)
-                else other.spec.name
-                for other in others
-                if service_id in named_by(other, kind)
-            }
+            namers = {}
+            for other in others:
+                if service_id in named_by(other, kind):
+                    # The name goes into the errors of tasks, which a deployer can read.
+                    is_hidden = is_hidden_from(view, service, other)
+                    namers[other.id] = FOREIGN_SERVICE if is_hidden else other.spec.name
+            return namers
 
         return Affinities(
             required=named_by(service, "affinity"),
