@@ -21,13 +21,15 @@ _MAX_SLOTS: Final = 50
 
 def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
     """Lines that list a service's placement settings, and warn of those that cannot work."""
-    labels, cluster = service.spec.labels, view.cluster_labels
-    settings = [
-        f"{label.name.removeprefix(placement.PREFIX)} "
-        + (labels[label.name] if label.name in labels else f"{cluster[label.name]} (cluster)")
-        for label in placement.GROUP.on(Place.SERVICE)
-        if label.name in labels or (label.name in cluster and Place.CLUSTER in label.places)
-    ]
+    labels = service.spec.labels
+    cluster = view.cluster_labels
+    settings = []
+    for label in placement.GROUP.on(Place.SERVICE):
+        setting = label.name.removeprefix(placement.PREFIX)
+        if label.name in labels:
+            settings.append(f"{setting} {labels[label.name]}")
+        elif label.name in cluster and Place.CLUSTER in label.places:
+            settings.append(f"{setting} {cluster[label.name]} (cluster)")
     if not settings:
         return
     yield "; ".join(settings)
@@ -38,8 +40,11 @@ def policy_notes(view: StoreView, service: Service) -> Iterator[str]:
     policy = placement.placement_policy(labels, cluster)
     if view.format < formats.V0_2 and (policy.measured or policy.priority):
         yield placement.NEEDS_UPGRADE
-    elif policy.measured and (usage := expected_usage(view, service.id)):
-        cpus, memory = usage.nano_cpus / 1e9, format_bytes(usage.memory_bytes)
+        return
+    usage = expected_usage(view, service.id) if policy.measured else None
+    if usage:
+        cpus = usage.nano_cpus / 1e9
+        memory = format_bytes(usage.memory_bytes)
         yield f"a task uses about {cpus:.2f} processors and {memory} of memory"
 
 
