@@ -131,10 +131,13 @@ def _decode_sequence(match: re.Match[bytes]) -> InputEvent | None:
         return KeyPressed(_LETTERS[single]) if single in _LETTERS else None
     values = [int(number or 0) for number in re.split("[;:]", numbers)]
     if private == "<" and len(values) == 3:
-        button = _BUTTONS.get(values[0]) if final == "M" else None
-        return MouseEvent(button, values[1] - 1, values[2] - 1) if button else None
+        code, column, row = values
+        is_press = final == "M"
+        button = _BUTTONS.get(code) if is_press else None
+        return MouseEvent(button, column - 1, row - 1) if button else None
     name = _NUMBERS.get(values[0]) if final == "~" else _LETTERS.get(final)
     if name is None or private:
         return None
     modifiers = values[1] - 1 if len(values) > 1 else 0
-    return KeyPressed("".join(word for bit, word in _MODIFIERS if modifiers & bit) + name)
+    prefix = "".join(word for bit, word in _MODIFIERS if modifiers & bit)
+    return KeyPressed(prefix + name)
