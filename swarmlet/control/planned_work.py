@@ -62,7 +62,9 @@ def _must_leave(view: StoreView, service: Service, task: Task) -> bool:
 def waiting_lines(view: StoreView, tasks: Iterable[Task], now: Instant) -> Iterator[str]:
     """A line for each task that its budget keeps running: what it waits for, and the way out."""
     for task in tasks:
-        if not task.main_task and (reason := Gate(view, now).obstacle(task)):
+        if task.main_task:
+            continue  # its main task has the line
+        if reason := Gate(view, now).obstacle(task):
             yield waiting_line(task, reason)
 
 

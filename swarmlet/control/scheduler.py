@@ -333,7 +333,9 @@ class _SchedulingPass:
             if target is None:
                 return "fits on no node with its sidecars"
             gate = Gate(self._view, self._now, self._evicted)
-            if not evictions.is_movable(main) and (reason := gate.obstacle(main)):
+            # A movable task is left to the migrator, which asks the budget itself.
+            reason = "" if evictions.is_movable(main) else gate.obstacle(main)
+            if reason:
                 self.awaits_budget = True
                 return f"waits for {reason}"
             self._reservations.append((target, successor))

@@ -104,7 +104,9 @@ def summarize_deployment(entry: Json) -> str:
 def rollback_note(entry: Json) -> str:
     """``rollback to 3`` for a deployment that is a rollback, else ""."""
     target = entry["ReturnsTo"]
-    return "" if target is None else f"rollback to {target}" if target else "rollback"
+    if target is None:
+        return ""
+    return f"rollback to {target}" if target else "rollback"
 
 
 def summarize_service_change(change: Json) -> str:

@@ -273,7 +273,8 @@ class Fanout:
         self._task_backlog.update({t.id: t for t in view.tasks_on_node(ident) if t.attachments})
         self._other_backlog.update(container.id for container in view.containers_on_node(ident))
         container = view.container(ident)
-        if container is not None and (session := self._session_of(container.node_id)):
+        session = self._session_of(container.node_id) if container else None
+        if session:
             session.flush_records()  # its start waits for the record
 
     def _end_lingering(self, view: StoreView) -> None:
@@ -395,10 +396,12 @@ class Fanout:
         current, service_id = view.task(task.id), (view.task(task.main_task) or task).service_id
         if current is None or not forwarding.is_stopping(current):
             self._had_delay.discard(task.id)
-        elif task.id not in self._had_delay and (delay := external_proxies.delay_of(view, current)):
-            self._had_delay.add(task.id)
-            self._withdrawals.delay(service_id, task.id, trio.current_time() + delay / SECOND)
-            self._expiry.deadline = self._withdrawals.wake_at
+        elif task.id not in self._had_delay:  # or each change of the task would begin it again
+            delay = external_proxies.delay_of(view, current)
+            if delay:
+                self._had_delay.add(task.id)
+                self._withdrawals.delay(service_id, task.id, trio.current_time() + delay / SECOND)
+                self._expiry.deadline = self._withdrawals.wake_at
         if self._withdrawals.has_delays(service_id) and not external_proxies.is_served(
             view, service_id
         ):
@@ -443,7 +446,9 @@ class Fanout:
 
     def _release(self, task_id: str) -> None:
         task = self._replica.view.task(task_id)
-        if task is not None and (session := self._session_of(task.node_id)):
+        if task is None:
+            return
+        if session := self._session_of(task.node_id):
             if task.is_active:  # its host shuts down: the assignment now says "withdrawn"
                 session.resend(task_id)
             session.mark_task_dirty(task_id)

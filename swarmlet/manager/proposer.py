@@ -363,7 +363,8 @@ class Committer:
             await self._commit(commands)
             for committed in waiting:
                 committed.set()
-            if drained and (linger := self._linger()):
+            linger = self._linger() if drained else 0
+            if linger:
                 await trio.sleep(linger)
 
     def _next_batch(self) -> tuple[list[AnyCommand], list[trio.Event]]:

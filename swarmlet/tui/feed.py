@@ -77,7 +77,8 @@ def fetch_board(client: Client, *, checked: bool = False) -> Board:
     if (board := next(lines, None)) is None:
         raise DaemonUnreachable(client.path, "it closed the connection without an answer")
     while checked and board.problems and not (board.problems.is_complete or board.doubt):
-        if (later := next(lines, None)) is None or later.at - board.at > READ_TIMEOUT * SECOND:
+        later = next(lines, None)
+        if later is None or later.at - board.at > READ_TIMEOUT * SECOND:
             break
         board = replace(board, problems=later.problems or board.problems)
     return board

@@ -152,7 +152,8 @@ class ServingJudge:
         if self._closed:
             timed_out = False
             ports = ", ".join(map(str, self._closed))
-            unready = f"it does not listen at port{'s' * (len(self._closed) > 1)} {ports}"
+            noun = "ports" if len(self._closed) > 1 else "port"
+            unready = f"it does not listen at {noun} {ports}"
             if self._local.issuperset(self._closed):
                 unready += ", except at a loopback address; let it listen at 0.0.0.0"
         # Its ports may be unknown because it has ended at once.

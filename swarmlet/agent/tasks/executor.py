@@ -135,7 +135,8 @@ class TaskExecutor:
 
     async def _record_and_start(self, handle: TaskHandle) -> None:
         self._record_incarnation(handle)
-        if (main := self._handles.main_of(handle)) and main.live_container:
+        main = self._handles.main_of(handle)
+        if main and main.live_container:
             handle.joined = main.live_container.started_at
             if handle.observed.container and not handle.observed.container.created:
                 handle.observe(host_ended=True)  # it is no failure if this start is put off

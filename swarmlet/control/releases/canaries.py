@@ -67,7 +67,8 @@ def _old_version_fails(plan: BaseReconciler) -> bool:
     for slot in islice(slots, _MAX_CANDIDATES):
         tasks = plan.view.tasks_in_slot(slot.key)
         ended = (t for t in tasks if t.spec_version <= stable and t.status.state.ended)
-        if (last := restart.newest_attempt(ended)) and restart.ended_by_itself(last):
+        last = restart.newest_attempt(ended)
+        if last and restart.ended_by_itself(last):
             return True
     return False
 

@@ -83,9 +83,10 @@ def _converged_state(summary: HealthSummary, problems: Sequence[ClusterProblem])
         return Span("check fails", mark_of(problems) or "busy")
     if problems:
         return Span(problems[0].severity.name.lower(), mark_of(problems))
-    complete = summary.completed or (summary.ended and not summary.running)
-    word = "asleep" if summary.asleep else "complete" if complete else ""
-    return Span(word, "dim") if word else Span("")
+    if summary.asleep:
+        return Span("asleep", "dim")
+    is_complete = summary.completed or (summary.ended and not summary.running)
+    return Span("complete", "dim") if is_complete else Span("")
 
 
 def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> str:

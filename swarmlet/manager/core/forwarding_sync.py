@@ -405,7 +405,8 @@ class ForwardingSync:
         missed: dict[str, list[str]] = {}
         for topic, digest in self._digests.items():
             history = self._table.histories.get(topic) if topic in topics else None
-            if history is None or (idents := history.changed_since(digest)) is None:
+            idents = None if history is None else history.changed_since(digest)
+            if idents is None:
                 return False
             missed[topic] = idents
         for topic, idents in missed.items():
@@ -462,7 +463,8 @@ class ForwardingSync:
         snapshots: list[TopicSnapshot] = []
         for topic in topics ^ self._topics:
             self._confirmation_seq = self._seq + 1  # so that old topics are dropped
-            if topic in topics and (snapshot := self._table.snapshot(topic)):
+            snapshot = self._table.snapshot(topic) if topic in topics else None
+            if snapshot:
                 snapshots.append(snapshot)
                 self._enqueue(topic, snapshot.stale)
             else:

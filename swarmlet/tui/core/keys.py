@@ -105,7 +105,7 @@ class InputDecoder:
             return KeyPressed(_CONTROLS[first]), 1
         if first < 0x20:
             return KeyPressed(f"ctrl-{chr(first + 0x60)}"), 1
-        size = 1 if first < 0x80 else 2 if first < 0xE0 else 3 if first < 0xF0 else 4
+        size = _utf8_length(first)
         if len(self._buffer) < size:
             return None, 0
         try:
@@ -121,6 +121,15 @@ class InputDecoder:
         self._in_paste = False
         text = self._buffer[:end].decode(errors="replace")
         return Pasted(" ".join(text.split())[:PASTE_LIMIT]), end + len(_PASTED)
+
+
+def _utf8_length(first_byte: int) -> int:
+    """The number of bytes of the character that begins with this one."""
+    if first_byte < 0x80:
+        return 1
+    if first_byte < 0xE0:
+        return 2
+    return 3 if first_byte < 0xF0 else 4
 
 
 def _decode_sequence(match: re.Match[bytes]) -> InputEvent | None:

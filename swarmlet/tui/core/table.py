@@ -110,8 +110,9 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
 
 def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
     yield Span(" " * (MARGIN - GAP))
+    arrow = "▴" if viewport.backwards else "▾"
     for column, width in columns:
-        mark = ("▴" if viewport.backwards else "▾") if column.title == viewport.sort else ""
+        mark = arrow if column.title == viewport.sort else ""
         text = fit_text(column.title + mark, width, right=column.right)
         yield Span(" " * GAP + text, "sorted" if mark else "head")
 

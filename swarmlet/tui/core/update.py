@@ -240,8 +240,10 @@ _PANE_ACTIONS: Final[dict[str, Callable[[Pane], Pane]]] = {
 
 
 def current_filter(state: DashboardState) -> str:
-    pager, pane = state.page.pager, navigation.focused_pane(state)
-    return pager.query if pager else pane.query if pane else ""
+    if state.page.pager:
+        return state.page.pager.query
+    pane = navigation.focused_pane(state)
+    return pane.query if pane else ""
 
 
 def with_filter(state: DashboardState, text: str) -> DashboardState:
