@@ -60,7 +60,8 @@ class WakeupTimers:
 
         After the clock was set back, all IDs are due.
         """
-        before, self._last_now = self._last_now, now
+        before = self._last_now
+        self._last_now = now
         if now < before - SECOND:
             return set(self._deadlines)
         return {ident for deadline, ident in self._queue[:limit] if deadline <= now}

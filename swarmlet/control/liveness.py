@@ -240,8 +240,10 @@ class FailureDetector:
         elif not has_link:
             _reset_deadlines(self._peer_records(), now)
         unreached = self._defer_reachable_suspects(now)
-        transitions, probes = [], []
-        wake_at, probe_interval = next_tick(now, TICK), ASK_AGAIN * self.settings.stretch
+        transitions = []
+        probes = []
+        wake_at = next_tick(now, TICK)
+        probe_interval = ASK_AGAIN * self.settings.stretch
         candidates = sorted(self._nodes_to_evaluate(nodes, wake_at))
         self._defer_mass_silence(candidates, nodes, now)
         for node_id in candidates:
@@ -259,11 +261,9 @@ class FailureDetector:
 
     def _nodes_to_evaluate(self, nodes: Mapping[str, NodeState], until: float) -> list[str]:
         """The nodes whose state may change by ``until``: usually none."""
-        recent, ready, connected = (
-            until - self.settings.suspect_after,
-            NodeState.READY,
-            SessionState.CONNECTED,
-        )
+        recent = until - self.settings.suspect_after
+        ready = NodeState.READY
+        connected = SessionState.CONNECTED
         return [
             node_id
             for node_id, state in nodes.items()
@@ -322,7 +322,8 @@ class FailureDetector:
         if now < min(self._recovers_until, self._majority_heard_at + MASS_SILENCE_GRACE) and silent:
             self._defer_down(silent, now)
         elif not is_majority:
-            self._majority_heard_at, self._recovers_until = now, float("-inf")
+            self._majority_heard_at = now
+            self._recovers_until = float("-inf")
 
     def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
         """Postpone marking silent nodes as down. They stay suspect, and are still probed."""
@@ -380,12 +381,12 @@ class FailureDetector:
         return NodeState.DOWN, float("inf")
 
     def _deadlines(self, record: _NodeLiveness, now: float) -> tuple[float, float]:
-        suspect, down = self.settings.suspect_after, self.settings.down_after
+        suspect = self.settings.suspect_after
+        down = self.settings.down_after
         if record.session is SessionState.RESTARTING:
-            suspect, down = (
-                max(suspect, RESTART_GRACE),
-                max(suspect, RESTART_GRACE) + down - suspect,
-            )
+            with_grace = max(suspect, RESTART_GRACE)
+            down = with_grace + down - suspect
+            suspect = with_grace
         elif record.session is SessionState.NONE:
             queued = self._last_arrival - record.heard_at
             suspect += suspect if record.silent else max(suspect, queued)
@@ -399,7 +400,8 @@ def _reset_deadlines(records: Iterable[_NodeLiveness], now: float) -> None:
     """Restart the nodes' timeouts as a new leader does, because no heartbeat could arrive."""
     for record in records:
         if record.session is not SessionState.GONE:
-            record.session, record.heard_at = SessionState.NONE, now
+            record.session = SessionState.NONE
+            record.heard_at = now
 
 
 def _is_reachable_by_peer(record: _NodeLiveness, now: float) -> bool:

@@ -134,7 +134,8 @@ def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[
     Call this before the node becomes ready. Otherwise it would restart the replaced tasks first,
     and until its first report, the cluster would decide by what ran there earlier.
     """
-    node, changes = view.node(node_id), list[TaskChange]()
+    node = view.node(node_id)
+    changes = list[TaskChange]()
     if node is None:
         return changes
     was_silent = node.status.state in {NodeState.DOWN, NodeState.DISCONNECTED}
@@ -142,7 +143,8 @@ def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[
         return changes
     for task in view.tasks_on_node(node_id):
         halted = task.id not in running
-        others, status = view.tasks_in_slot(task.slot_key), replace(task.status, halted=halted)
+        others = view.tasks_in_slot(task.slot_key)
+        status = replace(task.status, halted=halted)
         if halted and may_resume(node, task) and any(_replaces(view, o, task) for o in others):
             changes.append(TaskChange(id=task.id, desired=TaskState.SHUTDOWN, status=status))
         elif status.state is TaskState.RUNNING and status != task.status:

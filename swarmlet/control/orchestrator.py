@@ -238,7 +238,8 @@ def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Itera
     heapq.heapify(heap)
     while heap:
         negated, _, node_id = heapq.heappop(heap)
-        slots, remaining = running[node_id], -negated - 1
+        slots = running[node_id]
+        remaining = -negated - 1
         yield slots[remaining]
         if remaining:
             heapq.heappush(heap, (-remaining, -slots[remaining - 1][1], node_id))

@@ -132,7 +132,9 @@ class _AutoRebalancer:
             else:
                 self._available.pop(node_id, None)
         if is_triggered:
-            self._plans_all, self._due, self._planning = True, None, None
+            self._plans_all = True
+            self._due = None
+            self._planning = None
         return is_triggered
 
     def retry(self) -> None:
@@ -155,7 +157,8 @@ class _AutoRebalancer:
         plan, steps = self._planning
         if list(islice(steps, 2)):
             return Decision(deferred=frozenset({_REBALANCE}))
-        self._planning, self._has_proposed = None, True
+        self._planning = None
+        self._has_proposed = True
         self._plans_all = plan.is_partial
         self._postponed = plan.postponed
         return Decision(plan.commands(), recheck_at if plan.is_partial or self._postponed else None)

@@ -94,7 +94,8 @@ def _fellows(view: StoreView, service: Service | None) -> list[Service]:
     if service.spec.replicas > 1:
         return [service]
     specs = filter(None, (service.spec, service.previous_spec))
-    stack, images = stack_of(service.spec), {spec.template.container.image for spec in specs}
+    stack = stack_of(service.spec)
+    images = {spec.template.container.image for spec in specs}
     fellows = [
         other
         for other in (view.services() if stack else (service,))
@@ -107,7 +108,8 @@ def _fellows(view: StoreView, service: Service | None) -> list[Service]:
 
 def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
     """Warnings if stopping these tasks leaves a stateful cluster without a serving majority."""
-    warnings, stopped = set[str](), {task.id for task in tasks}
+    warnings = set[str]()
+    stopped = {task.id for task in tasks}
     for service_id in {task.service_id for task in tasks if task.serves}:
         fellows = _fellows(view, view.service(service_id))
         size = sum(member_count(view, fellow) for fellow in fellows)

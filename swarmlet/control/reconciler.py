@@ -193,7 +193,8 @@ class ServiceReconciler(BaseReconciler):
     def _restore_premature(self) -> None:
         """Recreate old-version tasks in slots that lost theirs before the new task was running."""
         for slot in self.first_slots(SlotCondition.PREMATURE):
-            task, version = _task(slot), self._evaluator.fallback_for(slot.key)
+            task = _task(slot)
+            version = self._evaluator.fallback_for(slot.key)
             is_paused = self.service.is_paused
             if version is None or (SlotCondition.EXPENDABLE in slot.conditions and not is_paused):
                 continue

@@ -252,7 +252,8 @@ class _SchedulingPass:
         return [t if t.usage or t.nominated_node else replace(t, usage=usage) for t in group]
 
     def _place(self, group: list[Task], needs: TaskRequirements) -> None:
-        unpinned, has_mounts = [], group[0].has_mounts
+        unpinned = []
+        has_mounts = group[0].has_mounts
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             data_node = data_node or sleepers.data_node(self._view, task)
@@ -309,7 +310,8 @@ class _SchedulingPass:
 
     def _schedule_sidecar(self, task: Task) -> None:
         """Place a sidecar's task beside its main task, or move the group to a node with room."""
-        main, load = self._view.task(task.main_task), self._nodes.loads.get(task.node_id)
+        main = self._view.task(task.main_task)
+        load = self._nodes.loads.get(task.node_id)
         if main is None or load is None:
             return
         if wait := room.wait_reason(self._view, main, task):
@@ -407,7 +409,8 @@ class _SchedulingPass:
 
     def _nominate(self, task: Task, preemption: "Preemption") -> None:
         load, victims = preemption
-        host, policy = load.node.hostname, self._nodes.policies.policy
+        host = load.node.hostname
+        policy = self._nodes.policies.policy
 
         def name(subject: Task) -> str:
             level = policy(subject.service_id).priority

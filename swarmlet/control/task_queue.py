@@ -124,7 +124,8 @@ class TaskQueue:
         ``limit`` must exceed :data:`.scheduler.DETAILED_TASKS`.
         """
         if self._retry_at is not None and self._retry_at <= now:
-            self._retry, self._retry_at = True, None
+            self._retry = True
+            self._retry_at = None
         if self._refresh_pause is not None and now not in self._refresh_pause:
             self._refresh_pause = None
         if not self._pass and not self._unscreened:
@@ -154,7 +155,9 @@ class TaskQueue:
                 self._admit(key)
         elif self._changed_nodes:
             self._unscreened = set(self._groups)
-        self._retry, self._pass_nodes, self._changed_nodes = False, self._changed_nodes, set()
+        self._retry = False
+        self._pass_nodes = self._changed_nodes
+        self._changed_nodes = set()
 
     def _screen(self, view: StoreView, limit: int) -> None:
         """Queue some groups of unschedulable tasks for a retry, if changed nodes may fit them."""

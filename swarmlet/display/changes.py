@@ -52,7 +52,8 @@ def summarize_fields(changed: Iterable[FieldDiff]) -> str:
 
 
 def _values(difference: FieldDiff) -> str:
-    before, after = short_image(str(difference.before)), short_image(str(difference.after))
+    before = short_image(str(difference.before))
+    after = short_image(str(difference.after))
     return f"{before} → {after}" if before != after else f"{after} (another digest)"
 
 
@@ -68,7 +69,8 @@ def author_cells(author: Json) -> dict[str, str]:
     """Return a history table's cells for the author of a change: user, machine and program."""
     if author is None:
         return {"Who": "the cluster", "From": "", "With": ""}
-    name, login = author["Client"] or author["User"], author["Login"]
+    name = author["Client"] or author["User"]
+    login = author["Login"]
     return {
         "Who": f"{name} ({login})" if login else name,
         "From": author["Address"] or author["Node"] or author["NodeID"][:12],

@@ -64,7 +64,8 @@ def summarize_tasks(tasks: Iterable[TaskRow], nodes: Mapping[str, str]) -> TaskS
     newest = sorted(tasks, key=lambda task: -task.created)
     ordered = tuple(sorted(newest, key=slot_key))
     live: list[TaskRow] = []
-    reason, completed = "", 0
+    reason = ""
+    completed = 0
     for _, group in groupby(ordered, slot_key):
         slot = list(group)
         latest = slot[0]
@@ -306,7 +307,8 @@ def _add_sample(periods: tuple[UsagePeriod, ...], sample: UsageSample) -> tuple[
     if not periods or periods[-1].number < number:
         return (*periods, UsagePeriod(number, total, sample.nodes, sample.services))
     last = periods[-1]
-    nodes, services = _peaks(last.nodes, sample.nodes), _peaks(last.services, sample.services)
+    nodes = _peaks(last.nodes, sample.nodes)
+    services = _peaks(last.services, sample.services)
     return (*periods[:-1], UsagePeriod(last.number, _max_usage(last.total, total), nodes, services))
 
 

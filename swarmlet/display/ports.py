@@ -38,7 +38,8 @@ def _numbers(first: int, last: int) -> str:
 
 
 def single_port(port: PortConfig) -> PublishedRange:
-    number, target = port.published_port, port.target_port
+    number = port.published_port
+    target = port.target_port
     is_host_mode = port.publish_mode == "host"
     return PublishedRange(is_host_mode, port.protocol or "tcp", number, number, target, target)
 

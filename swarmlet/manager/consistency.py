@@ -83,7 +83,8 @@ class ConsistencyChecker:
                 log.info("consistency-check-failed", reason=exc.message)
 
     async def _compare(self) -> None:
-        voters, reads = self._members.roles.voters(), self._reads()
+        voters = self._members.roles.voters()
+        reads = self._reads()
         others = {m for m in voters if m != self._own_id and reads.get(m, 0) >= formats.V0_2}
         if not others or (self._replica.view.index, others) == self._compared:
             return

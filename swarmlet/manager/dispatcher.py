@@ -250,7 +250,8 @@ class Dispatcher:
         If the old session answers a ping, two machines share the identity and the first one wins.
         After a leader change, the machine that had a session with the previous leader wins.
         """
-        node_id, hello = session.node_id, session.hello
+        node_id = session.node_id
+        hello = session.hello
         if hello.copy:
             await self._refuse_clone(session)
             return False
@@ -349,7 +350,8 @@ class Dispatcher:
         while its address is unchanged, even across an upgrade, or if it has a separate data
         address.
         """
-        view, hello = self._replica.view, session.hello
+        view = self._replica.view
+        hello = session.hello
         node = view.node(session.node_id)
         if node is None or hello.source in ("", session.host) or view.format < formats.V0_3:
             return False
@@ -372,7 +374,8 @@ class Dispatcher:
 
     async def _register(self, session: DispatcherSession, host: str) -> None:
         """Commit a node's description and its READY status, if either has changed."""
-        node_id, hello = session.node_id, session.hello
+        node_id = session.node_id
+        hello = session.hello
         node = self._replica.view.node(node_id)
         if node is None:
             return
@@ -488,13 +491,15 @@ class Dispatcher:
                     return
 
     def _record_traffic(self, node_id: str, report: TrafficReport) -> None:
-        view, now = self._replica.view, trio.current_time()
+        view = self._replica.view
+        now = trio.current_time()
         self.traffic.record(view, node_id, report.tasks, report.waiting, now)
         if report.cannot_wake:
             self.traffic.sleep_blockers[node_id] = NO_PACKET_LOG
 
     def _record_requests(self, node_id: str, report: RequestReport) -> None:
-        view, is_complete = self._replica.view, not report.incomplete
+        view = self._replica.view
+        is_complete = not report.incomplete
         self.traffic.requests.record(
             view, node_id, report.routes, report.tasks, is_complete=is_complete
         )
@@ -506,7 +511,8 @@ class Dispatcher:
     async def _report(
         self, session: DispatcherSession, report: StatusReport, open_reports: set[int]
     ) -> None:
-        view, node_id = self._replica.view, session.node_id
+        view = self._replica.view
+        node_id = session.node_id
         previous = self._last_report.get(node_id)
         if previous is None or previous.is_set():  # otherwise the state is about to change
             report = agent_input.without_recorded(view, report)

@@ -120,7 +120,8 @@ class Fanout:
 
     async def serve(self, session: DispatcherSession) -> None:
         """Send a node its tasks and forwarding records, then each change. Raises ConnectionLost."""
-        node_id, is_draining = session.node_id, self._withdrawals.is_draining
+        node_id = session.node_id
+        is_draining = self._withdrawals.is_draining
         sync = ForwardingSync(
             node_id,
             self._table,
@@ -217,7 +218,8 @@ class Fanout:
 
     def _publish(self) -> None:
         if self._unannounced and not self._table.urgent:
-            now, interval = trio.current_time(), len(self._sessions) / RECORD_RATE
+            now = trio.current_time()
+            interval = len(self._sessions) / RECORD_RATE
             if now < self._next_announcement:
                 return
             earliest = now - (JOIN_BURST - 1) * interval
@@ -260,7 +262,8 @@ class Fanout:
             self._routed.remove(ident)
             self._table.lingering[ident] = trio.current_time() + ROUTE_LINGER
         was_published = self._table.is_published(ident)
-        node, joins = view.node(ident), ident in self._joining
+        node = view.node(ident)
+        joins = ident in self._joining
         self._joining.discard(ident)
         if node is not None and node.description is None:
             self._joining.add(ident)
@@ -286,7 +289,8 @@ class Fanout:
 
     def _renew_serving_rules(self, view: StoreView, ident: str) -> None:
         """Resend the tasks of a service and its sidecars, if its ports' labels have changed."""
-        service, before = view.service(ident), self._serving_rules.pop(ident, None)
+        service = view.service(ident)
+        before = self._serving_rules.pop(ident, None)
         if service is None:
             return
         rule = self._serving_rules[ident] = rule_of(service.spec)
@@ -297,7 +301,8 @@ class Fanout:
 
     def _renew_logins(self, view: StoreView, ident: str) -> None:
         """Resend a service's tasks that may still pull their image, if its login has changed."""
-        service, before = view.service(ident), self._logins.pop(ident, None)
+        service = view.service(ident)
+        before = self._logins.pop(ident, None)
         if service is None or not (service.registry_auth or service.previous_registry_auth):
             return
         self._logins[ident] = service.registry_auth, service.previous_registry_auth
@@ -357,7 +362,8 @@ class Fanout:
             spacing = min(1 / RECORD_RATE, MAX_RECORD_DELAY / max(1, len(self._sessions)))
             paid_until = max(paid_until, trio.current_time() - RECORD_BURST * spacing)
             await trio.sleep_until(paid_until + spacing)
-            node_ids, self._behind = self._behind, {}
+            node_ids = self._behind
+            self._behind = {}
             self._broadcast_needed.clear()
             paid_until += spacing * len(node_ids)
             staged = await self._stage(node_ids)
@@ -393,7 +399,8 @@ class Fanout:
 
     def _delay_shutdown(self, view: StoreView, task: Task) -> None:
         """Begin a stopping task's shutdown delay; end a service's delays once no task serves it."""
-        current, service_id = view.task(task.id), (view.task(task.main_task) or task).service_id
+        current = view.task(task.id)
+        service_id = (view.task(task.main_task) or task).service_id
         if current is None or not forwarding.is_stopping(current):
             self._had_delay.discard(task.id)
         elif task.id not in self._had_delay:  # or each change of the task would begin it again

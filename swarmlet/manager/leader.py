@@ -231,11 +231,13 @@ class Leader:
             self._detector.on_probe_result(node_id, trio.current_time(), reachable=reachable)
 
     async def _detect_failures(self) -> None:
-        index, states = -1, dict[str, NodeState]()
+        index = -1
+        states = dict[str, NodeState]()
         async with trio.open_nursery() as nursery:
             while True:
                 self._liveness_due.clear()
-                view, now = self._replica.view, trio.current_time()
+                view = self._replica.view
+                now = trio.current_time()
                 if view.index != index:
                     index = view.index
                     self._detector.configure(self._settings(), now)

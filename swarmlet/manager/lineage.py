@@ -80,7 +80,8 @@ class LineageGuard:
             command = BeginEpoch(epoch=Epoch(ids.new_id(self._rng), after))
             # Not forwarded: another leader has an epoch of its own.
             await self._member.propose(encode((command,), self._now(), view.format))
-        self._led_term, self._position = term, None
+        self._led_term = term
+        self._position = None
 
     async def await_format(self) -> None:
         """Wait until the log format supports leadership IDs (epochs), then commit the first one."""

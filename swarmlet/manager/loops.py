@@ -170,10 +170,13 @@ class ReconcileLoop(LeaderTask):
         self, watch: Watch, dirty: set[DirtyKey], timers: WakeupTimers
     ) -> tuple[set[DirtyKey], Decision]:
         """Read all pending changes, then run the decision function on a batch of ``dirty`` keys."""
-        changes, spec = ChangeReader(watch), self._spec
+        changes = ChangeReader(watch)
+        spec = self._spec
 
         def step() -> tuple[set[DirtyKey], Decision] | None:
-            view, now, started_at = self._replica.view, self._now(), trio.current_time()
+            view = self._replica.view
+            now = self._now()
+            started_at = trio.current_time()
             dirty.update(spec.dirty(view, changes.next_part(view)))
             result = None
             if not changes.has_more:
@@ -219,7 +222,8 @@ def split_batches(commands: Sequence[AnyCommand]) -> Iterator[tuple[AnyCommand, 
             weight = _items(piece)
             if batch and size + weight > MAX_ITEMS:
                 yield tuple(batch)
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(piece)
             size += weight
     if batch:

@@ -291,7 +291,8 @@ class Manager:
                 self.replica.event_log.publish(event)
 
     async def _lead(self, scope: trio.CancelScope, previous: str, term: int) -> None:
-        lineage, last_before = self.members.lineage, self.replica.view.index
+        lineage = self.members.lineage
+        last_before = self.replica.view.index
         leader = Leader(
             self.replica,
             self.proposer,
@@ -341,7 +342,8 @@ class Manager:
         """Check whether unknown managers that connect have seen a newer state, after a rollback."""
         while True:
             await self._unknown_manager_called.take()
-            peers, self._unknown_managers = self._unknown_managers.values(), {}
+            peers = self._unknown_managers.values()
+            self._unknown_managers = {}
             await self.members.lineage.compare_with(peers, self._read_position)
 
     # Handlers of incoming connections.

@@ -155,7 +155,8 @@ class MembershipServer:
             case JoinClusterRequest():
                 with recorded_join(self.audit_log, caller.host, self._now()) as entry:
                     response = await self._join(request, caller)
-                    entry.object, entry.role = response.node_id, response.role
+                    entry.object = response.node_id
+                    entry.role = response.role
                     return response
             case _:
                 raise NotAllowed("a machine without a certificate can only ask to join")
@@ -176,7 +177,8 @@ class MembershipServer:
         async with trio.open_nursery() as nursery:
             for target in {addr, source}:
                 nursery.start_soon(connect, target)
-        view, lifetime = self._replica.view, defaults.cert_expiry(self._cluster().spec)
+        view = self._replica.view
+        lifetime = defaults.cert_expiry(self._cluster().spec)
         valid = dates.CertificateDates.beginning(self._now(), lifetime)
         if self.own_dates is not None:
             valid = dates.dates_to_sign(self.own_dates(), self._now(), lifetime)
@@ -205,7 +207,8 @@ class MembershipServer:
         ca.load_request(request.csr)  # validated first, so that a bad request leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()
-        addr, node_id = complete_addr(request.addr, caller.host), ids.new_id(self._rng)
+        addr = complete_addr(request.addr, caller.host)
+        node_id = ids.new_id(self._rng)
         try:
             return await self._admit(node_id, role, request, caller)
         except BaseException:  # also when the caller disconnects
@@ -465,7 +468,8 @@ class MembershipServer:
         """Replace join tokens; the old ones are refused from now on."""
         await self._proposer.barrier()
         cluster = self._cluster()
-        new, old = tokens.new_pair(ca.digest(cluster.root_ca.cert), self._rng), cluster.tokens
+        new = tokens.new_pair(ca.digest(cluster.root_ca.cert), self._rng)
+        old = cluster.tokens
         new = JoinTokens(
             worker=new.worker if worker else old.worker,
             manager=new.manager if manager else old.manager,
@@ -607,6 +611,7 @@ def recorded_join(
         entry.error = exc.code
         raise
     finally:
-        entry.result, succeeded = result, result is AuditResult.OK
+        entry.result = result
+        succeeded = result is AuditResult.OK
         if audit_log and not (is_check and succeeded):
             audit_log.end(entry, AuditSeries.ADMIN_CHANGES if succeeded else AuditSeries.REFUSALS)

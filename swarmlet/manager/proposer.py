@@ -269,7 +269,8 @@ class Proposer:
 
         Raises that refusal, or NoQuorum if a quorum is missing for longer than an election.
         """
-        started_at, proposed = trio.current_time(), False
+        started_at = trio.current_time()
+        proposed = False
         while True:
             try:
                 if self._consensus.leadership.leader is not None:
@@ -289,7 +290,8 @@ class Proposer:
 
     def _missing_quorum(self, *, proposed: bool = False) -> NoQuorum | None:
         """A NoQuorum error if there is no leader, or if this leader reaches no majority."""
-        leadership, error = self._consensus.leadership, self.no_quorum_error(proposed=proposed)
+        leadership = self._consensus.leadership
+        error = self.no_quorum_error(proposed=proposed)
         if leadership.leader is None or (leadership.is_leader and error.reachable < error.needed):
             return error
         return None

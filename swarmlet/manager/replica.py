@@ -41,7 +41,8 @@ class Watch:
     def take(self) -> tuple[ChangeSet, bool]:
         """Return and clear the changes, and whether the whole state may have changed."""
         pending = self._change, self._reset
-        self._change, self._reset = ChangeSet(), False
+        self._change = ChangeSet()
+        self._reset = False
         self._wakeup.clear()
         return pending
 
@@ -67,7 +68,8 @@ class Replica:
         outcomes = fsm.apply(self._store, batch, index)
         if not batch.commands:
             self._digest_checkpoint = index, partial(run_paced, snapshot.digest(self._store))
-        written, notices = self._store.take_written(), self._store.take_notices()
+        written = self._store.take_written()
+        notices = self._store.take_notices()
         for event in events.entry_events(written, notices, batch.at):
             self.event_log.publish(event)
         change = self._store.take_change()
@@ -82,11 +84,13 @@ class Replica:
 
     def take_checkpoint(self) -> tuple[int, Callable[[], bytes]] | None:
         """Return and clear the last checkpoint: its index and a function for its digest."""
-        checkpoint, self._digest_checkpoint = self._digest_checkpoint, None
+        checkpoint = self._digest_checkpoint
+        self._digest_checkpoint = None
         return checkpoint
 
     def load(self, state: bytes) -> None:
-        old, self._store = self._store, snapshot.restore_store(state)
+        old = self._store
+        self._store = snapshot.restore_store(state)
         self._store.take_written()  # a snapshot's objects are not new writes
         for event in events.events_between(old, self._store) if old.index else ():
             self.event_log.publish(event)

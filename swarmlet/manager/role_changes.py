@@ -85,7 +85,8 @@ class RoleChanger:
         """Refuse a demotion unless the remaining voters form a quorum within a timeout."""
         started_at = trio.current_time()
         while True:
-            view, voters = self._replica.view, self.voters()
+            view = self._replica.view
+            voters = self.voters()
             refusal = roles.demotion_refusal(view, node_id, voters, self._answering(started_at))
             if refusal is None:
                 return

@@ -171,7 +171,8 @@ class DispatcherSession:
 
     def take_settings(self) -> list[SessionSettings]:
         """Return the session settings if the agent lacks them, and mark them as sent."""
-        sent, self._sent_settings = self._sent_settings, self._settings
+        sent = self._sent_settings
+        self._sent_settings = self._settings
         return [self._settings] if self._settings and self._settings != sent else []
 
     def take_position(self, *, orders: bool = False) -> list[PositionUpdate]:
@@ -194,7 +195,8 @@ class DispatcherSession:
 
     def take_acks(self) -> list[StatusAck]:
         """Return and clear the queued acknowledgements. The caller sends them at once."""
-        acks, self._acks = self._acks, []
+        acks = self._acks
+        self._acks = []
         return acks
 
     async def welcome(self, settings: SessionSettings) -> None:
@@ -226,7 +228,8 @@ class DispatcherSession:
         if self._staged is not None or not sync.synced:
             return False
         self._staged = sync.next_messages(view)
-        self._staged_tasks, self._waiting = self._waiting, {}
+        self._staged_tasks = self._waiting
+        self._waiting = {}
         return True
 
     def send_staged(self) -> None:

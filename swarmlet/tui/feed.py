@@ -139,7 +139,8 @@ class BoardSubscription:
 
     async def _follow(self) -> tuple[str, bool]:
         """Stream from one manager until it fails; return the reason, and whether data arrived."""
-        client, before = Client(self.address, timeout=READ_TIMEOUT), self._lines_received
+        client = Client(self.address, timeout=READ_TIMEOUT)
+        before = self._lines_received
         reason = f"{self.address} has not answered for {READ_TIMEOUT:g} s"
         try:
             with trio.move_on_after(READ_TIMEOUT) as self._timeout_scope:

@@ -179,7 +179,8 @@ _MARGIN: Final = SECOND // 2
 
 def seconds_to_next_result(container: Container, now: Instant) -> Seconds:
     """Seconds to wait for the next health check result; the wait grows once a result is late."""
-    check, last = container.check, container.last_check
+    check = container.check
+    last = container.last_check
     assert check is not None
     interval = check.interval
     if container.health == "starting" and now - container.started_at < check.start_period:

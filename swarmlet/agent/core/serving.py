@@ -89,7 +89,8 @@ class ServingJudge:
         self._failure_is_timeout = False
         self._last_check_failed = False
         self._last_check_timed_out = False
-        self._reword_at, self._reword_after = 0.0, _REWORD_AFTER
+        self._reword_at = 0.0
+        self._reword_after = _REWORD_AFTER
 
     @property
     def listens_as_required(self) -> bool:
@@ -103,13 +104,15 @@ class ServingJudge:
         """
         watched = watched_ports(rule, self._container)
         if not watched:
-            self._listens, self._closed = None, []
+            self._listens = None
+            self._closed = []
         self._is_blind = seen is None and bool(rule.routed or rule.inherited)
         if seen is None or not watched:
             return
         ports, self._local = seen
         present = watched & (ports | self._open)
-        self._is_in_doubt, self._open = not present <= ports, ports
+        self._is_in_doubt = not present <= ports
+        self._open = ports
         required = watched.intersection((*rule.routed, *rule.inherited))
         if runs:
             required = required.intersection(self._listens or ())

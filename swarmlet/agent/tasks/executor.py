@@ -195,7 +195,8 @@ class TaskExecutor:
                 body = convert.in_namespace_of(body, main.observed.container.id)
             body["Image"] = await self._puller.engine_name(task)
             if self._logs is not None:
-                rotation, incarnation = self._logs.rotation, self._watcher.incarnation
+                rotation = self._logs.rotation
+                incarnation = self._watcher.incarnation
                 if config := await rotation.log_config(task.spec, body["Image"], incarnation):
                     body["HostConfig"]["LogConfig"] = config
             await self._open_files.add_to(body, self._watcher.incarnation)
@@ -409,7 +410,8 @@ class ImagePuller:
 
     async def engine_name(self, task: Assignment) -> str:
         """The name of a task's image in the local engine. Raises PreparationFailed."""
-        image, source = task.spec.container.image, task.image_source
+        image = task.spec.container.image
+        source = task.image_source
         if not source or not self._images or (source.cached and await self._is_present(image)):
             return image
         try:
@@ -421,7 +423,8 @@ class ImagePuller:
 
     async def _pull_from_store(self, task: Assignment) -> bool:
         """Pull from the cluster's image store. Returns False if the registry must be used."""
-        image, source = task.spec.container.image, task.image_source
+        image = task.spec.container.image
+        source = task.image_source
         if not source or not self._images:
             return False
         try:

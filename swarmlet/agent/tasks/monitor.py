@@ -321,7 +321,8 @@ class EngineWatcher:
         """List and inspect all task containers, and find those that died with host or engine."""
         incarnation = await self._engine.incarnation()
         self._engine_runs_checks = await self._engine.checks_health()
-        api, dialect = parse_version(self._engine.api_version), await self._engine.dialect()
+        api = parse_version(self._engine.api_version)
+        dialect = await self._engine.dialect()
         self._engine_checks_early = dialect.times_checks and api >= healthcheck.START_INTERVAL_SINCE
         entries = await self._engine.containers(labels=[convert.TASK_LABEL])
         containers = await self._inspect([entry["Id"] for entry in entries])

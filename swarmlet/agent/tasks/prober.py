@@ -43,7 +43,9 @@ async def passes_early(
     engine: Engine, handle: TaskHandle, container: Container, clock: WallClock
 ) -> bool:
     """Check a starting container at its start interval, for engines that ignore that setting."""
-    check, spec, running = container.check, handle.task.spec.container.healthcheck, None
+    check = container.check
+    spec = handle.task.spec.container.healthcheck
+    running = None
     assert check is not None
     pause = (spec and spec.start_interval) or check.start_interval
     while pause < check.interval and clock() + pause < container.started_at + check.start_period:
@@ -106,7 +108,8 @@ class HealthChecker:
                 nursery.start_soon(self._check, probe)
 
     async def _check(self, probe: "_CheckedContainer") -> None:
-        container, check = probe.container, probe.container.check
+        container = probe.container
+        check = probe.container.check
         assert check is not None
         running: str | None = None  # the exec ID of a check that timed out and may still run
         began_at = self._clock()
@@ -131,7 +134,8 @@ class HealthChecker:
                 )
                 age = Nanos(self._clock() - container.started_at)
                 health = health_after_check(probe.health, check, passed=passed, age=age)
-                changed, probe.health = health.status != probe.health.status, health
+                changed = health.status != probe.health.status
+                probe.health = health
                 if changed:
                     self._changed(container)
 

@@ -139,7 +139,9 @@ class PayloadStore:
 
     async def clear(self) -> None:
         """Delete all data and files, when this node leaves its cluster."""
-        self._data, self._templates, self._has_payloads = {}, set(), False
+        self._data = {}
+        self._templates = set()
+        self._has_payloads = False
         await remove_tmpfs(self._directory)
 
     def _missing_files(self, task: Assignment) -> list[ContainerFile]:

@@ -73,7 +73,8 @@ class ServingWatcher:
 
     def watch(self, handle: TaskHandle, nursery: trio.Nursery) -> None:
         """Begin to watch a task's process, if it has one, and a port or a check."""
-        container, status = handle.observed.container, handle.observed.status
+        container = handle.observed.container
+        status = handle.observed.status
         if container is None or not container.running or handle.task.desired > TaskState.RUNNING:
             return
         if not _needs_watching(handle, container):

@@ -316,7 +316,8 @@ class TaskHandles:
 def _has_lost_member(sidecars: Collection[TaskHandle]) -> bool:
     """Whether a sidecar that has served is down, while its desired state is still running."""
     for handle in sidecars:
-        task, status = handle.task, handle.observed.status
+        task = handle.task
+        status = handle.observed.status
         is_wanted = task.desired is TaskState.RUNNING and handle.has_served
         if is_wanted and status is not None and (handle.halted or status.halted):
             is_done = status.state is TaskState.COMPLETE
@@ -396,7 +397,8 @@ class TaskPersister:
         """Write the tasks now. Returns False if the write failed and is still pending."""
         self._dirty.clear()
         self._flush_requested.clear()
-        records, saved = self._get_records(), False
+        records = self._get_records()
+        saved = False
         try:
             await trio.to_thread.run_sync(self._storage.save, records)
         except DiskFailed as exc:
@@ -409,6 +411,7 @@ class TaskPersister:
                 k.task.task_id: _PersistedState(k.task.desired, k.seen_in, k.joined, k.interrupted)
                 for k in records
             }
-            saved, self._retry_at = True, math.inf
+            saved = True
+            self._retry_at = math.inf
         self._write_attempted.notify()
         return saved

@@ -254,7 +254,8 @@ class Worker:
         handle = self._handles.get(record.task.task_id)
         if handle is not None:
             handle.observe(status=record.status, interrupted=record.interrupted)
-            handle.seen_in, handle.joined = record.seen_in, record.joined
+            handle.seen_in = record.seen_in
+            handle.joined = record.joined
             return
         observed = ObservedTask(status=record.status, interrupted=record.interrupted)
         handle = TaskHandle(record.task, observed, seen_in=record.seen_in)
@@ -432,7 +433,8 @@ class TaskSupervisor:
 
         Returns when the task is unassigned and its container is removed.
         """
-        retry, last_error = Backoff(rng=self._rng), ""
+        retry = Backoff(rng=self._rng)
+        last_error = ""
         busy_since = trio.current_time()
         while not (handle.gone and lifecycle.is_cleaned_up(handle.task, handle.observed)):
             handle.wakeup.clear()
@@ -500,7 +502,9 @@ class TaskSupervisor:
         return step.status is not None or step.action is not TaskAction.WAIT
 
     def _next_step(self, handle: TaskHandle) -> LifecycleStep:
-        task, observed, now = handle.task, handle.observed, self._clock()
+        task = handle.task
+        observed = handle.observed
+        now = self._clock()
         if task.main_task:
             main = self._handles.main_of(handle)
             return sidecars.sidecar_step(task, observed, main, handle.joined, now)

@@ -124,7 +124,9 @@ def _tls_of(description: NodeDescription, cluster: Cluster) -> JsonObject:
 
     A node that has left is shown as up to date, or Docker's client would wait for it for ever.
     """
-    credentials, root, successor = description.credentials, cluster.root_ca, cluster.next_ca
+    credentials = description.credentials
+    root = cluster.root_ca
+    successor = cluster.next_ca
     if credentials is None:
         return _tls_info(root.cert, root.cert)
     if credentials == Credentials():
@@ -253,7 +255,8 @@ def _task_spec(spec: TaskSpec) -> JsonObject:
 
 def _add_empty_parts(template: JsonObject) -> None:
     """Add the empty objects that Docker's client always sends, so that all specs look alike."""
-    container, resources = template["ContainerSpec"], template.setdefault("Resources", {})
+    container = template["ContainerSpec"]
+    resources = template.setdefault("Resources", {})
     if STACK_LABEL in container.get("Labels", ()):
         container.setdefault("Privileges", {})
     else:
@@ -589,7 +592,8 @@ def keep_unchanged_parts(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
     Clients send back the empty objects that the API adds. Stored as a change, they would rerun
     jobs.
     """
-    new, old = service_spec_to_json(spec), service_spec_to_json(stored)
+    new = service_spec_to_json(spec)
+    old = service_spec_to_json(stored)
     if new["EndpointSpec"] == old["EndpointSpec"]:
         spec = replace(spec, endpoint_spec=stored.endpoint_spec)
     if new["TaskTemplate"] == old["TaskTemplate"]:

@@ -34,7 +34,9 @@ def usage_change(
     view: StoreView, task: Task, measured: Mapping[str, TaskUsage]
 ) -> TaskAnnotation | None:
     """An annotation with a task's measured use, if it changed enough to be worth a log entry."""
-    node, usage, stored = view.node(task.node_id), measured.get(task.id), task.usage or Resources()
+    node = view.node(task.node_id)
+    usage = measured.get(task.id)
+    stored = task.usage or Resources()
     if usage is None or node is None or node.description is None:
         return None
     capacity = node.description.resources

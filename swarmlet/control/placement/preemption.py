@@ -69,7 +69,8 @@ class Preemptor:
 
     def candidates(self, loads: Iterable[NodeInfo]) -> list[NodeInfo]:
         """The nodes on which preemption may free enough resources, the most promising first."""
-        ranked, reservations = [], self._needs.reservations
+        ranked = []
+        reservations = self._needs.reservations
         for load in loads if self._trials else ():
             if not load.node.schedulable or self._needs.mismatch(load.node) is not None:
                 continue
@@ -156,7 +157,8 @@ class Preemptor:
                 yield task
 
     def _may_give_way(self, service: Service) -> bool:
-        priority, own_priority = self._priority(service.id), self._priority(self._needs.service_id)
+        priority = self._priority(service.id)
+        own_priority = self._priority(self._needs.service_id)
         if self._takes_spares and priority == own_priority and service.id != self._needs.service_id:
             return bool(service.release or spare_replicas(self._view, service))
         return priority < own_priority

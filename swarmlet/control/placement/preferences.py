@@ -62,7 +62,8 @@ class PolicyIndex:
         if cluster and view.cluster is not None:
             labels = placement.placement_labels(view.cluster.spec.labels)
             if labels != self._cluster:
-                self._cluster, self._default = labels, placement.placement_policy({}, labels)
+                self._cluster = labels
+                self._default = placement.placement_policy({}, labels)
                 service_ids = {*service_ids, *self._labels}
                 self.version += 1
         for service_id in service_ids:

@@ -79,7 +79,8 @@ class RebalancePlan:
             if tasks := self._movable_tasks(service, cluster):
                 searches.append(_ServiceSearch(self._view, cluster, service, tasks))
             yield None
-        steps, before = list[PlannedMove](), -1
+        steps = list[PlannedMove]()
+        before = -1
         while before < len(steps) < MAX_MOVES:
             before = len(steps)
             for search in searches:
@@ -91,7 +92,8 @@ class RebalancePlan:
         cluster.undo(steps)
         if not (yield from cluster.replay(self.moves, needs)):
             # Two tasks need each other's place, so one must go by way of a third node.
-            self.moves, self.is_partial = list(_until_second_move(steps)), True
+            self.moves = list(_until_second_move(steps))
+            self.is_partial = True
 
     def _movable_tasks(self, service: Service, cluster: "_ClusterModel") -> list[Task]:
         reason = pin_reason(self._view, service)
@@ -283,7 +285,8 @@ class _ServiceSearch:
 
     def _source(self, node_id: str) -> tuple[_Position, Task] | None:
         """A node's best task to move away, and its rank; None if affinities keep it there."""
-        load, zone = self._cluster.loads[node_id], self._zone(node_id)
+        load = self._cluster.loads[node_id]
+        zone = self._zone(node_id)
         task = self._first_to_leave.get(node_id)
         if task is None:
             task = max(self._tasks[node_id], key=lambda t: (_size(t), t.id in self._moved, t.slot))
@@ -330,7 +333,8 @@ class _ServiceSearch:
         for move in self._moved.values():
             by_size[_size(move.task)].append(move)
         for moves in by_size.values():
-            targets, leaving = [move.target for move in moves], list[Task]()
+            targets = [move.target for move in moves]
+            leaving = list[Task]()
             for task, _ in moves:
                 if task.node_id in targets:
                     targets.remove(task.node_id)

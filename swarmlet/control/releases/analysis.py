@@ -133,7 +133,8 @@ class _DirectClients:
 
     def __init__(self, connections: _ConnectionWindow, requests: RequestAnalysis) -> None:
         self.are_seen = False
-        self._connections, self._requests = connections, requests
+        self._connections = connections
+        self._requests = requests
         self._surplus_before = self._surplus()
         self._new_tasks: set[str] = set()
         self._since: float | None = None
@@ -160,7 +161,8 @@ class ReleaseAnalysis:
     ) -> None:
         self._traffic = traffic
         self._request_table = requests
-        self._old, self._new = _ConnectionWindow(), _ConnectionWindow()
+        self._old = _ConnectionWindow()
+        self._new = _ConnectionWindow()
         self._is_routed = False
         self._requests = RequestAnalysis(requests.of_task)
         self._direct_clients = _DirectClients(self._new, self._requests)
@@ -297,7 +299,8 @@ class ReleaseAnalysis:
     def _count_time(self, service: Service, state: Release, now: float) -> None:
         step = (state.step, release.steps_of(service.spec))
         if step != self._step:
-            self._step, self._step_began_at = step, now
+            self._step = step
+            self._step_began_at = now
             self._elapsed = self._recorded = state.elapsed / SECOND
             self._direct_clients = _DirectClients(self._new, self._requests)
         elif self._observed_at is not None and not state.waiting:
@@ -363,7 +366,8 @@ class ReleaseAnalysis:
 
     def _judged_connections(self) -> tuple[_Connections, _Connections]:
         """The connections of both versions, without those that failed requests can explain."""
-        old, new = _total(self._old.samples), _total(self._new.samples)
+        old = _total(self._old.samples)
+        new = _total(self._new.samples)
         explained = min(new.failed, new.opened, MAX_ATTEMPTS * self._requests.new.total.errors)
         return old, _Connections(new.opened - explained, new.failed - explained)
 
@@ -389,7 +393,8 @@ class ReleaseAnalysis:
     def _query_failure(self, service: Service, result: float | str | None) -> str:
         if result is None:
             return ""
-        self._result, limit = result, QUERY_MAX.get(service.spec.labels, 0.0)
+        self._result = result
+        limit = QUERY_MAX.get(service.spec.labels, 0.0)
         if isinstance(result, str):
             return ""
         self._failures = self._failures + 1 if result > limit else 0
@@ -398,7 +403,8 @@ class ReleaseAnalysis:
         return f"the query returned {result:.4g}, above the maximum of {limit:g}"
 
     def _connection_figures(self) -> str:
-        old, new = _total(self._old.samples), _total(self._new.samples)
+        old = _total(self._old.samples)
+        new = _total(self._new.samples)
         return (
             f"the new version refused or reset {new.failed} of {new.opened} connections, "
             f"the old one {old.failed} of {old.opened}"

@@ -33,8 +33,10 @@ def check_failures(plan: BaseReconciler) -> AnyCommand | None:
 
 def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> AnyCommand | None:
     """Add or remove canary tasks for the release's step. Returns any status update command."""
-    service, index = plan.service, plan.index
-    state, step = service.release, release.current_step(service)
+    service = plan.service
+    index = plan.index
+    state = service.release
+    step = release.current_step(service)
     if state is None or step is None:
         return release.status_command(service, None)
     present = index.count(SlotCondition.CANARY, cutoff)
@@ -60,7 +62,8 @@ def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> Any
 
 def _old_version_fails(plan: BaseReconciler) -> bool:
     """Whether the service's stable version is down because its tasks exit or fail."""
-    index, stable = plan.index, plan.service.stable.spec_version
+    index = plan.index
+    stable = plan.service.stable.spec_version
     if index.count(SlotCondition.RUNNING):
         return False
     slots = chain(index.slots(SlotCondition.STARTING), index.slots(SlotCondition.EMPTY))

@@ -69,7 +69,8 @@ class _RequestWindow:
     def clear(self) -> None:
         """Drop the samples, and the evidence that they gave."""
         self.samples.clear()
-        self.total, self.finished_at = RequestCounts(), -math.inf
+        self.total = RequestCounts()
+        self.finished_at = -math.inf
 
     def all_and_latest(self) -> tuple[RequestCounts, RequestCounts]:
         """The sum of all samples, and of the newer half of those with latencies."""
@@ -94,7 +95,8 @@ class RequestAnalysis:
         self.new = _RequestWindow(counts_from_zero=True)
         self.has_share = False
         #: When the new version last had few unanswered requests, and the seconds since then.
-        self._answering_at, self._hanging_for = math.inf, 0.0
+        self._answering_at = math.inf
+        self._hanging_for = 0.0
 
     def sample(self, view: StoreView, service: Service, now: float) -> None:
         """Add the requests since the last call. Those at 0% count only until the share rises.
@@ -102,7 +104,8 @@ class RequestAnalysis:
         The loss of a node is no failure of its tasks, so their version is then measured anew.
         """
         has_share = bool(service.release and service.release.share)
-        old, new = dict[str, RequestCounts](), dict[str, RequestCounts]()
+        old = dict[str, RequestCounts]()
+        new = dict[str, RequestCounts]()
         for task in view.active_tasks(service.id):
             if not _is_cut_off(view, task):
                 (new if service.is_canary(task) else old)[task.id] = self._requests(task)
@@ -114,7 +117,8 @@ class RequestAnalysis:
                 window.clear()
             window.add(totals, now)
         self.has_share = has_share
-        before, total = self.old.total, self.new.total
+        before = self.old.total
+        total = self.new.total
         allowed = min(1.0, before.unanswered_rate + SLOW_SHARE)
         if not _is_beyond_chance(total.unanswered, total.started, allowed, math.inf):
             self._answering_at = now
@@ -124,7 +128,8 @@ class RequestAnalysis:
         """Why the release must be rolled back, or "". At 0%, all requests are only tests."""
         if not self.has_share:
             return ""
-        old, new = self.old.total, self.new.total
+        old = self.old.total
+        new = self.new.total
         if self._exceeds_max_errors(service) and _is_beyond_chance(
             new.errors, new.finished, old.error_rate, old.finished
         ):
@@ -194,10 +199,12 @@ class RequestAnalysis:
         return all(c.slower_than(limit) > share * c.timed for c in self.new.all_and_latest())
 
     def _is_clearly_slower(self, limit: int, label: LatencyLimit) -> bool:
-        samples, old = self.new.samples, self.old.total
+        samples = self.new.samples
+        old = self.old.total
         if not samples or samples[-1][0] - samples[0][0] < MIN_LATENCY_SPAN:
             return False
-        share, reference_size = SLOW_SHARE, math.inf
+        share = SLOW_SHARE
+        reference_size = math.inf
         if label.factor:  # a small sample of the old version may have missed its slow requests
             share = max(share, (old.slower_than(limit) + 1) / (old.timed + 2))
             reference_size = old.timed
@@ -207,21 +214,24 @@ class RequestAnalysis:
         )
 
     def _error_figures(self) -> str:
-        old, new = self.old.total, self.new.total
+        old = self.old.total
+        new = self.new.total
         return (
             f"the new version failed {new.errors} of {new.finished} requests (5xx or no answer), "
             f"the old one {old.errors} of {old.finished}"
         )
 
     def _unanswered_figures(self) -> str:
-        old, new = self.old.total, self.new.total
+        old = self.old.total
+        new = self.new.total
         return (
             f"the new version left {new.unanswered} of {new.started} requests waiting, "
             f"the old one {old.unanswered} of {old.started}"
         )
 
     def _slow_figures(self, limit: int) -> str:
-        old, new = self.old.total, self.new.total
+        old = self.old.total
+        new = self.new.total
         return (
             f"the new version took more than {format_latency(limit)} for "
             f"{new.slower_than(limit)} of {new.timed} timed requests, the old one for "

@@ -63,7 +63,8 @@ def step_name(service: Service) -> str:
 
 def awaits_promotion(service: Service) -> bool:
     """Whether a canary release has reached a manual step, and waits for a user to promote it."""
-    release, step = service.release, current_step(service)
+    release = service.release
+    step = current_step(service)
     return bool(release and step and step.duration is None and not release.waiting)
 
 
@@ -99,7 +100,8 @@ def evidence_warning(status: UpdateStatus | None) -> str:
     if status is None or not status.untested_steps:
         return ""
     untested = dict.fromkeys(status.untested_steps)
-    steps, numbers = "steps" if len(untested) > 1 else "step", ", ".join(map(str, untested))
+    steps = "steps" if len(untested) > 1 else "step"
+    numbers = ", ".join(map(str, untested))
     return f"{steps} {numbers} passed without evidence: no client connected to the new version"
 
 
@@ -110,7 +112,8 @@ def _status(service: Service, release: Release | None) -> UpdateStatus:
 
 
 def _message(service: Service) -> str:
-    release, step = service.release, current_step(service)
+    release = service.release
+    step = current_step(service)
     if release is None or step is None:
         return IN_PROGRESS
     if release.waiting:
@@ -124,7 +127,9 @@ def _message(service: Service) -> str:
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about a canary release, and the commands that control it."""
-    status, release, step = service.update_status, service.release, current_step(service)
+    status = service.update_status
+    release = service.release
+    step = current_step(service)
     if status is not None and status.aborted:
         yield status.message
     if warning := evidence_warning(status):
@@ -222,7 +227,8 @@ def _continued(
 
 
 def _require_promotable(service: Service, *, same_version: bool) -> None:
-    name, release = service.spec.name, service.release
+    name = service.spec.name
+    release = service.release
     if release is None or not same_version:
         raise FailedPrecondition(f"service {name} has no release of this version to promote")
     if release.waiting:

@@ -100,7 +100,8 @@ def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> str:
 
 
 def _image(_: ClusterModel, row: ServiceRow) -> Span:
-    current, before = row.image, row.before
+    current = row.image
+    before = row.before
     if row.update not in UPDATING or not before:
         return Span(current)
     if before == current:

@@ -119,7 +119,8 @@ def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule 
     """The ports that a task must listen on. A sidecar may listen on its main service's ports."""
     if view.format < formats.V0_4 or service.spec.is_job or not task.is_active:
         return None
-    rule, inherited = rule_of(service.spec), inherited_ports(view, task)
+    rule = rule_of(service.spec)
+    inherited = inherited_ports(view, task)
     moved = moved_targets(service.previous_spec, service.spec)
     inherited += tuple(after for before, after in moved if before in inherited)
     main = main_of(view, service)
@@ -163,7 +164,8 @@ def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:
 
     An update that extends the grace period thus also covers the tasks that it replaces.
     """
-    task_container, current = spec.container, service.spec.template.container
+    task_container = spec.container
+    current = service.spec.template.container
     if defaults.stop_grace(current) <= defaults.stop_grace(task_container):
         return spec
     return replace(
@@ -187,7 +189,8 @@ def chunk_assignments(tasks: Sequence[Assignment]) -> Iterator[tuple[Assignment,
         size = len(msgspec.msgpack.encode(task))
         if piece and size > capacity:
             yield tuple(piece)
-            piece, capacity = [], MAX_ASSIGNMENTS
+            piece = []
+            capacity = MAX_ASSIGNMENTS
         piece.append(task)
         capacity -= size
     yield tuple(piece)
@@ -258,7 +261,8 @@ def _messages(view: StoreView, new: Sequence[str], removed: Sequence[str]) -> It
             continue
         if piece and len(payload.data) > bytes_left:
             yield _message(piece)
-            piece, bytes_left = [], MAX_DATA
+            piece = []
+            bytes_left = MAX_DATA
         piece.append(payload)
         bytes_left -= len(payload.data)
     if piece or removed:

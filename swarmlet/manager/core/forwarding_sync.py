@@ -181,7 +181,8 @@ class ChangeLog:
         cursor = self.cursors[subscriber]
         starts = range(cursor + -cursor % MAX_RECORDS, self.end - MAX_RECORDS + 1, MAX_RECORDS)
         if len(starts) < _WHOLE_PAGES or self._field == _GONE:
-            pages, rows = [], self._slice(cursor, self.end)
+            pages = []
+            rows = self._slice(cursor, self.end)
         else:
             pages = list(filter(None, map(self._page, starts)))
             rows = self._slice(cursor, starts[0]) + self._slice(starts[-1] + MAX_RECORDS, self.end)
@@ -241,7 +242,8 @@ class RecordTable:
         self.shared.clear()
         for record in filter(None, (old, new)):
             self.revisions[record.node] += 1
-        before, after = old.topics if old else (), new.topics if new else ()
+        before = old.topics if old else ()
+        after = new.topics if new else ()
         if new is None:
             del self.records[ident]
         else:
@@ -377,9 +379,11 @@ class ForwardingSync:
 
         The table must have all changes of the view.
         """
-        node, cluster = view.node(self.node_id), view.cluster
+        node = view.node(self.node_id)
+        cluster = view.cluster
         number = node.number if node else 0
-        full, snapshots = False, []
+        full = False
+        snapshots = []
         if self._revision != self._table.revisions[number]:
             self._revision = self._table.revisions[number]
             topics = forwarding.subscriptions(view, self.node_id)
@@ -412,7 +416,8 @@ class ForwardingSync:
         for topic, idents in missed.items():
             self._enqueue(topic, idents)
             self._table.subscribers.setdefault(topic, set()).add(self)
-        self._topics, self._confirmation_seq = frozenset(missed), FIRST_SEQ
+        self._topics = frozenset(missed)
+        self._confirmation_seq = FIRST_SEQ
         return bool(missed)
 
     def _own_pages(self) -> Iterator[_Page]:
@@ -426,7 +431,8 @@ class ForwardingSync:
 
     def _shared_pages(self) -> list[_Page]:
         """The node's unsent changes, built once for all nodes that need the same ones."""
-        logs, shared = self._table.logs, self._table.shared
+        logs = self._table.logs
+        shared = self._table.shared
         position = self._topics, frozenset((k, logs[k].cursors[self]) for k in self._unread_logs)
         pages = shared[position] = shared.pop(position, []) or list(self._own_pages())
         self._skip_logs()
@@ -519,10 +525,12 @@ def _pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
         while start < len(rows):
             if not room:
                 yield _Page(page)
-                page, room = {}, MAX_RECORDS
+                page = {}
+                room = MAX_RECORDS
             part = rows[start : start + room]
             page.setdefault(field, []).extend(part)
-            start, room = start + len(part), room - len(part)
+            start = start + len(part)
+            room = room - len(part)
     yield _Page(page)
 
 
@@ -538,10 +546,12 @@ def _encode_page(page: dict[str, list[Any]]) -> dict[str, Any]:
 def _messages(
     header: ForwardingUpdate, pages: Iterator[_Page], *, compress: bool
 ) -> Iterator[ForwardingUpdate]:
-    page, full = next(pages), header.full
+    page = next(pages)
+    full = header.full
     for following in pages:
         yield replace(header, full=full, last=False, digests=(), **page.fields(compress=compress))
-        page, full = following, False
+        page = following
+        full = False
     yield replace(header, full=full, **page.fields(compress=compress))
 
 

@@ -45,7 +45,8 @@ def confirmation_text(dialog: Dialog) -> str:
 
 def action_commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
     """The command lines that carry out a dialog's action, one for each row."""
-    definition, text = ACTIONS[dialog.action], dialog.field.text.strip() if dialog.field else ""
+    definition = ACTIONS[dialog.action]
+    text = dialog.field.text.strip() if dialog.field else ""
     return tuple(definition.command(row, text) for row in dialog.rows)
 
 

@@ -157,7 +157,8 @@ def dispatch_action(
     state: DashboardState, verb: str, table: str, rows: Sequence[Any]
 ) -> UpdateResult:
     if table == "routes":  # its keys act on the route's service
-        table, rows = "services", _services_of(state, rows)
+        table = "services"
+        rows = _services_of(state, rows)
     if not rows:
         return _refuse(state, "no row is selected")
     if table in {"events", "problems"}:

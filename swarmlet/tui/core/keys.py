@@ -79,7 +79,8 @@ class InputDecoder:
         """After a timeout, emit a lone Esc as a key, and drop any other incomplete sequence."""
         if not self.waiting:
             return []
-        pending, self._buffer = self._buffer, b""
+        pending = self._buffer
+        self._buffer = b""
         return [KeyPressed("esc")] if pending == b"\x1b" else []
 
     def _next(self) -> tuple[InputEvent | None, int]:

@@ -24,7 +24,8 @@ SCROLL_COLUMNS: Final = 20
 
 def append_lines(pager: Pager, batch: LinesReceived) -> Pager:
     """Add lines to a pager, ordered by time. A paused pager stays on its line."""
-    lines, top = list(pager.lines), pager.top
+    lines = list(pager.lines)
+    top = pager.top
     for line in batch.lines:
         # The logs of several tasks arrive side by side.
         position = bisect_right(lines, _time_of(line), key=_time_of)
@@ -123,7 +124,8 @@ def _lines(
     if names:
         head.append(Span(f"{fit_text(keep_end(line.source, names), names)} │ ", source_style))
     text_width = max(8, width - sum(display_width(span.text) for span in head) - 1)
-    text, style = one_line(line.text), "warn" if line.err else ""
+    text = one_line(line.text)
+    style = "warn" if line.err else ""
     if not pager.wrap:
         yield (*head, Span(text[pager.left :], style))
         return

@@ -88,7 +88,9 @@ def layout_columns(
 
 def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> RenderedTable:
     """Draw a table's titles and the rows around its cursor, in at most ``height`` lines."""
-    table, viewport, width = content.table, content.viewport, content.width
+    table = content.table
+    viewport = content.viewport
+    width = content.width
     columns = layout_columns(table, preferred, width, wide=viewport.wide)
     head = fit_line(tuple(_titles(columns, viewport)), width)
     if not content.rows:
@@ -97,7 +99,8 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
         )
     content = content._replace(last_width=columns[-1][1])
     top = _top(content, height - 1)
-    lines, numbers = [head], []
+    lines = [head]
+    numbers = []
     for number in range(top, len(content.rows)):
         if len(lines) >= height:
             break
@@ -119,7 +122,8 @@ def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
 
 def _top(content: TableContent, height: int) -> int:
     """The first row to show: the previous one, adjusted to keep the cursor visible."""
-    viewport, count = content.viewport, len(content.rows)
+    viewport = content.viewport
+    count = len(content.rows)
 
     def line_count(first: int, end: int) -> int:
         return sum(1 + len(_notes(content, number)) for number in range(first, end))
@@ -137,7 +141,8 @@ def _top(content: TableContent, height: int) -> int:
 
 def _row(content: TableContent, columns: ColumnLayout, number: int) -> Line:
     """Draw one row. The row under the cursor has one colour, to be readable in every theme."""
-    row, selected = content.rows[number], number == content.viewport.cursor
+    row = content.rows[number]
+    selected = number == content.viewport.cursor
     level = content.table.severity(content.cluster, row)
     mark = (
         Span("●", "accent")
@@ -158,7 +163,8 @@ def _cell(text: str, width: int, column: ColumnSpec) -> str:
 
 def _notes(content: TableContent, number: int) -> list[Line]:
     """Draw the note below a row: one line, or several for the row under the cursor."""
-    row, selected = content.rows[number], number == content.viewport.cursor
+    row = content.rows[number]
+    selected = number == content.viewport.cursor
     note = one_line(content.table.note(content.cluster, row))
     is_redundant = content.table.stream and (
         not selected or display_width(note) <= content.last_width

@@ -134,7 +134,8 @@ def _part(line: Line, start: int, end: int) -> Line:
     column = 0
     for text, style in line:
         if column + display_width(text) > start and column < end:
-            first, stop = max(0, start - column), min(display_width(text), end - column)
+            first = max(0, start - column)
+            stop = min(display_width(text), end - column)
             spans.append(Span(_cells(text, first, stop), style))
         column += display_width(text)
     return tuple(spans)

@@ -247,7 +247,8 @@ def current_filter(state: DashboardState) -> str:
 
 
 def with_filter(state: DashboardState, text: str) -> DashboardState:
-    pager, pane = state.page.pager, navigation.focused_pane(state)
+    pager = state.page.pager
+    pane = navigation.focused_pane(state)
     if pager:
         return navigation.with_page(state, replace(state.page, pager=replace(pager, query=text)))
     if pane and pane.query != text:

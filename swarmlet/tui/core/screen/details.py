@@ -188,9 +188,12 @@ def _disk(usage: ResourceUsage) -> int:
 
 
 def _gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
-    usage, nodes = cluster.used, cluster.nodes.values()
-    cpus, memory = sum(n.nano_cpus for n in nodes), sum(n.memory for n in nodes)
-    busy, full = format_percent(usage.cpu, cpus), format_percent(usage.memory, memory)
+    usage = cluster.used
+    nodes = cluster.nodes.values()
+    cpus = sum(n.nano_cpus for n in nodes)
+    memory = sum(n.memory for n in nodes)
+    busy = format_percent(usage.cpu, cpus)
+    full = format_percent(usage.memory, memory)
     flow = f"↓{short_bytes(usage.received)} ↑{short_bytes(usage.sent)}/s"
     disk = f"r {short_bytes(usage.read)} w {short_bytes(usage.written)}/s"
     return (
@@ -278,7 +281,8 @@ def task_state_bar(cluster: ClusterModel, width: int) -> Line:
     ]
     nonzero = [count for count in counts if count[3]]
     legend = [Span(f"  {number} {word}", style) for style, _, word, number in nonzero]
-    bar_width, total = width - line_width(legend) - 8, sum(number for *_, number in nonzero)
+    bar_width = width - line_width(legend) - 8
+    total = sum(number for *_, number in nonzero)
     if bar_width < len(nonzero) or not total:
         return (Span(" tasks", "title"), *legend)
     scale = min(1.0, (bar_width - len(nonzero)) / total)

@@ -91,7 +91,8 @@ def freshness(state: DashboardState) -> tuple[Span, ...]:
 
 def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     """The line of view tabs, or the breadcrumbs of a nested page, with its click targets."""
-    width, root = state.size[0], state.pages[0]
+    width = state.size[0]
+    root = state.pages[0]
     if len(state.pages) > 1:
         names = [root.name.capitalize(), *(page.title for page in state.pages[1:])]
         crumbs = [
@@ -122,7 +123,8 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
         return fit_line((Span(f" {one_line(state.notice.text)}", state.notice.style),), width), []
     role = ClientRole.VIEWER if state.is_offline else state.role
     binds = [bind for bind in keymap.bindings_for(navigation.key_context(state), role) if bind.hint]
-    page_binds, global_binds = binds[:-_FIXED_HINTS], binds[-_FIXED_HINTS:]
+    page_binds = binds[:-_FIXED_HINTS]
+    global_binds = binds[-_FIXED_HINTS:]
     available = width - sum(map(_hint_length, global_binds))
     while sum(map(_hint_length, page_binds)) > available:
         page_binds.pop()
@@ -209,7 +211,8 @@ def overlay_dialog(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
         return list(screen)
     width, height = state.size
     panel = _dialog_panel(state.dialog, min(MAX_PANEL_WIDTH, width - 4))
-    left, top = (width - line_width(panel[0])) // 2, max(0, (height - len(panel)) // 2)
+    left = (width - line_width(panel[0])) // 2
+    top = max(0, (height - len(panel)) // 2)
     return overlay(screen, panel[:height], top, max(0, left))
 
 

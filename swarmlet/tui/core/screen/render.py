@@ -95,7 +95,8 @@ def _with_header(head: list[Line], block: Block) -> Block:
 def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
     """Render one list of the current page, with its title line."""
     current = state.page
-    pane, focused = current.panes[number], number == current.focus
+    pane = current.panes[number]
+    focused = number == current.focus
     viewport = pane.viewport if focused else pane.viewport._replace(cursor=-1)
     content = TableContent(TABLES[pane.table], state.displayed_cluster, pane.rows, viewport, width)
     drawn = draw_table(content, pane.widths, max(2, height - 1))
@@ -164,7 +165,8 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
 
     A focused list that does not fit below the services replaces them.
     """
-    cluster, focus = state.displayed_cluster, state.page.focus
+    cluster = state.displayed_cluster
+    focus = state.page.focus
     block = Block([details.cluster_line(cluster, width)])
     foot = [*_ticker(cluster), details.task_state_bar(cluster, width)] if height > 14 else []
     room = height - 1 - len(foot)
@@ -188,7 +190,8 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
 
 def _scrolled_to_trouble(state: DashboardState) -> DashboardState:
     """Scroll the overview's node list to the first node with a problem."""
-    panes, cluster = list(state.page.panes), state.displayed_cluster
+    panes = list(state.page.panes)
+    cluster = state.displayed_cluster
     pane = panes[_NODES]
     top = next((n for n, row in enumerate(pane.rows) if TABLES["nodes"].severity(cluster, row)), 0)
     panes[_NODES] = replace(pane, viewport=pane.viewport._replace(top=top))
