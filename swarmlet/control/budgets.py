@@ -46,7 +46,7 @@ class Budget(NamedTuple):
     minimum: int
 
 
-def _labels(service: Service, *, undoing: bool) -> Labels:
+def _budget_labels(service: Service, *, undoing: bool) -> Labels:
     """The labels of a service's budget. A rollback keeps the budget of the version it undoes."""
     own = service.spec.labels
     if undoing and service.update_status and MIN_AVAILABLE.name not in own:
@@ -59,12 +59,12 @@ def budget_of(view: StoreView, service: Service | None) -> Budget | None:
     """A service's budget, if it has one."""
     if service is None:
         return None
-    own = _labels(service, undoing=service.has_open_update)
+    own = _budget_labels(service, undoing=service.has_open_update)
     if not MIN_AVAILABLE.read(own):
         return None
     members = [(service, own)]
     if name := NAME.read(own):
-        members = list(_sharing(view, service, name))
+        members = list(_services_sharing(view, service, name))
     size = sum(member_count(view, member) for member, _ in members)
     minimums = filter(None, (MIN_AVAILABLE.read(labels) for _, labels in members))
     # The highest counts, or the update of one service could break the promise of another.
@@ -72,7 +72,9 @@ def budget_of(view: StoreView, service: Service | None) -> Budget | None:
     return Budget(tuple(sorted(member.id for member, _ in members)), size, minimum)
 
 
-def _sharing(view: StoreView, service: Service, name: str) -> Iterator[tuple[Service, Labels]]:
+def _services_sharing(
+    view: StoreView, service: Service, name: str
+) -> Iterator[tuple[Service, Labels]]:
     """The services that share the named budget with this one, each with its budget's labels."""
     stack = stack_of(service.spec)
     # In a rollback to a version without the budget, members that have rolled back already still
@@ -81,7 +83,7 @@ def _sharing(view: StoreView, service: Service, name: str) -> Iterator[tuple[Ser
     for other in view.services():
         if stack_of(other.spec) != stack:
             continue  # or a deployer could block another stack's work by naming its budget
-        labels = _labels(other, undoing=is_undone or other.has_open_update)
+        labels = _budget_labels(other, undoing=is_undone or other.has_open_update)
         if NAME.read(labels) == name:
             yield other, labels
 
@@ -162,7 +164,7 @@ class Gate:
                 # update.
                 continue
             if len(left) < budget.minimum:
-                return self._describe(budget, left | {m.slot_key for m in members})
+                return self._describe_wait(budget, left | {m.slot_key for m in members})
         return ""
 
     def _drained_before(self, task: Task) -> Iterator[str]:
@@ -196,16 +198,16 @@ class Gate:
         is_broken = 0 < task.unready_since <= self._now - patience
         return not is_broken
 
-    def _describe(self, budget: Budget, present: set[SlotKey]) -> str:
+    def _describe_wait(self, budget: Budget, present: set[SlotKey]) -> str:
         rule = f"{budget.minimum} of {budget.size} must serve"
-        names = sorted(set(self._absent(budget, present)))
+        names = sorted(set(self._absent_member_names(budget, present)))
         if len(names) > _MAX_NAMES:
             names[_MAX_NAMES:] = [f"{len(names) - _MAX_NAMES} more"]
         if budget.minimum >= budget.size:
             return f"an override, since {rule}"
         return f"{', '.join(names) or 'more members'} to serve, since {rule}"
 
-    def _absent(self, budget: Budget, present: set[SlotKey]) -> Iterator[str]:
+    def _absent_member_names(self, budget: Budget, present: set[SlotKey]) -> Iterator[str]:
         for service_id in budget.service_ids:
             for task in self._view.tasks_of_service(service_id):
                 if task.slot_key not in present and task.desired < TaskState.REMOVE:

@@ -99,7 +99,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
         return cls(
             service_id=task.service_id,
             reservations=task.spec.reservations if task.main_task else task.reservations,
-            plugins=_plugins(task.spec),
+            plugins=_needed_plugins(task.spec),
             constraints=placement.constraints,
             platforms=placement.platforms,
             ports=host_ports(task.ports),
@@ -190,7 +190,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
 def explain(reasons: Iterable[FilterReason], affinities: Affinities = NO_AFFINITIES) -> str:
     """The "no suitable node" error, from the filter that rejected each node; commonest first."""
     counts = sorted(Counter(reasons).items(), key=lambda item: (-item[1], item[0]))
-    return _explanation(
+    return _no_node_error(
         [(reason, "1 node" if count == 1 else f"{count} nodes") for reason, count in counts],
         affinities,
     )
@@ -203,10 +203,10 @@ def explain_briefly(reasons: Iterable[FilterReason], affinities: Affinities = NO
     """
     kinds = set(reasons)
     shown = sorted(kinds - {FilterReason.NOT_READY} or kinds)
-    return _explanation([(reason, "") for reason in shown], affinities)
+    return _no_node_error([(reason, "") for reason in shown], affinities)
 
 
-def _explanation(reasons: list[tuple[FilterReason, str]], affinities: Affinities) -> str:
+def _no_node_error(reasons: list[tuple[FilterReason, str]], affinities: Affinities) -> str:
     names = {
         "required": " and ".join(sorted(affinities.required.values())),
         "forbidden": " and ".join(sorted(affinities.forbidden.values())),
@@ -255,7 +255,7 @@ def _can_encrypt(node: Node) -> bool:
     return tunnel is not None and tunnel.usable
 
 
-def _plugins(spec: TaskSpec) -> tuple[tuple[str, str], ...]:
+def _needed_plugins(spec: TaskSpec) -> tuple[tuple[str, str], ...]:
     """Plugins that a task needs. The engine's built-in drivers are on every node."""
     required = {
         ("Volume", mount.volume_options.driver_config.name)

@@ -255,7 +255,9 @@ class FailureDetector:
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
             if _needs_transition(record, nodes[node_id], state):
-                transitions.append(NodeTransition(node_id, state, _cause(record, state, now)))
+                transitions.append(
+                    NodeTransition(node_id, state, _cause_of_state(record, state, now))
+                )
         self._expected = wake_at
         return LivenessResult(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
 
@@ -329,7 +331,7 @@ class FailureDetector:
         """Postpone marking silent nodes as down. They stay suspect, and are still probed."""
         for record in records:
             if record.silent:
-                suspect_at, _ = self._deadlines(record, now)
+                suspect_at, _ = self._suspect_and_down_times(record, now)
                 record.heard_at += max(0.0, now - suspect_at)
 
     def _record(self, node_id: str, now: float) -> _NodeLiveness:
@@ -368,7 +370,7 @@ class FailureDetector:
         """The state of a node by the length of its silence, and when that state ends."""
         if record.session is SessionState.GONE:
             return NodeState.DOWN, float("inf")
-        suspect_at, down_at = self._deadlines(record, now)
+        suspect_at, down_at = self._suspect_and_down_times(record, now)
         # What a slow leader did not hear proves nothing, so silence counts from its recovery.
         down_at = max(down_at, self._slow_at + self.settings.down_after)
         if not record.silent:  # a suspect stays one, so that it is still probed
@@ -380,7 +382,7 @@ class FailureDetector:
             return NodeState.DISCONNECTED, down_at
         return NodeState.DOWN, float("inf")
 
-    def _deadlines(self, record: _NodeLiveness, now: float) -> tuple[float, float]:
+    def _suspect_and_down_times(self, record: _NodeLiveness, now: float) -> tuple[float, float]:
         suspect = self.settings.suspect_after
         down = self.settings.down_after
         if record.session is SessionState.RESTARTING:
@@ -434,7 +436,7 @@ def _needs_transition(record: _NodeLiveness, stored_state: NodeState, new_state:
     return new_state is NodeState.READY and stored_state is not NodeState.READY and responsive
 
 
-def _cause(record: _NodeLiveness, state: NodeState, now: float) -> NodeCause | None:
+def _cause_of_state(record: _NodeLiveness, state: NodeState, now: float) -> NodeCause | None:
     if record.session is SessionState.GONE:
         return NodeCause.SHUT_DOWN
     if state is NodeState.READY:

@@ -145,14 +145,14 @@ def stop_ended(view: StoreView, node_id: str, running: Collection[str]) -> list[
         halted = task.id not in running
         others = view.tasks_in_slot(task.slot_key)
         status = replace(task.status, halted=halted)
-        if halted and may_resume(node, task) and any(_replaces(view, o, task) for o in others):
+        if halted and may_resume(node, task) and any(_has_replaced(view, o, task) for o in others):
             changes.append(TaskChange(id=task.id, desired=TaskState.SHUTDOWN, status=status))
         elif status.state is TaskState.RUNNING and status != task.status:
             changes.append(TaskChange(id=task.id, status=status))
     return changes
 
 
-def _replaces(view: StoreView, other: Task, task: Task) -> bool:
+def _has_replaced(view: StoreView, other: Task, task: Task) -> bool:
     return (
         other.id != task.id
         and other.is_active

@@ -88,7 +88,7 @@ class Migrator:
         delay = self._policy.delay if queued else 0
         busy = 0
         for task in tasks:
-            if task.is_leaving and self._follow(task, delay):
+            if task.is_leaving and self._follow_move(task, delay):
                 busy += 1
         if self._has_failed and self._policy.failure_action != "continue":
             # The next successors may fail in the same way, and each could cost a replica.
@@ -100,7 +100,7 @@ class Migrator:
             must_wait = 0 < self._policy.parallelism <= busy
             if must_wait and not self._skips_queue(task):
                 continue
-            if self._start(task):
+            if self._start_move(task):
                 busy += 1
         # Committed successors return to the loads as changes, and would then count twice.
         for node_id, successor in self._placed:
@@ -131,7 +131,7 @@ class Migrator:
         message = f"{slot_name(task)} did not move to {target}: {reason}"
         self._annotations.append(evictions.advance(task, EvictionState.CANCELLED, message))
 
-    def _finish(self, task: Task, message: str = "") -> None:
+    def _finish_move(self, task: Task, message: str = "") -> None:
         if self._stop(task):
             self._annotations.append(evictions.advance(task, EvictionState.DONE, message))
 
@@ -168,30 +168,30 @@ class Migrator:
 
     # Moves that have started.
 
-    def _follow(self, task: Task, delay: int) -> bool:
+    def _follow_move(self, task: Task, delay: int) -> bool:
         """Advance a started move. Returns whether it counts for the parallelism."""
         successor = self._view.task(eviction_of(task).successor)
         if successor is not None and restart.ended_by_itself(successor):
-            self._fail(task, successor.status.reason or "its successor ended")
+            self._fail_move(task, successor.status.reason or "its successor ended")
         elif successor is None or not successor.is_active:
             # Other work, such as an update, has stopped the successor. A move that stayed open
             # would hold up all later ones.
             if task.is_active:
-                self._fail(task, "its successor was stopped")
+                self._fail_move(task, "its successor was stopped")
             else:
-                self._finish(task)
+                self._finish_move(task)
         elif successor.node_id in self._view.down_nodes():
             # It may still be reported as running, but must not replace a task that serves.
             self._stop(successor)
-            self._fail(task, "the node of its successor is down")
+            self._fail_move(task, "the node of its successor is down")
         elif is_running(successor):
             # The move stays open for the monitor period, or a successor that crashes soon after
             # its start would not count as a failed move.
             if self._has_passed(successor.running_at, max(delay, self._policy.monitor)):
-                self._finish(task)
+                self._finish_move(task)
             return not self._has_passed(successor.running_at, delay)
         elif self._is_overdue(task):
-            self._finish(task, f"{slot_name(task)} stops: its successor did not start in time")
+            self._finish_move(task, f"{slot_name(task)} stops: its successor did not start in time")
         else:
             self._await_start(task, successor)
         return True
@@ -216,7 +216,9 @@ class Migrator:
         if deadline is not None and deadline <= self._now:
             # A successor that hangs would hold up all later moves.
             self._stop(successor)
-            self._fail(task, self._obstacle_to_stop(task) or "its successor did not start in time")
+            self._fail_move(
+                task, self._obstacle_to_stop(task) or "its successor did not start in time"
+            )
             return
         self.wake_at = earlier(self.wake_at, deadline)
         # Even stop-first waits until the successor's container exists. Otherwise a node that cannot
@@ -230,7 +232,7 @@ class Migrator:
         if not evictions.is_drained(self._view, task):
             # The task may stay where it is, so its move is not worth a replica.
             self._stop(successor)
-            self._fail(task, successor.status.err)
+            self._fail_move(task, successor.status.err)
             return
         # A drain must empty its node even so. But it waits a moment for a service that the
         # successor must run beside, which may be moving too. It also does before it takes the whole
@@ -239,11 +241,11 @@ class Migrator:
         is_last_replica = not self._view.steady_slots(task.service_id)
         patience = RETRY_DELAY if has_partner or is_last_replica else 0
         if self._has_passed(successor.created_at, patience):
-            self._finish(
+            self._finish_move(
                 task, f"{slot_name(task)} stops without a successor: {successor.status.err}"
             )
 
-    def _fail(self, task: Task, reason: str) -> None:
+    def _fail_move(self, task: Task, reason: str) -> None:
         """Give up a move's successor. A rebalance leaves the task, and a drain tries again."""
         eviction = eviction_of(task)
         if eviction.reason is EvictionReason.REBALANCE:
@@ -251,7 +253,7 @@ class Migrator:
             self.cancel(task, reason)
             return
         if not task.is_active:
-            self._finish(task)  # the restart policy has the slot now
+            self._finish_move(task)  # the restart policy has the slot now
             return
         host = node_name(self._view, task.node_id)
         failures = min(eviction.failures + 1, MAX_FAILURES)
@@ -271,12 +273,12 @@ class Migrator:
             not evictions.is_drained(self._view, task) or self._has_drained_for(task, DRAIN_PACING)
         )
 
-    def _start(self, task: Task) -> bool:
+    def _start_move(self, task: Task) -> bool:
         """Start a move if that is possible now. Returns whether it counts for the parallelism."""
         eviction = eviction_of(task)
         if not task.is_active:
             # Something else has stopped it. A successor would be a second task in its slot.
-            self._finish(task)
+            self._finish_move(task)
             return False
         if eviction.reason is EvictionReason.REBALANCE:
             return self._start_at_target(task, eviction.target)
@@ -292,13 +294,13 @@ class Migrator:
         starting = self._adopt_successor(task)
         # The attempts go on beyond their limit while a budget forbids the stop.
         if eviction.failures < MAX_FAILURES or self._obstacle_to_stop(task):
-            self._begin(task, starting or self._create(task), "another node")
+            self._record_start(task, starting or self._create_successor(task), "another node")
             return True
         # The task may hold a lock that its successors need, and then the drain would never end.
-        self._finish(task, f"{slot_name(task)} stops: no successor starts while it runs")
+        self._finish_move(task, f"{slot_name(task)} stops: no successor starts while it runs")
         if not starting:
             # The restart policy counts the failed successors, and might not fill the slot again.
-            self._create(task, on_hold=True)
+            self._create_successor(task, on_hold=True)
         return True
 
     def _adopt_successor(self, task: Task) -> str:
@@ -310,7 +312,7 @@ class Migrator:
             if self._service.is_canary(other):
                 continue  # it is an extra task: a rollback of the release would empty the slot
             fails_check = other.status.failed_check or other.status.unready
-            is_failing = self._fallback is not None and fails_check
+            is_failing = self._working_version is not None and fails_check
             is_stuck = not other.node_id or is_failing
             # To replace it by a task of the same version would gain nothing.
             if not is_stuck or other.spec_version == self._version_after(task):
@@ -322,14 +324,14 @@ class Migrator:
 
     def _version_after(self, task: Task) -> int:
         """The spec version of a task's successor."""
-        old = self._fallback
+        old = self._working_version
         if old is not None and task.spec_version <= old.spec_version:
             # Otherwise a drain would spread the version of a failed or untried update.
             return old.spec_version
         return self._service.stable.spec_version
 
     @cached_property
-    def _fallback(self) -> Service | None:
+    def _working_version(self) -> Service | None:
         """The last working version, while an update is paused or none of its tasks runs."""
         old = fallback.available(self._view, self._service)
         if old is None or self._service.is_paused:
@@ -343,12 +345,12 @@ class Migrator:
         load = self._nodes.loads.get(target)
         source = self._view.node(task.node_id)
         are_available = load and load.node.schedulable and source and source.schedulable
-        if load is None or not are_available or self._obstacle:
+        if load is None or not are_available or self._rebalance_obstacle:
             # The plan was made for another cluster. To wait would also hold up the next rebalance.
-            self.cancel(task, self._obstacle or "one of the two nodes is not available")
+            self.cancel(task, self._rebalance_obstacle or "one of the two nodes is not available")
             return False
         if not self._policy.start_first:
-            if self._starting:
+            if self._starting_tasks:
                 return True  # one replica is down already, and this move would take a second
             if obstacle := self._obstacle_to_stop(task):
                 self.blocked.append((task, obstacle))
@@ -365,14 +367,14 @@ class Migrator:
             return False
         load.add_task(successor)  # or the next move of this decision could get the same room
         self._placed.append((target, successor))
-        successor_id = self._create(task)
+        successor_id = self._create_successor(task)
         status = scheduler.assigned_status(self._now)
         self._changes.append(TaskChange(id=successor_id, node_id=target, status=status))
-        self._begin(task, successor_id, load.node.hostname)
+        self._record_start(task, successor_id, load.node.hostname)
         return True
 
     @cached_property
-    def _starting(self) -> list[Task]:
+    def _starting_tasks(self) -> list[Task]:
         """A limited list of the service's tasks that are starting on a node, apart from moves."""
         slots = map(self._view.tasks_in_slot, self._view.unsteady_slots(self._service.id))
         tasks = (t for slot in slots if not any(other.is_leaving for other in slot) for t in slot)
@@ -381,13 +383,13 @@ class Migrator:
         )
 
     @cached_property
-    def _obstacle(self) -> str:
+    def _rebalance_obstacle(self) -> str:
         """Why the rebalance of this service cannot go on, or ""."""
-        if not self._policy.start_first and any(task.not_before for task in self._starting):
+        if not self._policy.start_first and any(task.not_before for task in self._starting_tasks):
             return "another task of its service has failed"
         return pin_reason(self._view, self._service)
 
-    def _create(self, task: Task, *, on_hold: bool = False) -> str:
+    def _create_successor(self, task: Task, *, on_hold: bool = False) -> str:
         desired = TaskState.RUNNING if self._policy.start_first and not on_hold else TaskState.READY
         slot = self._view.tasks_in_slot(task.slot_key)
         after_lost = lost_nodes.successor_not_before(self._view, slot, self._now)
@@ -397,7 +399,7 @@ class Migrator:
             self._inherited.append(TaskAnnotation(id=new.id, usage=task.usage))
         return new.id
 
-    def _begin(self, task: Task, successor: str, target: str) -> None:
+    def _record_start(self, task: Task, successor: str, target: str) -> None:
         message = f"{slot_name(task)} moves from {node_name(self._view, task.node_id)} to {target}"
         started = replace(
             eviction_of(task), state=EvictionState.STARTED, successor=successor, message=message

@@ -81,7 +81,7 @@ class Orchestrator:
         deferred: set[DirtyKey] = set()
         room = self._limit
         gate = Gate(view, now)  # one for all, or services that share a budget would each use it up
-        for service_id in sorted(set(services), key=self._order):
+        for service_id in sorted(set(services), key=self._turn_order):
             if room <= 0:
                 deferred.add(service_id)
                 continue
@@ -133,7 +133,7 @@ class Orchestrator:
             del self._last_turn[service_id]
         return removed
 
-    def _order(self, service_id: str) -> tuple[int, str]:
+    def _turn_order(self, service_id: str) -> tuple[int, str]:
         return self._last_turn.get(service_id, 0), service_id
 
 

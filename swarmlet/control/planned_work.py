@@ -28,9 +28,9 @@ _MAX_LINES: Final = 3
 
 def due_tasks(view: StoreView, service: Service) -> list[Task]:
     """A service's running tasks that an update, a drain, a move or a preemption needs to stop."""
-    outdated = {task.id for task in _outdated(view, service)}
+    outdated = {task.id for task in _outdated_tasks(view, service)}
     for sidecar in sidecars_of(view, service):
-        outdated.update(task.main_task for task in _outdated(view, sidecar))
+        outdated.update(task.main_task for task in _outdated_tasks(view, sidecar))
     is_in_way = any(blocks_preemption(view, service, pending) for pending in view.unassigned())
     return [
         task
@@ -39,7 +39,7 @@ def due_tasks(view: StoreView, service: Service) -> list[Task]:
     ]
 
 
-def _outdated(view: StoreView, service: Service) -> Iterable[Task]:
+def _outdated_tasks(view: StoreView, service: Service) -> Iterable[Task]:
     template = TaskTemplate(view, service)
     tasks = view.active_tasks(service.id) if service.is_updating else ()
     return (task for task in tasks if not template.is_up_to_date(task))
@@ -84,7 +84,7 @@ def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
 # --- without a budget ---------------------------------------------------------------------------
 
 
-def _fellows(view: StoreView, service: Service | None) -> list[Service]:
+def _fellow_services(view: StoreView, service: Service | None) -> list[Service]:
     """The services that seem to form a stateful cluster with this one, if it has no budget.
 
     Each member has its own volumes. Separate services count only if they share stack and image.
@@ -111,7 +111,7 @@ def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
     warnings = set[str]()
     stopped = {task.id for task in tasks}
     for service_id in {task.service_id for task in tasks if task.serves}:
-        fellows = _fellows(view, view.service(service_id))
+        fellows = _fellow_services(view, view.service(service_id))
         size = sum(member_count(view, fellow) for fellow in fellows)
         left = len(serving_slots(view, (fellow.id for fellow in fellows), stopped))
         if fellows and 2 * left <= size:
@@ -125,13 +125,13 @@ def risk_warnings(view: StoreView, tasks: Collection[Task]) -> list[str]:
 
 def update_warnings(view: StoreView, service: Service | None) -> list[str]:
     """The :func:`risk_warnings` of an update that has just begun, at its worst moment."""
-    fellows = _fellows(view, service) if service and service.is_updating else []
+    fellows = _fellow_services(view, service) if service and service.is_updating else []
     tasks: list[Task] = []
     for fellow in fellows:
         policy = active_policy(fellow)
         stopping = (
             task
-            for task in _outdated(view, fellow)
+            for task in _outdated_tasks(view, fellow)
             if task.serves
             and (not policy.start_first or volumes.must_stop_first(view, fellow, task))
         )

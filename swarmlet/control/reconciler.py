@@ -147,7 +147,7 @@ class ServiceReconciler(BaseReconciler):
         on_hold = is_delayed or self._evaluator.is_occupied(key, predecessor)
         self.add(key, on_hold=on_hold, not_before=start if is_delayed else AT_ONCE, version=version)
 
-    def _count(self, condition: SlotCondition) -> int:
+    def _count_slots(self, condition: SlotCondition) -> int:
         return self.index.count(condition, self.cutoff)
 
     def _update(self) -> None:
@@ -163,9 +163,9 @@ class ServiceReconciler(BaseReconciler):
             self._advance()
             return
         step = updater.UpdateStep(self.service, self.now, view=self.view)
-        total = self._count(SlotCondition.IN_SCOPE) + self.new_slots
+        total = self._count_slots(SlotCondition.IN_SCOPE) + self.new_slots
         # Failures are counted before the next slots are taken, or each would cost one more task.
-        if step.is_failed(self._count(SlotCondition.FAILED), total):
+        if step.is_failed(self._count_slots(SlotCondition.FAILED), total):
             failed = self.index.slots(SlotCondition.FAILED, self.cutoff)
             failures = ((s.decided_at or 0, s.attempt.id, s.attempt) for s in failed if s.attempt)
             _, _, last_failed = max(failures)
@@ -173,9 +173,9 @@ class ServiceReconciler(BaseReconciler):
             return
         self._advance()
         if self._is_complete():
-            skipped = map(_task, self.index.slots(SlotCondition.SKIPPED))
+            skipped = map(_task_of, self.index.slots(SlotCondition.SKIPPED))
             self._update_command = step.check_completion(
-                skipped, self._count(SlotCondition.SKIPPED)
+                skipped, self._count_slots(SlotCondition.SKIPPED)
             )
         elif self._waits_for:
             self._update_command = step.report_reason(WaitCause.BUDGET, self._waits_for)
@@ -193,7 +193,7 @@ class ServiceReconciler(BaseReconciler):
     def _restore_premature(self) -> None:
         """Recreate old-version tasks in slots that lost theirs before the new task was running."""
         for slot in self.first_slots(SlotCondition.PREMATURE):
-            task = _task(slot)
+            task = _task_of(slot)
             version = self._evaluator.fallback_for(slot.key)
             is_paused = self.service.is_paused
             if version is None or (SlotCondition.EXPENDABLE in slot.conditions and not is_paused):
@@ -206,14 +206,15 @@ class ServiceReconciler(BaseReconciler):
     @property
     def _is_untried(self) -> bool:
         """Whether all slots were skipped as unschedulable, so that the new version never ran."""
-        skipped = self._count(SlotCondition.SKIPPED)
+        skipped = self._count_slots(SlotCondition.SKIPPED)
         return (
-            0 < skipped == self._count(SlotCondition.IN_SCOPE) and self.service.fallback is not None
+            0 < skipped == self._count_slots(SlotCondition.IN_SCOPE)
+            and self.service.fallback is not None
         )
 
     def _is_complete(self) -> bool:
         """Whether the update has reached every slot, and watched it for long enough."""
-        if self.new_slots or self._count(SlotCondition.UNFINISHED) or self._is_untried:
+        if self.new_slots or self._count_slots(SlotCondition.UNFINISHED) or self._is_untried:
             return False
         until = (
             self.index.last_decided_at(self.cutoff) + updater.active_policy(self.service).monitor
@@ -229,9 +230,9 @@ class ServiceReconciler(BaseReconciler):
         if running is None:
             return
         feasible: dict[int, bool] = {}
-        for task in [_task(slot) for slot in slots(SlotCondition.SKIPPED_IF_FEASIBLE)]:
+        for task in [_task_of(slot) for slot in slots(SlotCondition.SKIPPED_IF_FEASIBLE)]:
             if task.spec_version not in feasible:
-                feasible[task.spec_version] = fits_instead(self.view, task, _task(running))
+                feasible[task.spec_version] = fits_instead(self.view, task, _task_of(running))
             if feasible[task.spec_version]:
                 key = task.slot_key
                 self.index.assume(key, self._evaluator.evaluate(key, feasible=True))
@@ -246,19 +247,19 @@ class ServiceReconciler(BaseReconciler):
             self._restore_premature()
             if not self._is_undecided:  # the new version may fit where the old one does not
                 stand_ins = self.index.slots(SlotCondition.STAND_IN)
-                unplaced = (slot for slot in stand_ins if updater.is_unschedulable(_task(slot)))
+                unplaced = (slot for slot in stand_ins if updater.is_unschedulable(_task_of(slot)))
                 expendable += islice(unplaced, self.limit)
         for slot in expendable:
-            self._replace(_task(slot))
+            self._replace(_task_of(slot))
         policy = updater.active_policy(self.service)
-        busy = self._count(SlotCondition.BUSY) + self.new_slots
+        busy = self._count_slots(SlotCondition.BUSY) + self.new_slots
         queue = chain(self._queued_slots(policy.parallelism), self.index.slots(SlotCondition.RETRY))
         for slot in islice(queue, self.limit):
             if 0 < policy.parallelism <= busy:
                 break
-            if policy.start_first and self.keeps_running(_task(slot)):
+            if policy.start_first and self.keeps_running(_task_of(slot)):
                 self._create(slot.key, self.now, predecessor=slot.task)
-            elif not self._replace(_task(slot)):
+            elif not self._replace(_task_of(slot)):
                 continue  # a later slot may serve nobody, and so be free to stop
             busy += SlotCondition.BUSY not in slot.conditions
 
@@ -283,7 +284,7 @@ class ServiceReconciler(BaseReconciler):
         if not max_replicas:
             return
         replicas: dict[str, int] = {}
-        for task in map(_task, self.index.slots(SlotCondition.BLOCKED)):
+        for task in map(_task_of, self.index.slots(SlotCondition.BLOCKED)):
             if task.node_id not in replicas:
                 others = self.view.tasks_on_node(task.node_id)
                 replicas[task.node_id] = sum(
@@ -299,6 +300,6 @@ class ServiceReconciler(BaseReconciler):
         return is_stopped
 
 
-def _task(slot: SlotStatus) -> Task:
+def _task_of(slot: SlotStatus) -> Task:
     assert slot.task is not None
     return slot.task

@@ -96,7 +96,7 @@ def decide(
     scheduling = _SchedulingPass(view, nodes, now)
     waiting = _pending_tasks(view, tasks)
     scheduling.discount(_tasks_being_replaced(view, waiting))
-    for group in _groups(waiting, nodes.policies):
+    for group in _groups_by_version(waiting, nodes.policies):
         scheduling.resolve(group)
     scheduling.undo()
     # A released address is reusable only after a delay, whose end changes no state.
@@ -175,7 +175,7 @@ def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task
     ]
 
 
-def _groups(tasks: Iterable[Task], policies: PolicyIndex) -> Iterable[list[Task]]:
+def _groups_by_version(tasks: Iterable[Task], policies: PolicyIndex) -> Iterable[list[Task]]:
     """Group tasks by service and version, in the order of each group's first task.
 
     Groups of a higher priority come first, then those that ask for resources by name.
@@ -303,7 +303,9 @@ class _SchedulingPass:
             if not task.node_id:
                 cause = TaskCause.PINNED
                 text += f": its volumes are on node {node_name(self._view, node_id)}"
-            self._refuse(task, text, cause, lacks_room=reason in ROOM_FILTERS, spared=self._spared)
+            self._refuse(
+                task, text, cause, lacks_room=reason in ROOM_FILTERS, spared=self._spared_service
+            )
             return
         load.add_task(task)
         self._assign(task, load)
@@ -331,7 +333,7 @@ class _SchedulingPass:
         if main.id not in self._evicted and not (main.eviction and main.eviction.is_open):
             successor = as_unplaced(self._view, main)
             needs = requirements(self._view, self._nodes.policies, successor)
-            target = self._tree(successor, needs, []).resolve(successor)
+            target = self._spread_tree(successor, needs, []).resolve(successor)
             if target is None:
                 return "fits on no node with its sidecars"
             gate = Gate(self._view, self._now, self._evicted)
@@ -356,7 +358,7 @@ class _SchedulingPass:
         self, tasks: list[Task], group: list[Task], needs: TaskRequirements
     ) -> None:
         reasons: list[FilterReason] = []
-        tree = self._tree(tasks[0], needs, reasons)
+        tree = self._spread_tree(tasks[0], needs, reasons)
         unplaced: list[Task] = []
         for task in tasks:
             if task.attachments and not self._has_addresses(task):
@@ -372,13 +374,13 @@ class _SchedulingPass:
             first = set(islice((t.id for t in group if t.id not in self._placed), DETAILED_TASKS))
             lacks_room = not ROOM_FILTERS.isdisjoint(reasons)
             given_room = self._preempt(unplaced, needs, self._nodes.loads.values())
-            spared = self._spared
+            spared = self._spared_service
             for task in unplaced[given_room:]:
                 err = text if task.id in first else brief
                 self._refuse(task, err, TaskCause.NO_NODE, lacks_room=lacks_room, spared=spared)
 
     @property
-    def _spared(self) -> Service | None:
+    def _spared_service(self) -> Service | None:
         """A service whose budget keeps the present group from preempting one of its tasks."""
         return self._view.service(self._preemptor.spared) if self._preemptor else None
 
@@ -454,7 +456,7 @@ class _SchedulingPass:
             self._assign(task, load)
             self._reservations.pop()
 
-    def _tree(
+    def _spread_tree(
         self, task: Task, needs: TaskRequirements, reasons: list[FilterReason]
     ) -> "_SpreadNode":
         since = Instant(self._now - FAILURE_PERIOD)
@@ -463,7 +465,7 @@ class _SchedulingPass:
         )
         if task.attachments:
             leaf.last_choices = self._isolated_nodes
-        return _grow(list(self._nodes.loads.values()), spread_levels(task), leaf)
+        return _build_spread_tree(list(self._nodes.loads.values()), spread_levels(task), leaf)
 
     @cached_property
     def _held_slots(self) -> dict[tuple[str, int], str]:
@@ -638,7 +640,9 @@ class _Branch:
         return None
 
 
-def _grow(loads: Sequence[NodeInfo], levels: Sequence[str], leaf: _LeafFactory) -> _SpreadNode:
+def _build_spread_tree(
+    loads: Sequence[NodeInfo], levels: Sequence[str], leaf: _LeafFactory
+) -> _SpreadNode:
     """Build the spread tree for these nodes. A missing label counts as one more value.
 
     A branch counts the tasks on all of its nodes, also on those that take no more: what matters is
@@ -657,7 +661,7 @@ def _grow(loads: Sequence[NodeInfo], levels: Sequence[str], leaf: _LeafFactory) 
                     load.services.get(leaf.service, 0) for load in members if not is_down(load.node)
                 ),
                 value,
-                _grow(members, levels[1:], leaf),
+                _build_spread_tree(members, levels[1:], leaf),
             )
             for value, members in values.items()
         ]

@@ -99,7 +99,7 @@ class TaskQueue:
         self._retry |= bool(change.volumes) or version != self.nodes.policies.version
         self._changed_nodes |= change.nodes
         for task in change.tasks.values():
-            was_scheduled = task.id in self._tasks and not _waits(task)
+            was_scheduled = task.id in self._tasks and not _is_pending(task)
             if was_scheduled or not task.is_active or view.task(task.id) is None:
                 self._changed_nodes.add(task.node_id)
             # A moved task, or a withdrawn nomination, changes a node without passing this queue.
@@ -112,7 +112,7 @@ class TaskQueue:
             return
         # The priority of a task depends on the others in its slot.
         for key in dirty.touched_slots(view, change):
-            for task in filter(_waits, view.tasks_in_slot(key)):
+            for task in filter(_is_pending, view.tasks_in_slot(key)):
                 self._put(task, scheduler.priority(view, task))
 
     def _was_nominated(self, task: Task) -> bool:
@@ -135,7 +135,7 @@ class TaskQueue:
             return Decision(wake_at=self._wake_at)
         tasks: list[str] = []
         if urgent := self._changed | self._pass:
-            tasks, _ = self._take(view, sorted(urgent, key=self._order), limit)
+            tasks, _ = self._take(view, sorted(urgent, key=self._group_order), limit)
         elif self._stale and self._refresh_pause is None:
             tasks, cost = self._take(view, list(islice(self._stale, limit)), limit)
             self._refresh_pause = range(now, now + cost * REFRESH_PAUSE)
@@ -205,7 +205,7 @@ class TaskQueue:
                     self._pass.add(key)
         return tasks, cost
 
-    def _order(self, key: _GroupKey) -> tuple[int, scheduler.Priority]:
+    def _group_order(self, key: _GroupKey) -> tuple[int, scheduler.Priority]:
         return -self.nodes.policies.policy(key[0]).priority, self._groups[key].order[0]
 
     def _next_of(self, group: _Group, limit: int) -> list[str]:
@@ -256,13 +256,13 @@ class TaskQueue:
         self._stale.pop(key, None)
 
 
-def _waits(task: Task) -> bool:
+def _is_pending(task: Task) -> bool:
     return task.is_active and task.status.state <= TaskState.PENDING
 
 
 def _waits_in(view: StoreView, task_id: str) -> bool:
     task = view.task(task_id)
-    return task is not None and _waits(task)
+    return task is not None and _is_pending(task)
 
 
 def _is_reworded(old: Task, new: Task) -> bool:

@@ -390,12 +390,12 @@ class UpdateStep:
     def _without_place(self, skipped: Iterable[Task], count: int) -> str:
         """Describe skipped tasks, as in ``web.4, web.5 had no place: no suitable node (…)``."""
         tasks = list(islice(skipped, _MAX_NAMES))
-        names = [self._name(task) for task in tasks]
+        names = [self._slot_name(task) for task in tasks]
         if count > _MAX_NAMES:
             names.append(f"{count - _MAX_NAMES} more")
         return f"{', '.join(names)} had no place: {tasks[0].status.err}"
 
-    def _name(self, task: Task) -> str:
+    def _slot_name(self, task: Task) -> str:
         node = self._view.node(task.node_id)
         return f"{task.service_name}.{task.slot or (node.hostname if node else task.node_id)}"
 

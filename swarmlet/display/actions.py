@@ -35,14 +35,14 @@ class RowAction(NamedTuple):
 # -- consequences ----------------------------------------------------------------------------------
 
 
-def _replicas(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _replica_lines(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     return [
         f"{row.name} runs {services.ready_count(cluster, row)} of {row.wanted} tasks"
         for row in rows
     ]
 
 
-def _images(_: ClusterModel, rows: SelectedRows) -> list[str]:
+def _image_lines(_: ClusterModel, rows: SelectedRows) -> list[str]:
     return [f"{row.name} is set to {image_version(row.image, row.digest)}" for row in rows]
 
 
@@ -143,7 +143,7 @@ def _takes_tasks(node: NodeRow) -> bool:
     return node.state == "ready" and node.availability == "active"
 
 
-def _quorum(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+def _quorum_lines(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     """Describe how a promotion or demotion changes the number of managers that may fail."""
     current = sum(node.manager for node in cluster.nodes.values())
     after = current + sum(-1 if row.manager else 1 for row in rows)
@@ -176,14 +176,14 @@ ACTIONS: Final = {
     "scale": RowAction(
         "Scale",
         lambda row, text: ("service", "scale", "--detach", f"{row.name}={text}"),
-        _replicas,
+        _replica_lines,
         refuse=_scale_refusal,
         prompt="replicas",  # no default: a typed 9 would turn 2 into 29
     ),
     "image": RowAction(
         "Update",
         lambda row, text: ("service", "update", "--detach", "--image", text, row.name),
-        _images,
+        _image_lines,
         prompt="image",
         default=lambda row: row.image,
     ),
@@ -218,13 +218,13 @@ ACTIONS: Final = {
     "promote": RowAction(
         "Promote",
         lambda row, _: ("node", "promote", row.name),
-        _quorum,
+        _quorum_lines,
         refuse=lambda _, row: "it is already a manager" if row.manager else "",
     ),
     "demote": RowAction(
         "Demote",
         lambda row, _: ("node", "demote", row.name),
-        _quorum,
+        _quorum_lines,
         refuse=_demote_refusal,
     ),
     "lead": RowAction(

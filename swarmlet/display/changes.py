@@ -43,21 +43,21 @@ def summarize_fields(changed: Iterable[FieldDiff]) -> str:
         if difference.path != f"Labels.{IMAGE_LABEL}"
     }
     with_values = [
-        f"{word} {_values(by_path.pop(path))}"
+        f"{word} {_before_and_after(by_path.pop(path))}"
         for path, word in _SHOWN_WITH_VALUES.items()
         if path in by_path
     ]
     forced = ["tasks restarted"] if by_path.pop(_FORCED, None) else []
-    return ", ".join([*with_values, *forced, *_names(by_path)])
+    return ", ".join([*with_values, *forced, *_short_field_names(by_path)])
 
 
-def _values(difference: FieldDiff) -> str:
+def _before_and_after(difference: FieldDiff) -> str:
     before = short_image(str(difference.before))
     after = short_image(str(difference.after))
     return f"{before} → {after}" if before != after else f"{after} (another digest)"
 
 
-def _names(paths: Iterable[str]) -> Iterator[str]:
+def _short_field_names(paths: Iterable[str]) -> Iterator[str]:
     for path in paths:
         yield next(
             (path.removeprefix(prefix) for prefix in _OMITTED_PREFIXES if path.startswith(prefix)),

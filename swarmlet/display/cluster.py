@@ -201,7 +201,7 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
         )
     if not after.has_list:
         after = replace(after, problems=ProblemList(found=tuple(_problems_in_rows(after))))
-    return replace(after, marks=_marks(after))
+    return replace(after, marks=_problems_by_object(after))
 
 
 def problems_of(cluster: ClusterModel, kind: str, key: str) -> Sequence[ClusterProblem]:
@@ -212,7 +212,7 @@ def problems_of(cluster: ClusterModel, kind: str, key: str) -> Sequence[ClusterP
     return cluster.marks.get((kind, key), ())
 
 
-def _marks(cluster: ClusterModel) -> dict[tuple[str, str], list[ClusterProblem]]:
+def _problems_by_object(cluster: ClusterModel) -> dict[tuple[str, str], list[ClusterProblem]]:
     """Index the problems by affected object. A service and its sidecars share their problems."""
     marks = defaultdict[tuple[str, str], list[ClusterProblem]](list)
     for problem in sorted(cluster.problems.found, key=lambda problem: -problem.severity):
@@ -307,12 +307,12 @@ def _add_sample(periods: tuple[UsagePeriod, ...], sample: UsageSample) -> tuple[
     if not periods or periods[-1].number < number:
         return (*periods, UsagePeriod(number, total, sample.nodes, sample.services))
     last = periods[-1]
-    nodes = _peaks(last.nodes, sample.nodes)
-    services = _peaks(last.services, sample.services)
+    nodes = _highest_usage(last.nodes, sample.nodes)
+    services = _highest_usage(last.services, sample.services)
     return (*periods[:-1], UsagePeriod(last.number, _max_usage(last.total, total), nodes, services))
 
 
-def _peaks(
+def _highest_usage(
     before: Mapping[str, ResourceUsage], current: Mapping[str, ResourceUsage]
 ) -> Mapping[str, ResourceUsage]:
     return {

@@ -18,7 +18,7 @@ class PublishedRange(NamedTuple):
 
     @property
     def published(self) -> str:
-        return _numbers(self.first, self.last) if self.first else ""
+        return _format_range(self.first, self.last) if self.first else ""
 
     @property
     def suffix(self) -> str:
@@ -27,13 +27,13 @@ class PublishedRange(NamedTuple):
 
     def mapping(self, address: str = "*") -> str:
         """Docker's form: ``*:8000-8001->80/tcp``. In host mode, the engine binds all addresses."""
-        targets = _numbers(self.first_target, self.last_target)
+        targets = _format_range(self.first_target, self.last_target)
         return (
             f"{'*' if self.is_host_mode else address}:{self.published}->{targets}/{self.protocol}"
         )
 
 
-def _numbers(first: int, last: int) -> str:
+def _format_range(first: int, last: int) -> str:
     return str(first) if first == last else f"{first}-{last}"
 
 
@@ -48,14 +48,14 @@ def port_ranges(ports: Iterable[PortConfig]) -> list[PublishedRange]:
     """Group consecutive published ports whose targets are consecutive too, or all equal."""
     ranges: list[PublishedRange] = []
     for port in sorted(map(single_port, ports)):
-        if ranges and _continues(ranges[-1], port):
+        if ranges and _continues_run(ranges[-1], port):
             ranges[-1] = ranges[-1]._replace(last=port.last, last_target=port.last_target)
         else:
             ranges.append(port)
     return ranges
 
 
-def _continues(run: PublishedRange, port: PublishedRange) -> bool:
+def _continues_run(run: PublishedRange, port: PublishedRange) -> bool:
     steps = {0, 1} if run.first == run.last else {int(run.first_target != run.last_target)}
     return (
         (run.is_host_mode, run.protocol) == (port.is_host_mode, port.protocol)
@@ -66,20 +66,21 @@ def _continues(run: PublishedRange, port: PublishedRange) -> bool:
 
 def format_ports(ports: Iterable[PortConfig], address: str = "*") -> str:
     """Format ports as ``*:8080->80/tcp, *:53->53/udp host``."""
-    return ", ".join(run.mapping(address) + _mode(run) for run in port_ranges(ports))
+    return ", ".join(run.mapping(address) + _mode_suffix(run) for run in port_ranges(ports))
 
 
 def short_ports(ports: Iterable[PortConfig]) -> str:
     """Format ports for a narrow cell: ``80 8443→443 53/udp``."""
     return " ".join(
-        run.published + _other_targets(run) + run.suffix + _mode(run) for run in port_ranges(ports)
+        run.published + _other_targets(run) + run.suffix + _mode_suffix(run)
+        for run in port_ranges(ports)
     )
 
 
 def _other_targets(run: PublishedRange) -> str:
-    targets = _numbers(run.first_target, run.last_target)
+    targets = _format_range(run.first_target, run.last_target)
     return "" if targets == run.published else f"→{targets}"
 
 
-def _mode(run: PublishedRange) -> str:
+def _mode_suffix(run: PublishedRange) -> str:
     return " host" if run.is_host_mode else ""

@@ -155,9 +155,9 @@ class Dispatcher:
                     while True:
                         await watch.wait()
                         change, reset = watch.take()
-                        period = self._period()
+                        period = self._heartbeat_period()
                         self._update_settings(change, reset=reset)
-                        if self._period() < period:
+                        if self._heartbeat_period() < period:
                             nursery.start_soon(self._poll_old_agents, period)
         finally:
             self._stopped = True
@@ -171,7 +171,7 @@ class Dispatcher:
             settings = self._settings = assignments.session_settings(view)
             affected = self.sessions if reset or settings != before else change.nodes
             size = settings[Role.WORKER].cluster_size
-            spacing = SETTINGS_SPREAD * self._period() / size if size else 0.0
+            spacing = SETTINGS_SPREAD * self._heartbeat_period() / size if size else 0.0
             grown = not reset and _has_only_grown(before[Role.WORKER], settings[Role.WORKER])
             for position, session in enumerate(filter(None, map(self.sessions.get, affected))):
                 node = view.node(session.node_id)
@@ -201,7 +201,7 @@ class Dispatcher:
     async def _serve(
         self, channel: Channel[AgentMessage], node_id: str, host: str, caller: str
     ) -> None:
-        hello = await _hello(channel)
+        hello = await _receive_hello(channel)
         await self._started.wait()
         if self._stopped:
             raise ConnectionLost("this manager is no longer the leader")
@@ -527,13 +527,13 @@ class Dispatcher:
         if acks := session.acknowledge(report.seq, may_wait=self._fanout.is_scheduled(node_id)):
             await session.channel.reply(*acks)
 
-    def _period(self) -> float:
+    def _heartbeat_period(self) -> float:
         return self._settings[Role.WORKER].heartbeat / SECOND
 
     def _beat_shift(self) -> float:
         """Seconds by which to shift an agent's next heartbeat, so that they arrive in groups."""
         size = self._settings[Role.WORKER].cluster_size
-        period = self._period()
+        period = self._heartbeat_period()
         shift = -math.remainder(trio.current_time(), period * BEAT_GROUP / (size or BEAT_GROUP))
         return max(-MAX_BEAT_SHIFT * period, min(shift, MAX_BEAT_SHIFT * period))
 
@@ -546,11 +546,11 @@ class Dispatcher:
         until = trio.current_time() + old_period
 
         async def poll(session: DispatcherSession, phase: float) -> None:
-            await trio.sleep(phase * self._period())
+            await trio.sleep(phase * self._heartbeat_period())
             while self.sessions.get(session.node_id) is session and trio.current_time() < until:
                 if session.welcomed:
                     await session.ping(within=SEND_TIMEOUT)
-                await trio.sleep(self._period())
+                await trio.sleep(self._heartbeat_period())
 
         sessions = [s for s in self.sessions.values() if s.hello.reads == formats.FIRST]
         async with trio.open_nursery() as nursery:
@@ -586,7 +586,7 @@ def _has_only_grown(old: SessionSettings, new: SessionSettings) -> bool:
     return new.cluster_size > old.cluster_size and new == resized
 
 
-async def _hello(channel: Channel[AgentMessage]) -> Hello:
+async def _receive_hello(channel: Channel[AgentMessage]) -> Hello:
     """Receive the first message of a session. Raises ConnectionLost or RemoteProtocolError."""
     with trio.move_on_after(HELLO_TIMEOUT):
         return agent_input.validate_hello(await channel.receive(), channel.peer)

@@ -94,7 +94,7 @@ class Leader:
         self._rng = rng
         self._committer = Committer(proposer, linger=lambda: debounce_time(replica.view) / 2)
         self._detector = FailureDetector(
-            self._settings(), trio.current_time(), own_id=reachability.own_id
+            self._liveness_timeouts(), trio.current_time(), own_id=reachability.own_id
         )
         self._follows_reboot = False
         self._liveness_due = Wakeup()
@@ -208,7 +208,7 @@ class Leader:
 
     # Failure detection: the detector decides; this class feeds it and commits the results.
 
-    def _settings(self) -> LivenessTimeouts:
+    def _liveness_timeouts(self) -> LivenessTimeouts:
         view = self._replica.view
         spec = view.cluster.spec if view.cluster else ClusterSpec()
         return LivenessTimeouts.for_cluster(spec, len(view.nodes()))
@@ -240,12 +240,12 @@ class Leader:
                 now = trio.current_time()
                 if view.index != index:
                     index = view.index
-                    self._detector.configure(self._settings(), now)
+                    self._detector.configure(self._liveness_timeouts(), now)
                     states = {node.id: node.status.state for node in view.nodes()}
                 has_link = not self._detector.is_isolated() or self._reachability.has_link()
                 result = self._detector.tick(now, states, has_link=has_link)
                 if self._reachability.can_detect_failures():
-                    self._record(result)
+                    self._record_transitions(result)
                 if self._reachability.record(unreached=result.unreached):
                     nursery.start_soon(self._reachability.step_down)
                 self._warn_of_lost_logs()
@@ -256,7 +256,7 @@ class Leader:
                     await trio.sleep(TICK_PAUSE_PER_NODE * size)
                 await self._liveness_due.wait_until(result.wake_at)
 
-    def _record(self, result: LivenessResult) -> None:
+    def _record_transitions(self, result: LivenessResult) -> None:
         changes = []
         for transition in result.transitions:
             node = self._replica.view.node(transition.node_id)

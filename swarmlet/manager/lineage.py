@@ -102,9 +102,9 @@ class LineageGuard:
                 generation=generation_of(self._led_term),
                 epoch=view.epochs[-1].id if view.epochs else "",
                 index=view.index,
-                voters=self._voters(),
+                voters=self._voter_ids(),
             )
-            signature = _signature(position, view.cluster.root_ca.key)
+            signature = _position_signature(position, view.cluster.root_ca.key)
             self._position = replace(position, signature=signature)
         return self._position
 
@@ -143,7 +143,7 @@ class LineageGuard:
                 for node in nodes:
                     nursery.start_soon(check, node)
 
-    def _voters(self) -> tuple[str, ...]:
+    def _voter_ids(self) -> tuple[str, ...]:
         return tuple(member.id for member in self._member.members() if member.voter)
 
     def _judge(self, position: LeaderPosition) -> Descent:
@@ -153,7 +153,7 @@ class LineageGuard:
             generation=generation_of(self._member.leadership.term),
             epochs=view.epochs,
             index=view.index,
-            voters=self._voters(),
+            voters=self._voter_ids(),
             known_voters=[voter for voter in position.voters if view.node(voter)],
         )
 
@@ -162,11 +162,11 @@ class LineageGuard:
         cluster = self._replica.view.cluster
         authorities = (cluster.root_ca, cluster.issuer) if cluster else ()
         return any(
-            hmac.compare_digest(position.signature, _signature(position, authority.key))
+            hmac.compare_digest(position.signature, _position_signature(position, authority.key))
             for authority in authorities
         )
 
 
-def _signature(position: LeaderPosition, key: str) -> bytes:
+def _position_signature(position: LeaderPosition, key: str) -> bytes:
     fields = (position.generation, position.epoch, position.index, position.voters)
     return hmac.digest(key.encode(), msgspec.msgpack.encode(fields), "sha256")[:16]

@@ -135,7 +135,7 @@ class ReconcileLoop(LeaderTask):
         backoff = Backoff(CONFLICT_PAUSE, MAX_CONFLICT_PAUSE)
         with self._replica.watch() as watch:
             while True:
-                with trio.move_on_after(self._until(timers.wake_at)):
+                with trio.move_on_after(self._seconds_until(timers.wake_at)):
                     await watch.wait()
                 decided_ids, decision = await self._decide(watch, dirty, timers)
                 self.decisions += 1
@@ -190,7 +190,7 @@ class ReconcileLoop(LeaderTask):
             if outcome := await run_step(step):
                 return outcome
 
-    def _until(self, wake_at: Instant | None) -> float:
+    def _seconds_until(self, wake_at: Instant | None) -> float:
         if wake_at is None:
             return math.inf
         return min(max(0.0, (wake_at - self._now()) / 1e9), CLOCK_CHECK)
@@ -218,8 +218,8 @@ def split_batches(commands: Sequence[AnyCommand]) -> Iterator[tuple[AnyCommand, 
     batch: list[AnyCommand] = []
     size = 0
     for command in commands:
-        for piece in _pieces(command):
-            weight = _items(piece)
+        for piece in _split_command(command):
+            weight = _count_items(piece)
             if batch and size + weight > MAX_ITEMS:
                 yield tuple(batch)
                 batch = []
@@ -230,7 +230,7 @@ def split_batches(commands: Sequence[AnyCommand]) -> Iterator[tuple[AnyCommand, 
         yield tuple(batch)
 
 
-def _items(command: AnyCommand) -> int:
+def _count_items(command: AnyCommand) -> int:
     match command:
         case CreateTasks():
             return len(command.tasks)
@@ -244,9 +244,9 @@ def _items(command: AnyCommand) -> int:
             return 1
 
 
-def _pieces(command: AnyCommand) -> Iterator[AnyCommand]:
+def _split_command(command: AnyCommand) -> Iterator[AnyCommand]:
     """Split a command into commands of at most MAX_ITEMS items."""
-    for start in range(0, max(1, _items(command)), MAX_ITEMS):
+    for start in range(0, max(1, _count_items(command)), MAX_ITEMS):
         part = slice(start, start + MAX_ITEMS)
         match command:
             case CreateTasks():

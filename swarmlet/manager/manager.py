@@ -383,13 +383,13 @@ class Manager:
         manager = caller.role is Role.MANAGER  # workers make only small calls
         await serve_calls(
             stream,
-            lambda request: self._answer(request, caller),
+            lambda request: self._answer_request(request, caller),
             peer=caller.node_id,
             limit=MAX_FRAME if manager else ANONYMOUS_FRAME,
             calls=MAX_OPEN_CALLS if manager else ANONYMOUS_CALLS,
         )
 
-    async def _answer(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
+    async def _answer_request(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         self.split_detector.refuse(caller)
         if caller.expired is not None:
             if isinstance(request, AddressesRequest):
@@ -397,9 +397,9 @@ class Manager:
             await self._require_renewal(request, caller.node_id, caller.expired)
         if isinstance(request, CheckLeaveRequest):
             return await self.members.check_leave(caller.node_id)
-        return await self._route(request, caller)
+        return await self._route_request(request, caller)
 
-    async def _route(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
+    async def _route_request(self, request: RpcRequest, caller: RemoteNode) -> RpcResponse:
         if isinstance(request, AddressesRequest):
             self.members.require_manager(caller)
             return AddressesResponse(peers=tuple(self._node_addresses()))
@@ -407,7 +407,7 @@ class Manager:
             return await self._answer_node_call(request, caller)
         if isinstance(request, DigestRequest):
             self.members.require_manager(caller)
-            return DigestResponse(digest=await self._digest(request.index))
+            return DigestResponse(digest=await self._digest_at(request.index))
         if isinstance(request, ResetStateRequest):
             self.members.require_manager(caller)
             self.differs = True
@@ -416,7 +416,7 @@ class Manager:
             return await self.attachments.handle(request, caller)
         return await self.members.handle_node_call(request, caller)
 
-    async def _digest(self, index: int) -> bytes:
+    async def _digest_at(self, index: int) -> bytes:
         """The digest of the state at a checkpoint entry; empty if that is unavailable."""
         await self.member.wait_applied(index)
         checkpoint = self.replica.take_checkpoint()

@@ -87,7 +87,9 @@ class RoleChanger:
         while True:
             view = self._replica.view
             voters = self.voters()
-            refusal = roles.demotion_refusal(view, node_id, voters, self._answering(started_at))
+            refusal = roles.demotion_refusal(
+                view, node_id, voters, self._members_answering(started_at)
+            )
             if refusal is None:
                 return
             limit = ROLE_CHANGE_TIMEOUT if roles.awaits_promotion(view, voters) else ANSWER_TIMEOUT
@@ -95,7 +97,7 @@ class RoleChanger:
                 raise refusal
             await trio.sleep(CHECK_EVERY)
 
-    def _answering(self, since: float) -> set[str]:
+    def _members_answering(self, since: float) -> set[str]:
         """The members that have answered since a time; on a follower, the connected ones."""
         members = self._consensus.members()
         if self._consensus.leadership.is_leader:
@@ -178,7 +180,7 @@ class RoleChanger:
     async def _require_quorum(self, voters: list[str]) -> None:
         """Wait for fresh answers from a majority of these voters. Raises FailedPrecondition."""
         started_at = trio.current_time()
-        while not roles.has_quorum(voters, self._answering(started_at)):
+        while not roles.has_quorum(voters, self._members_answering(started_at)):
             if trio.current_time() >= started_at + ANSWER_TIMEOUT:
                 raise FailedPrecondition(roles.QUORUM_LOSS)
             await trio.sleep(CHECK_EVERY)

@@ -294,7 +294,7 @@ class DispatcherSession:
         sendable = [
             task_id for task_id in dirty if not (is_draining(task_id) and view.task(task_id))
         ]
-        update = self._difference(view, sendable)
+        update = self._take_unsent_assignments(view, sendable)
         if update.gone or any(task.desired is TaskState.REMOVE for task in update.tasks):
             self._removed_at = trio.current_time()
         if update.gone or update.tasks:
@@ -315,7 +315,7 @@ class DispatcherSession:
         self._records_due = math.inf
         return chain(staged, sync.next_messages(view), messages, assigned)
 
-    def _difference(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
+    def _take_unsent_assignments(self, view: StoreView, dirty: Iterable[str]) -> Assignments:
         tasks: list[Assignment] = []
         removed: list[str] = []
         for task_id in dirty:

@@ -189,15 +189,22 @@ class Dashboard:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                await nursery.start(self._signals)  # from here on, no signal skips the clean-up
+                await nursery.start(
+                    self._watch_signals
+                )  # from here on, no signal skips the clean-up
                 self._terminal.enter()
-                for task in (self._subscription.run, self._keys, self._ticks, self._repaint_loop):
+                for task in (
+                    self._subscription.run,
+                    self._read_keys,
+                    self._send_ticks,
+                    self._repaint_loop,
+                ):
                     nursery.start_soon(task)
-                await self._messages()
+                await self._handle_messages()
         finally:
             self._terminal.leave()
 
-    async def _messages(self) -> None:
+    async def _handle_messages(self) -> None:
         now = trio.current_time()
         self._state = replace(self._state, received_at=now, clock=now)  # the first board is fresh
         self._dispatch(Resized(*self._terminal.size))
@@ -246,7 +253,7 @@ class Dashboard:
 
     # -- input -------------------------------------------------------------------------------------
 
-    async def _keys(self) -> None:
+    async def _read_keys(self) -> None:
         decoder = InputDecoder()
         source = self._terminal.source
         with trio.CancelScope() as self._keyboard:
@@ -265,12 +272,12 @@ class Dashboard:
                 for event in events:
                     await self._send.send(event)
 
-    async def _ticks(self) -> None:
+    async def _send_ticks(self) -> None:
         while True:
             await trio.sleep(1)
             await self._send.send(Ticked(trio.current_time()))
 
-    async def _signals(
+    async def _watch_signals(
         self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
     ) -> None:
         with trio.open_signal_receiver(*_SIGNALS) as received:
@@ -369,7 +376,7 @@ class Dashboard:
                 self._terminal.read()
         finally:
             self._suspended = False
-        self._nursery.start_soon(self._keys)
+        self._nursery.start_soon(self._read_keys)
         self._resume()
 
     def _save(self, effect: SaveFile) -> ActionFinished:

@@ -205,7 +205,9 @@ async def follow_log(
         except SwarmletError as error:
             if not is_unknown_route(error):
                 raise
-            source = await trio.to_thread.run_sync(_source, client, effect, abandon_on_cancel=True)
+            source = await trio.to_thread.run_sync(
+                _log_source, client, effect, abandon_on_cancel=True
+            )
             query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}
             await consume_stream(client, source.path, query, partial(use, source))
 
@@ -217,7 +219,7 @@ async def follow_log(
     await send.send(LinesReceived(effect.number, (), end_message))
 
 
-def _source(client: Client, effect: FollowLog) -> log_lines.LogSource:
+def _log_source(client: Client, effect: FollowLog) -> log_lines.LogSource:
     """Fetch the API path of a log, and whether its containers have terminals."""
     details = client.get(f"/{effect.kind}s/{quote_segment(effect.id)}")
     return (

@@ -65,7 +65,7 @@ class Theme(NamedTuple):
     def encode(self, line: Line) -> str:
         """Encode a line as text with the escape sequences of its styles."""
         return "".join(
-            f"{code}{text}\x1b[0m" if (code := _code(self, style)) else text
+            f"{code}{text}\x1b[0m" if (code := _style_sequence(self, style)) else text
             for text, style in self.printable_spans(line)
         )
 
@@ -76,7 +76,7 @@ class Theme(NamedTuple):
 
 
 @cache
-def _code(theme: Theme, name: str) -> str:
+def _style_sequence(theme: Theme, name: str) -> str:
     """The escape sequence that begins a style; "" for none."""
     return theme.style(name).render("x", color_system=ColorSystem.STANDARD).partition("x")[0]
 

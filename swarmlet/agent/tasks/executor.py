@@ -537,19 +537,25 @@ def mismatched_options(mount: Mount, volume: Json) -> list[str]:
         return []
     driver = options.driver_config or Driver()
     actual_options = volume.get("Options") or {}
-    different = [] if _driver(driver.name) == _driver(volume.get("Driver", "")) else ["driver"]
+    different = (
+        []
+        if _normalized_driver(driver.name) == _normalized_driver(volume.get("Driver", ""))
+        else ["driver"]
+    )
     names = sorted(driver.options.keys() | actual_options.keys())
     return different + [
-        name for name in names if _value(driver.options, name) != _value(actual_options, name)
+        name
+        for name in names
+        if _comparable_option(driver.options, name) != _comparable_option(actual_options, name)
     ]
 
 
-def _driver(name: str) -> str:
+def _normalized_driver(name: str) -> str:
     """Normalise a volume driver's name: drop ``:latest``, and default to ``local``."""
     return name.removesuffix(":latest") or "local"
 
 
-def _value(options: Mapping[str, str], name: str) -> object:
+def _comparable_option(options: Mapping[str, str], name: str) -> object:
     """A volume option's value for comparison; the order of mount(8) options is ignored."""
     value = options.get(name, "")
     return frozenset(value.split(",")) if name == "o" else value

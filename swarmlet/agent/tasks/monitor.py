@@ -89,7 +89,11 @@ class EngineWatcher:
             engine, self._health_changed, clock=clock, was_paused=was_paused
         )
         self._serving_watcher = ServingWatcher(
-            engine, handles, clock=clock, was_paused=was_paused, describe=self._describe
+            engine,
+            handles,
+            clock=clock,
+            was_paused=was_paused,
+            describe=self._describe_failed_check,
         )
         self._was_paused = was_paused
         self._secret_values = secret_values
@@ -133,7 +137,7 @@ class EngineWatcher:
     def observe(self, handle: TaskHandle, container: Container | None) -> None:
         """Update a task's handle with the state of its container; None if it has none."""
         if container is not None:
-            container = self._corrected(handle, container)
+            container = self._with_corrections(handle, container)
         handle.observe(container=container)
         if container is not None and container.check is not None:
             self._update_check_report(handle, container)
@@ -149,7 +153,7 @@ class EngineWatcher:
             handle.seen_in = self._incarnation.name
             self._changed()
 
-    def _corrected(self, handle: TaskHandle, container: Container) -> Container:
+    def _with_corrections(self, handle: TaskHandle, container: Container) -> Container:
         """A container with the health and state that the agent knows better than its engine."""
         container = self._health_checker.with_health(container)
         if healthcheck.is_unhealthy_from_pause(container, self._was_paused):
@@ -177,14 +181,16 @@ class EngineWatcher:
         if self._nursery is not None:
             self._serving_watcher.watch(handle, self._nursery)
 
-    def _describe(self, handle: TaskHandle, result: HealthCheckResult, kind: str = "health") -> str:
+    def _describe_failed_check(
+        self, handle: TaskHandle, result: HealthCheckResult, kind: str = "health"
+    ) -> str:
         secrets = self._secret_values(handle.task)
         if secrets is not None:
             secrets += check_report.secret_variables(handle.task.spec.container.env)
         return check_report.describe_failure(result, secrets, kind)
 
     def _update_check_report(self, handle: TaskHandle, container: Container) -> None:
-        describe = partial(self._describe, handle)
+        describe = partial(self._describe_failed_check, handle)
         last = container.last_check
         in_pause = last and self._was_paused(container.id, last.started_at, last.ended_at)
         if in_pause and container.health != "unhealthy":
@@ -451,7 +457,7 @@ class EngineMonitor:
     async def watch(self) -> NoReturn:
         self._mark_unresponsive(trio.current_time())  # until it has answered once
         while True:
-            if await self._answers():
+            if await self._engine_answers():
                 self._silent_since = None
                 with trio.move_on_at(coarse_deadline(PROBE_EVERY)):
                     await self._check_requested.wait()
@@ -460,7 +466,7 @@ class EngineMonitor:
                 self._on_missed()
                 await trio.sleep(PROBE_AGAIN)
 
-    async def _answers(self) -> bool:
+    async def _engine_answers(self) -> bool:
         with trio.move_on_after(PROBE_TIMEOUT):
             try:
                 await self._engine.ping()

@@ -172,16 +172,20 @@ class PayloadStore:
     def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
         """Render a templated secret or config. Raises PreparationFailed."""
         try:
-            template = templates.Template(_text(self._data[file.ident]), templates.LOOKUPS)
+            template = templates.Template(
+                _decode_for_template(self._data[file.ident]), templates.LOOKUPS
+            )
             rendered = template.render(
-                templates.TemplateScope(context.fields, self._lookups(task.spec.container))
+                templates.TemplateScope(
+                    context.fields, self._template_functions(task.spec.container)
+                )
             )
         except templates.BadTemplate as exc:
             self.release(task.task_id)
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc
         return rendered.encode(errors="surrogateescape")
 
-    def _lookups(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
+    def _template_functions(self, container: ContainerSpec) -> dict[str, TemplateLookup]:
         """The template functions ``env``, ``secret`` and ``config``, which give raw values."""
         split = (entry.partition("=") for entry in reversed(container.env))
         variables = {name: value for name, _, value in split}
@@ -198,7 +202,7 @@ class PayloadStore:
         }
 
     def _payload_text(self, ident: str | None) -> str | None:
-        return _text(self._data[ident]) if ident in self._data else None
+        return _decode_for_template(self._data[ident]) if ident in self._data else None
 
     def _write(self, path: Path, file: ContainerFile, data: bytes) -> None:
         """Write a file atomically; it is never readable by the wrong user."""
@@ -217,7 +221,7 @@ class PayloadStore:
                 shared.unlink()
 
 
-def _text(data: bytes) -> str:
+def _decode_for_template(data: bytes) -> str:
     """Decode data for a template; invalid UTF-8 survives the round trip."""
     return data.decode(errors="surrogateescape")
 

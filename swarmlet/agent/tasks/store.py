@@ -255,13 +255,13 @@ class TaskHandles:
 
         Managers reassign a resource that is in use only after they lost contact with the node.
         """
-        return any(other.is_stopping for other in self._conflicting(handle)) or any(
+        return any(other.is_stopping for other in self._conflicting_tasks(handle)) or any(
             other.is_leaving_volumes for other in self._sharing_volumes(handle)
         )
 
     def wake_slot(self, handle: TaskHandle) -> None:
         """Wake the supervisors of all tasks that may be waiting for this task to stop."""
-        for other in self._conflicting(handle):
+        for other in self._conflicting_tasks(handle):
             other.wake()
         if handle.task.spec.container_spec is None or handle.task.spec.container.mounts:
             for other in filter(lambda other: other.task.volumes, self):
@@ -275,7 +275,7 @@ class TaskHandles:
             if other is not handle and container and not container.volumes.isdisjoint(managed):
                 yield other
 
-    def _conflicting(self, handle: TaskHandle) -> Iterator[TaskHandle]:
+    def _conflicting_tasks(self, handle: TaskHandle) -> Iterator[TaskHandle]:
         claimed = named_resources(handle.task.generic_resources)
         same_slot = self._by_slot.get(handle.slot, set())
         for other in self if claimed else list(same_slot):
@@ -371,18 +371,18 @@ class TaskPersister:
         expected = _PersistedState(
             handle.task.desired, handle.seen_in, handle.joined, handle.observed.interrupted
         )
-        if self._holds(handle, expected):
+        if self._is_on_disk(handle, expected):
             return
         self._dirty.set()
         self._flush_requested.set()
         with trio.move_on_after(PERSIST_TIMEOUT):
             for _ in range(2):  # the write in progress may predate the change
                 await self._write_attempted.wait()
-                if self._holds(handle, expected):
+                if self._is_on_disk(handle, expected):
                     return
         log.warning("task-not-persisted", task=handle.task.task_id)
 
-    def _holds(self, handle: TaskHandle, expected: _PersistedState) -> bool:
+    def _is_on_disk(self, handle: TaskHandle, expected: _PersistedState) -> bool:
         return self._on_disk.get(handle.task.task_id) == expected
 
     async def run(self) -> NoReturn:

@@ -87,12 +87,12 @@ def _spec(spec: Spec) -> JsonObject:
     return document
 
 
-def _number(value: float) -> float:
+def _go_number(value: float) -> float:
     """A whole float as an int, so that it is encoded as in Go: 0, not 0.0."""
     return int(value) if value == int(value) else value
 
 
-def _head(stored: StoreObject) -> JsonObject:
+def _common_fields(stored: StoreObject) -> JsonObject:
     return {
         "ID": stored.id,
         "Version": {"Index": stored.version},
@@ -148,9 +148,9 @@ def node_to_json(
         status["Cause"] = node.status.cause.value
     status |= {"Addr": node.status.addr} if node.status.addr else {}
     document = {
-        **_head(node),
+        **_common_fields(node),
         "Spec": _spec(node.spec),
-        "Description": _description(node.description, cluster),
+        "Description": _description_to_json(node.description, cluster),
         "Status": status,
     }
     if node.role is Role.MANAGER:
@@ -158,7 +158,9 @@ def node_to_json(
     return document
 
 
-def _description(description: NodeDescription | None, cluster: Cluster | None) -> JsonObject:
+def _description_to_json(
+    description: NodeDescription | None, cluster: Cluster | None
+) -> JsonObject:
     if description is None:
         return {"Platform": {}, "Resources": {}, "Engine": {}, "TLSInfo": {}}
     engine: JsonObject = {"EngineVersion": description.engine_version}
@@ -189,7 +191,7 @@ def service_to_json(
 ) -> JsonObject:
     """A service in the Engine API's form. ``with_defaults`` is Docker's ``insertDefaults``."""
     document = {
-        **_head(service),
+        **_common_fields(service),
         "Spec": service_spec_to_json(
             scaling_edits.shown_spec(service.spec), with_defaults=with_defaults
         ),
@@ -197,19 +199,19 @@ def service_to_json(
     document["Version"] = {"Index": service.written or service.version}
     if service.previous_spec is not None:
         document["PreviousSpec"] = service_spec_to_json(service.previous_spec)
-    document["Endpoint"] = _endpoint(service, view)
+    document["Endpoint"] = _endpoint_to_json(service, view)
     if service.update_status is not None:
         document["UpdateStatus"] = _update_status(service.update_status)
     if service.job_status is not None:
         document["JobStatus"] = {
-            "JobIteration": _index(service.job_status.iteration),
+            "JobIteration": _index_to_json(service.job_status.iteration),
             "LastExecution": rfc3339(service.job_status.began_at),
             **({"Stopped": True} if service.is_stopped else {}),
         }
     return document
 
 
-def _index(number: int) -> JsonObject:
+def _index_to_json(number: int) -> JsonObject:
     return {"Index": number} if number else {}
 
 
@@ -222,10 +224,10 @@ def service_spec_to_json(spec: ServiceSpec, *, with_defaults: bool = False) -> J
     for key in ("UpdateConfig", "RollbackConfig"):
         if key in document:
             document[key] = _UPDATE | document[key]
-            document[key]["MaxFailureRatio"] = _number(document[key]["MaxFailureRatio"])
+            document[key]["MaxFailureRatio"] = _go_number(document[key]["MaxFailureRatio"])
     document.setdefault("EndpointSpec", {}).setdefault("Mode", "vip")  # Traefik needs it
     if with_defaults:
-        _fill(document, spec)
+        _fill_defaults(document, spec)
     return document
 
 
@@ -275,7 +277,7 @@ def _make_readable(container: JsonObject) -> None:
             del mount["TmpfsOptions"]["Mode"]
 
 
-def _fill(document: JsonObject, spec: ServiceSpec) -> None:
+def _fill_defaults(document: JsonObject, spec: ServiceSpec) -> None:
     """Fill in the defaults for the absent parts of a spec."""
     template = document["TaskTemplate"]
     container = template.setdefault("ContainerSpec", {})
@@ -301,12 +303,12 @@ def _full_update(update: UpdateConfig | None) -> JsonObject:
         **delay,
         "FailureAction": config.failure_action or "pause",
         "Monitor": config.monitor or defaults.MONITOR,
-        "MaxFailureRatio": _number(config.max_failure_ratio),
+        "MaxFailureRatio": _go_number(config.max_failure_ratio),
         "Order": config.order or "stop-first",
     }
 
 
-def _endpoint(service: Service, view: StoreView) -> JsonObject:
+def _endpoint_to_json(service: Service, view: StoreView) -> JsonObject:
     """A service's ``Endpoint``: its requested and allocated ports, virtual IPs and routes."""
     spec = service.spec.endpoint_spec or EndpointSpec()
     if not service.attachments and spec in {EndpointSpec(), EndpointSpec(mode="vip")}:
@@ -319,7 +321,7 @@ def _endpoint(service: Service, view: StoreView) -> JsonObject:
         for a in service.attachments
         if a.address
     ]
-    routes = [_route(route) for route in view.routes.of(service.id)]
+    routes = [_route_to_json(route) for route in view.routes.of(service.id)]
     return {
         "Spec": {"Mode": spec.mode or "vip", **({"Ports": requested} if requested else {})},
         **({"Ports": allocated} if allocated else {}),
@@ -328,7 +330,7 @@ def _endpoint(service: Service, view: StoreView) -> JsonObject:
     }
 
 
-def _route(route: RouteRecord) -> JsonObject:
+def _route_to_json(route: RouteRecord) -> JsonObject:
     """An HTTP route that is in effect, an extension of Docker's API."""
     return {
         "URLs": [route.url(host) for host in route.hosts],
@@ -390,7 +392,7 @@ class TaskSerializer:
         task = lost_nodes.displayed_task(self._view, task)
         resources = [_spec(resource) for resource in task.generic_resources]
         document = {
-            **_head(task),
+            **_common_fields(task),
             "Labels": {},
             "Spec": self._spec(task),
             "ServiceID": task.service_id,
@@ -399,9 +401,13 @@ class TaskSerializer:
             **({"AssignedGenericResources": resources} if resources else {}),
             "Status": _task_status(task.status, task.ports),
             "DesiredState": task.api_desired_state.api_name,
-            **({} if task.job_iteration is None else {"JobIteration": _index(task.job_iteration)}),
+            **(
+                {}
+                if task.job_iteration is None
+                else {"JobIteration": _index_to_json(task.job_iteration)}
+            ),
         }
-        attachments = [self._attachment(a) for a in task.attachments if a.address]
+        attachments = [self._attachment_to_json(a) for a in task.attachments if a.address]
         return document | ({"NetworksAttachments": attachments} if attachments else {})
 
     def _spec(self, task: Task) -> JsonObject:
@@ -410,7 +416,7 @@ class TaskSerializer:
             self._specs[key] = _task_spec(task.spec)
         return self._specs[key]
 
-    def _attachment(self, attachment: Attachment) -> JsonObject:
+    def _attachment_to_json(self, attachment: Attachment) -> JsonObject:
         ident = attachment.network_id
         if ident not in self._networks:
             network = self._view.network(ident)
@@ -435,7 +441,7 @@ def _swarm_network(network: Network) -> JsonObject:
     flags = {"Internal": spec.internal, "Attachable": spec.attachable, "Ingress": spec.ingress}
     options = {"Options": spec.options} if spec.options else {}
     return {
-        **_head(network),
+        **_common_fields(network),
         "Spec": {
             "Name": spec.name,
             "Labels": spec.labels,
@@ -486,7 +492,7 @@ def file_to_json(obj: Secret | Config) -> JsonObject:
     spec = _spec(obj.spec)
     if isinstance(obj, Config):
         spec["Data"] = base64.b64encode(obj.data).decode()
-    return {**_head(obj), "Spec": spec}
+    return {**_common_fields(obj), "Spec": spec}
 
 
 # --- swarm --------------------------------------------------------------------------------------
@@ -531,7 +537,7 @@ def raft_warnings(spec: ClusterSpec) -> list[str]:
 def cluster_to_json(cluster: Cluster) -> JsonObject:
     """The cluster, without its secrets (``/info``)."""
     return {
-        **_head(cluster),
+        **_common_fields(cluster),
         "Spec": cluster_spec_to_json(cluster.spec),
         "TLSInfo": _tls_info(cluster.root_ca.cert, (cluster.next_ca or cluster.root_ca).cert),
         "RootRotationInProgress": cluster.next_ca is not None,

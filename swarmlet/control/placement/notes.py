@@ -54,10 +54,10 @@ def eviction_notes(view: StoreView, service: Service) -> Iterator[str]:
     yield from islice(filter(None, (eviction_of(task).message for task in tasks)), _MAX_LINES)
     if queued := sum(not task.is_leaving for task in tasks):
         yield f"{queued} of its tasks {'waits' if queued == 1 else 'wait'} to move"
-    yield from islice(_preemptions(view, service), _MAX_LINES)
+    yield from islice(_preemption_notes(view, service), _MAX_LINES)
 
 
-def _preemptions(view: StoreView, service: Service) -> Iterator[str]:
+def _preemption_notes(view: StoreView, service: Service) -> Iterator[str]:
     for key in islice(view.unsteady_slots(service.id), _MAX_SLOTS):
         last = newest_attempt(task for task in view.tasks_in_slot(key) if task.node_id)
         if last and last.eviction and last.eviction.reason is EvictionReason.PREEMPTION:

@@ -84,28 +84,37 @@ class Preemptor:
                     memory += count * gain[2]
             is_enough = cpus >= reservations.nano_cpus and memory >= reservations.memory_bytes
             if load.stopping or (priorities and is_enough):
-                order = (not load.stopping, min(priorities, default=0), self._replicas(load))
+                order = (not load.stopping, min(priorities, default=0), self._own_replicas_on(load))
                 ranked.append((order, load.node.id, load))
         return [load for _, _, load in sorted(ranked)]
 
     def choose(self, candidates: list[NodeInfo]) -> Preemption | None:
         """The cheapest preemption for one more task. Removes hopeless nodes from ``candidates``."""
-        return min(islice(self._options(candidates), _COMPARED), key=self._cost, default=None)
+        return min(
+            islice(self._possible_preemptions(candidates), _COMPARED),
+            key=self._preemption_cost,
+            default=None,
+        )
 
-    def _options(self, candidates: list[NodeInfo]) -> Iterator[Preemption]:
+    def _possible_preemptions(self, candidates: list[NodeInfo]) -> Iterator[Preemption]:
         for load in candidates[: self._trials]:
             self._trials -= 1
-            victims = self._victims(load)
+            victims = self._victims_on(load)
             if victims is None:
                 candidates.remove(load)
             else:
                 yield Preemption(load, victims)
 
-    def _cost(self, option: Preemption) -> tuple[int, ...]:
-        highest = max((self._priority(task.service_id) for task in option.victims), default=0)
-        return bool(option.victims), highest, self._replicas(option.load), len(option.victims)
+    def _preemption_cost(self, option: Preemption) -> tuple[int, ...]:
+        highest = max((self._priority_of(task.service_id) for task in option.victims), default=0)
+        return (
+            bool(option.victims),
+            highest,
+            self._own_replicas_on(option.load),
+            len(option.victims),
+        )
 
-    def _victims(self, load: NodeInfo) -> list[Task] | None:
+    def _victims_on(self, load: NodeInfo) -> list[Task] | None:
         """The tasks to preempt on a node, low priority and young first; None if none would do."""
         trial = after_stops(self._view, load, self._evicted)
         gate = Gate(self._view, self._now, self._evicted)
@@ -120,7 +129,7 @@ class Preemptor:
             return None
         victims = []
         for task in sorted(
-            lower, key=lambda t: (-self._priority(t.service_id), t.created_at, t.id)
+            lower, key=lambda t: (-self._priority_of(t.service_id), t.created_at, t.id)
         ):
             trial.add_task(task)
             if self._needs.failed_capacity_filter(trial) is not None:
@@ -135,7 +144,7 @@ class Preemptor:
             taken.update(
                 task.service_id for task in filter(None, map(self._view.task, self._evicted))
             )
-        own_priority = self._priority(self._needs.service_id)
+        own_priority = self._priority_of(self._needs.service_id)
         for task in sorted(self._view.tasks_on_node(load.node.id), key=lambda t: (-t.slot, t.id)):
             if not task.is_active or task.id in self._evicted or not task.is_placed:
                 continue  # its room counts as free already, and would count twice
@@ -146,7 +155,7 @@ class Preemptor:
             service = self._view.service(task.service_id)
             if (
                 service is None
-                or self._priority(service.id) < own_priority
+                or self._priority_of(service.id) < own_priority
                 or service.is_canary(task)
             ):
                 yield task
@@ -157,8 +166,8 @@ class Preemptor:
                 yield task
 
     def _may_give_way(self, service: Service) -> bool:
-        priority = self._priority(service.id)
-        own_priority = self._priority(self._needs.service_id)
+        priority = self._priority_of(service.id)
+        own_priority = self._priority_of(self._needs.service_id)
         if self._takes_spares and priority == own_priority and service.id != self._needs.service_id:
             return bool(service.release or spare_replicas(self._view, service))
         return priority < own_priority
@@ -180,18 +189,18 @@ class Preemptor:
         if has_local_data(template, service.spec.labels):
             return None  # its successor would wait for this node, or start without its data
         reserved = template.reservations
-        return self._priority(service_id), reserved.nano_cpus, reserved.memory_bytes
+        return self._priority_of(service_id), reserved.nano_cpus, reserved.memory_bytes
 
     def _is_protected(self, service_id: str) -> bool:
         """Whether a service of equal or higher priority needs this one on its node (affinity)."""
         dependents = self._policies.affinities(self._view, service_id).required_by
-        own_priority = self._priority(self._needs.service_id)
-        return any(self._priority(other) >= own_priority for other in dependents)
+        own_priority = self._priority_of(self._needs.service_id)
+        return any(self._priority_of(other) >= own_priority for other in dependents)
 
-    def _priority(self, service_id: str) -> int:
+    def _priority_of(self, service_id: str) -> int:
         return self._policies.policy(service_id).priority
 
-    def _replicas(self, load: NodeInfo) -> int:
+    def _own_replicas_on(self, load: NodeInfo) -> int:
         return load.services.get(self._needs.service_id, 0)
 
 

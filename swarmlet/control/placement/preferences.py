@@ -29,16 +29,20 @@ class Affinities(NamedTuple):
 
     def cost(self, service_id: str, counts: Mapping[str, int]) -> tuple[int, int]:
         """Rank a node for a task: the changes in unmet required, then preferred, affinities."""
-        soft = sum(other not in counts for other in self.preferred) + _total(self.avoided, counts)
+        soft = sum(other not in counts for other in self.preferred) + _count_tasks_of(
+            self.avoided, counts
+        )
         if service_id in counts:
             return 0, soft
-        return -_total(self.required_by, counts), soft - _total(self.preferred_by, counts)
+        return -_count_tasks_of(self.required_by, counts), soft - _count_tasks_of(
+            self.preferred_by, counts
+        )
 
 
 NO_AFFINITIES: Final = Affinities()
 
 
-def _total(services: Iterable[str], counts: Mapping[str, int]) -> int:
+def _count_tasks_of(services: Iterable[str], counts: Mapping[str, int]) -> int:
     return sum(counts.get(service_id, 0) for service_id in services)
 
 

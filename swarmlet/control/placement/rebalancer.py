@@ -237,11 +237,11 @@ class _ServiceSearch:
         yield None
         sources = []
         for node_id, tasks in self._tasks.items():
-            sources.append(self._source(node_id) if tasks else None)
+            sources.append(self._best_to_move(node_id) if tasks else None)
             if not len(sources) % _NODES_PER_STEP:
                 yield None
         for source, task in sorted(filter(None, sources), reverse=True):
-            origin = self._zone(source.node_id)
+            origin = self._zone_of(source.node_id)
             options = (
                 _Position(
                     violates_affinity=False,
@@ -264,32 +264,34 @@ class _ServiceSearch:
         self._zone_counts.clear()
         last_rooms = self._cluster.last_rooms()
         for node_id, load in self._cluster.loads.items():
-            zone = self._zone(node_id)
+            zone = self._zone_of(node_id)
             for depth in range(len(zone)):
                 self._zone_counts[zone[: depth + 1]] += load.services.get(self._probe.service_id, 0)
             is_measured = self._policy.measured or self._cluster.measured[node_id]
             if is_measured and load.utilization(self._probe) > FULL:
                 continue
-            if node_id in last_rooms and self._blocks(load, last_rooms[node_id]):
+            if node_id in last_rooms and self._blocks_sleeper(load, last_rooms[node_id]):
                 continue
             if self.needs.failed_filter(load) is None:
                 option = rank_node(load, self._probe, self._policy, self.needs.affinities), node_id
                 best[zone] = min(option, best.get(zone, option))
         return best
 
-    def _blocks(self, load: NodeInfo, sleeping: list[TaskRequirements]) -> bool:
+    def _blocks_sleeper(self, load: NodeInfo, sleeping: list[TaskRequirements]) -> bool:
         """Whether one more task on a node would leave no room for a sleeping service to wake."""
         later = load.copy()
         later.add_task(self._probe)
         return any(needs.failed_filter(later) is not None for needs in sleeping)
 
-    def _source(self, node_id: str) -> tuple[_Position, Task] | None:
+    def _best_to_move(self, node_id: str) -> tuple[_Position, Task] | None:
         """A node's best task to move away, and its rank; None if affinities keep it there."""
         load = self._cluster.loads[node_id]
-        zone = self._zone(node_id)
+        zone = self._zone_of(node_id)
         task = self._first_to_leave.get(node_id)
         if task is None:
-            task = max(self._tasks[node_id], key=lambda t: (_size(t), t.id in self._moved, t.slot))
+            task = max(
+                self._tasks[node_id], key=lambda t: (_measured_size(t), t.id in self._moved, t.slot)
+            )
             self._first_to_leave[node_id] = task
         load.add_task(task, -1)
         violates = self.needs.failed_affinity_filter(load) is not None
@@ -309,7 +311,7 @@ class _ServiceSearch:
         # Only the load differs. If packed tasks counted here, they would chase this one for ever.
         return self._cluster.spread[target.node_id] < self._cluster.spread[source.node_id] - 1
 
-    def _zone(self, node_id: str) -> _Zone:
+    def _zone_of(self, node_id: str) -> _Zone:
         if not self._levels:
             return ()
         return tuple(node_attribute(key, self._cluster.loads[node_id].node) for key in self._levels)
@@ -331,7 +333,7 @@ class _ServiceSearch:
         """The planned moves, with chains shortened: A to B and B to C become one move, A to C."""
         by_size = defaultdict[tuple[int, int], list[PlannedMove]](list)
         for move in self._moved.values():
-            by_size[_size(move.task)].append(move)
+            by_size[_measured_size(move.task)].append(move)
         for moves in by_size.values():
             targets = [move.target for move in moves]
             leaving = list[Task]()
@@ -352,5 +354,5 @@ def _until_second_move(steps: list[PlannedMove]) -> Iterator[PlannedMove]:
         yield step
 
 
-def _size(task: Task) -> tuple[int, int]:
+def _measured_size(task: Task) -> tuple[int, int]:
     return (task.usage.nano_cpus, task.usage.memory_bytes) if task.usage else (0, 0)

@@ -94,7 +94,7 @@ class _Connections(NamedTuple):
         return min(1.0, self.failed / max(1, self.opened))
 
 
-def _total(parts: Iterable[_Connections]) -> _Connections:
+def _sum_connections(parts: Iterable[_Connections]) -> _Connections:
     return _Connections(*map(sum, zip((0, 0), *parts, strict=True)))
 
 
@@ -109,7 +109,7 @@ class _ConnectionWindow:
 
     def add(self, totals: dict[str, TaskTraffic], now: float) -> None:
         """Add a sample from the tasks' counters. A new or reset counter counts from now on."""
-        growth = _total(
+        growth = _sum_connections(
             _Connections(total.opened - last.opened, total.failed - last.failed)
             for ident, total in totals.items()
             if (last := self._last.get(ident))
@@ -135,17 +135,19 @@ class _DirectClients:
         self.are_seen = False
         self._connections = connections
         self._requests = requests
-        self._surplus_before = self._surplus()
+        self._surplus_before = self._connections_beyond_requests()
         self._new_tasks: set[str] = set()
         self._since: float | None = None
 
-    def _surplus(self) -> int:
+    def _connections_beyond_requests(self) -> int:
         return self._connections.accepted - self._requests.new.started
 
     def add(self, new_tasks: Iterable[str], nodes: int, now: float) -> None:
         """Check the latest counts, with the canaries whose port may still be tested."""
         self._new_tasks.update(new_tasks)
-        if self._surplus() - self._surplus_before <= nodes * len(self._new_tasks):
+        if self._connections_beyond_requests() - self._surplus_before <= nodes * len(
+            self._new_tasks
+        ):
             self._since = None
         elif self._since is None:
             self._since = now
@@ -186,7 +188,9 @@ class ReleaseAnalysis:
             return ""
         self._queried_at = now
         old, new = _serving_tasks(view, service)
-        return query.replace(NEW_TASKS, _pattern(new)).replace(OLD_TASKS, _pattern(old))
+        return query.replace(NEW_TASKS, _pattern_for_tasks(new)).replace(
+            OLD_TASKS, _pattern_for_tasks(old)
+        )
 
     def observe(
         self, view: StoreView, service: Service, now: float, result: float | str | None
@@ -246,7 +250,7 @@ class ReleaseAnalysis:
         if inconclusive == state.inconclusive and self._elapsed < self._recorded + pause:
             return None
         self._recorded = self._elapsed
-        figures = self._figures(service)
+        figures = self._all_figures(service)
         return release.status_command(
             service, replace(state, elapsed=elapsed, inconclusive=inconclusive, figures=figures)
         )
@@ -323,8 +327,8 @@ class ReleaseAnalysis:
     ) -> _Unmeasured | None:
         """Sample the connections of both versions. Returns what keeps them from being judged."""
         stable_tasks, canaries = _serving_tasks(view, service)
-        old = self._totals(stable_tasks)
-        new = self._totals(canaries)
+        old = self._traffic_by_task(stable_tasks)
+        new = self._traffic_by_task(canaries)
         # A down node reports nothing, and must not hold the step until it returns.
         down = view.down_nodes()
         self._is_old_measured = all(task.id in old or task.node_id in down for task in stable_tasks)
@@ -342,7 +346,7 @@ class ReleaseAnalysis:
             return _Unmeasured("no node reports the connections of the new tasks")
         return None
 
-    def _totals(self, tasks: Iterable[Task]) -> dict[str, TaskTraffic]:
+    def _traffic_by_task(self, tasks: Iterable[Task]) -> dict[str, TaskTraffic]:
         """The counters of those tasks whose nodes report any, by task ID."""
         return {task.id: totals for task in tasks if (totals := self._traffic(task))}
 
@@ -366,8 +370,8 @@ class ReleaseAnalysis:
 
     def _judged_connections(self) -> tuple[_Connections, _Connections]:
         """The connections of both versions, without those that failed requests can explain."""
-        old = _total(self._old.samples)
-        new = _total(self._new.samples)
+        old = _sum_connections(self._old.samples)
+        new = _sum_connections(self._new.samples)
         explained = min(new.failed, new.opened, MAX_ATTEMPTS * self._requests.new.total.errors)
         return old, _Connections(new.opened - explained, new.failed - explained)
 
@@ -403,16 +407,18 @@ class ReleaseAnalysis:
         return f"the query returned {result:.4g}, above the maximum of {limit:g}"
 
     def _connection_figures(self) -> str:
-        old = _total(self._old.samples)
-        new = _total(self._new.samples)
+        old = _sum_connections(self._old.samples)
+        new = _sum_connections(self._new.samples)
         return (
             f"the new version refused or reset {new.failed} of {new.opened} connections, "
             f"the old one {old.failed} of {old.opened}"
         )
 
-    def _figures(self, service: Service) -> str:
+    def _all_figures(self, service: Service) -> str:
         parts = [self._requests.figures()] if self._is_routed else []
-        if service.attachments and (not self._is_routed or _total(self._new.samples).failed):
+        if service.attachments and (
+            not self._is_routed or _sum_connections(self._new.samples).failed
+        ):
             parts.append(self._connection_figures())
         if _query_of(service):
             result = self._result
@@ -442,7 +448,7 @@ def _serving_tasks(view: StoreView, service: Service) -> tuple[list[Task], list[
     return stable_tasks, canaries
 
 
-def _pattern(tasks: list[Task]) -> str:
+def _pattern_for_tasks(tasks: list[Task]) -> str:
     """A regular expression for these tasks: an identifier, a name, or an address with any port."""
     idents = "|".join(task.id for task in tasks) or "none"
     addresses = "|".join(a.address for task in tasks for a in task.attachments if a.address)

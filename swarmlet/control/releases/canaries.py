@@ -28,7 +28,7 @@ def check_failures(plan: BaseReconciler) -> AnyCommand | None:
     slot = next(plan.index.slots(SlotCondition.CANARY_FAILED), None)
     if slot is None:
         return None
-    return updater.abort_for_canary(plan.view, plan.service, _canary(slot), plan.now)
+    return updater.abort_for_canary(plan.view, plan.service, _canary_of(slot), plan.now)
 
 
 def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> AnyCommand | None:
@@ -45,7 +45,7 @@ def reconcile(plan: BaseReconciler, cutoff: SlotPosition, new_slots: int) -> Any
     kept = min(present, wanted)
     surplus = index.positions(SlotCondition.CANARY)[kept : kept + plan.limit]
     for position in surplus:
-        plan.remove_task(_canary(index.at(position)))
+        plan.remove_task(_canary_of(index.at(position)))
     vacant = index.slots(SlotCondition.CANARY_VACANT, cutoff)
     for slot in islice(vacant, min(wanted - kept, plan.limit)):
         plan.add_canary(slot.key)
@@ -91,7 +91,7 @@ def _make_room(plan: BaseReconciler) -> bool:
         candidates = [t for t in view.tasks_in_slot(pending.slot_key) if plan.service.is_canary(t)]
     else:
         slots = islice(plan.index.slots(SlotCondition.CANARY), _MAX_CANDIDATES)
-        candidates = [_canary(slot) for slot in slots]
+        candidates = [_canary_of(slot) for slot in slots]
     for canary in candidates:
         # If the stable task would not fit in its place, the canary would be removed for nothing.
         if may_run(view, canary) and updater.fits_instead(view, pending, canary):
@@ -108,7 +108,7 @@ def _waiting_for(plan: BaseReconciler, wanted: int, share: int) -> tuple[WaitCau
     if not wanted:
         return WaitCause.REPLICA, "a replica"
     if slot := next(index.slots(SlotCondition.CANARY_PENDING), None):
-        return WaitCause.TASK, f"room for an extra task: {_canary(slot).status.err}"
+        return WaitCause.TASK, f"room for an extra task: {_canary_of(slot).status.err}"
     if index.count(SlotCondition.CANARY_SERVING) < wanted:
         return WaitCause.STARTING, release.STARTING
     if share < 100 and not index.count(SlotCondition.RUNNING):
@@ -117,6 +117,6 @@ def _waiting_for(plan: BaseReconciler, wanted: int, share: int) -> tuple[WaitCau
     return None, ""
 
 
-def _canary(slot: SlotStatus) -> Task:
+def _canary_of(slot: SlotStatus) -> Task:
     assert slot.canary is not None
     return slot.canary

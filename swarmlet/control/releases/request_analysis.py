@@ -59,7 +59,7 @@ class _RequestWindow:
         self.last = totals
         if growth:
             self.samples.append((now, growth))
-            self.total = _sum(self.samples)
+            self.total = _sum_samples(self.samples)
         if growth.started:
             self.started += growth.started
             self.started_at = now
@@ -75,10 +75,10 @@ class _RequestWindow:
     def all_and_latest(self) -> tuple[RequestCounts, RequestCounts]:
         """The sum of all samples, and of the newer half of those with latencies."""
         timed = [sample for sample in self.samples if sample[1].latency]
-        return self.total, _sum(timed[len(timed) // 2 :])
+        return self.total, _sum_samples(timed[len(timed) // 2 :])
 
 
-def _sum(samples: Iterable[tuple[float, RequestCounts]]) -> RequestCounts:
+def _sum_samples(samples: Iterable[tuple[float, RequestCounts]]) -> RequestCounts:
     return sum_counts(counts for _, counts in samples)
 
 

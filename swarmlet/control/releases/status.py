@@ -79,7 +79,7 @@ def status_command(service: Service, release: Release | None) -> SetUpdateStatus
     # Older formats drop the cause of a wait: if it counted, the write would repeat for ever.
     if _without_cause(release) == _without_cause(service.release):
         return None
-    status = _status(service, release)
+    status = _status_with_release(service, release)
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
 
 
@@ -89,7 +89,7 @@ def _without_cause(release: Release | None) -> Release | None:
 
 def pass_step(service: Service, release: Release, *, is_tested: bool) -> SetUpdateStatus:
     """The command that advances a canary release by one step, noting if the step was untested."""
-    status = _status(service, at_step(release, release.step + 1))
+    status = _status_with_release(service, at_step(release, release.step + 1))
     if not is_tested:
         status = replace(status, untested_steps=(*status.untested_steps, release.step + 1))
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
@@ -105,13 +105,13 @@ def evidence_warning(status: UpdateStatus | None) -> str:
     return f"{steps} {numbers} passed without evidence: no client connected to the new version"
 
 
-def _status(service: Service, release: Release | None) -> UpdateStatus:
+def _status_with_release(service: Service, release: Release | None) -> UpdateStatus:
     assert service.update_status is not None
     status = replace(service.update_status, release=release, wait=None)
-    return replace(status, message=_message(replace(service, update_status=status)))
+    return replace(status, message=_step_message(replace(service, update_status=status)))
 
 
-def _message(service: Service) -> str:
+def _step_message(service: Service) -> str:
     release = service.release
     step = current_step(service)
     if release is None or step is None:
@@ -173,7 +173,7 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
     if old.release and same_version:
         # Scaling or a changed label must not send the release back to its first step.
         new = replace(new, update_status=old.update_status)
-        release = _continued(old.release, old.spec, new.spec, promotion)
+        release = _continued_release(old.release, old.spec, new.spec, promotion)
     elif promotion is None and _needs_release(old, new.spec, view):
         new = replace(new, update_status=started_status(now))
         release = at_step(Release(stable_version=old.stable.spec_version), 0)
@@ -185,7 +185,7 @@ def follow_update(old: Service, new: Service, view: StoreView, now: Instant) -> 
     has_steps_left = release.step < len(steps_of(new.spec))
     if has_steps_left:  # skipping them must stay possible: it is the way out of these refusals
         _require_possible(old, new.spec, view)
-    return replace(new, update_status=_status(new, release))
+    return replace(new, update_status=_status_with_release(new, release))
 
 
 def _with_stable_as_previous(old: Service, new: Service, *, same_version: bool) -> Service:
@@ -215,7 +215,7 @@ def _needs_release(old: Service, spec: ServiceSpec, view: StoreView) -> bool:
     return bool(old.release) or any(task.running_at for task in view.tasks_of_service(old.id))
 
 
-def _continued(
+def _continued_release(
     release: Release, old: ServiceSpec, new: ServiceSpec, promotion: str | None
 ) -> Release:
     steps = steps_of(new)
@@ -233,7 +233,7 @@ def _require_promotable(service: Service, *, same_version: bool) -> None:
         raise FailedPrecondition(f"service {name} has no release of this version to promote")
     if release.waiting:
         raise FailedPrecondition(
-            f"service {name} cannot be promoted yet: {_message(service)}",
+            f"service {name} cannot be promoted yet: {_step_message(service)}",
             advice=f"try again later, or skip all steps: swarmlet service promote --full {name}",
         )
 

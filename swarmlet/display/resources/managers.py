@@ -24,7 +24,7 @@ def raft_lag(cluster: ClusterModel, row: NodeRow) -> int:
     return -1 if matched is None else max(0, cluster.raft.commit - matched)
 
 
-def _lag(cluster: ClusterModel, row: NodeRow) -> Span:
+def _lag_cell(cluster: ClusterModel, row: NodeRow) -> Span:
     entries = raft_lag(cluster, row)
     return NO_VALUE if entries < 0 else Span(str(entries))
 
@@ -40,7 +40,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("ROLE", raft_role, 13),
         ColumnSpec("NODE", node_state, 12),
         ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 1),
-        numeric_column("BEHIND", _lag, raft_lag, min_width=7, rank=2),
+        numeric_column("BEHIND", _lag_cell, raft_lag, min_width=7, rank=2),
     ),
     rows=manager_rows,
     words=lambda _, r: f"{r.name} {r.addr}",

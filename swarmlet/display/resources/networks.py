@@ -21,7 +21,7 @@ def subnet_capacity(row: NetworkRow) -> int:
         return 0
 
 
-def _problems(cluster: ClusterModel, row: NetworkRow) -> Sequence[ClusterProblem]:
+def _network_problems(cluster: ClusterModel, row: NetworkRow) -> Sequence[ClusterProblem]:
     return problems_of(cluster, ProblemKind.NETWORK_FULL, row.name)
 
 
@@ -30,7 +30,7 @@ def network_flags(_: ClusterModel, row: NetworkRow) -> Span:
     return Span(", ".join(name for name in names if getattr(row, name)), "dim")
 
 
-def _services(cluster: ClusterModel, row: NetworkRow) -> int:
+def _count_services(cluster: ClusterModel, row: NetworkRow) -> int:
     return sum(row.id in service.networks for service in cluster.services.values())
 
 
@@ -43,7 +43,7 @@ TABLE: Final[TableSpec] = TableSpec(
     columns=(
         ColumnSpec("NETWORK", lambda _, r: Span(r.name, "bold"), 14, 40),
         ColumnSpec("SUBNET", lambda _, r: Span(r.subnet), 12, 24, 1),
-        count_column("SERVICES", _services, 2),
+        count_column("SERVICES", _count_services, 2),
         count_column("ADDRESSES", lambda _, r: r.taken, 3),
         numeric_column(
             "USED",
@@ -55,7 +55,7 @@ TABLE: Final[TableSpec] = TableSpec(
     ),
     rows=network_rows,
     words=lambda c, r: f"{r.name} {r.subnet} {network_flags(c, r).text}",
-    severity=lambda c, r: mark_of(_problems(c, r)),
-    note=lambda c, r: note_of(_problems(c, r)),
+    severity=lambda c, r: mark_of(_network_problems(c, r)),
+    note=lambda c, r: note_of(_network_problems(c, r)),
     empty="no networks",
 )

@@ -42,7 +42,7 @@ def load_cell(part: float, total: float) -> Span:
     return Span(amounts.format_percent(part, total)) if total and part else NO_VALUE
 
 
-def _trend(cluster: ClusterModel, row: NodeRow) -> Span:
+def _trend_cell(cluster: ClusterModel, row: NodeRow) -> Span:
     values = trend(cluster, lambda p: p.nodes.get(row.id, NOTHING).cpu, TREND, TREND_PERIODS)
     return Span(sparkline(values, row.nano_cpus), "busy")
 
@@ -78,7 +78,7 @@ TABLE: Final[TableSpec] = TableSpec(
             lambda c, r: node_usage(c, r).cpu,
             rank=3,
         ),
-        ColumnSpec("5 MIN", _trend, TREND, rank=7),
+        ColumnSpec("5 MIN", _trend_cell, TREND, rank=7),
         numeric_column(
             "MEM",
             lambda c, r: load_cell(node_usage(c, r).memory, r.memory),

@@ -41,12 +41,12 @@ def problem_rows(cluster: ClusterModel, _: ListScope) -> Sequence[ProblemRow]:
     ]
 
 
-def _note(_: ClusterModel, row: ProblemRow) -> str:
+def _problem_note(_: ClusterModel, row: ProblemRow) -> str:
     parts = (row.problem.reason, row.cause and f"cause: {row.cause}", row.problem.advice)
     return " · ".join(filter(None, parts))
 
 
-def _severity(_: ClusterModel, row: ProblemRow) -> Span:
+def _severity_cell(_: ClusterModel, row: ProblemRow) -> Span:
     return Span(row.problem.severity.name.lower(), problem_severity(row.problem))
 
 
@@ -54,13 +54,13 @@ TABLE: Final[TableSpec] = TableSpec(
     name="problems",
     columns=(
         ColumnSpec("PROBLEM", lambda _, r: Span(r.problem.title, "bold"), 24, 120),
-        ColumnSpec("SEVERITY", _severity, 8, rank=1, key=lambda _, r: -r.problem.severity),
+        ColumnSpec("SEVERITY", _severity_cell, 8, rank=1, key=lambda _, r: -r.problem.severity),
         ColumnSpec("STACK", lambda _, r: Span(r.problem.stack), 6, 20, 2),
         age_column("SINCE", lambda r: r.problem.since, 1),
     ),
     rows=problem_rows,
     words=lambda _, r: f"{r.problem.title} {r.problem.reason}",
     severity=lambda _, r: problem_severity(r.problem),
-    note=_note,
+    note=_problem_note,
     empty="no problem was reported",
 )

@@ -19,7 +19,7 @@ def route_severity(cluster: ClusterModel, row: RouteRow) -> str:
     return mark_of(problems_of(cluster, "service", _service_name(cluster, row)))
 
 
-def _note(cluster: ClusterModel, row: RouteRow) -> str:
+def _route_note(cluster: ClusterModel, row: RouteRow) -> str:
     return note_of(problems_of(cluster, "service", _service_name(cluster, row))) or row.problem
 
 
@@ -28,14 +28,14 @@ def _service_name(cluster: ClusterModel, row: RouteRow) -> str:
     return service.name if service else row.service
 
 
-def _rate(_: ClusterModel, row: RouteRow) -> Span:
+def _rate_cell(_: ClusterModel, row: RouteRow) -> Span:
     if row.rate is None:
         return Span("?", "dim")
     text = f"{row.rate:.1f}" if 0 < row.rate < 10 else f"{row.rate:.0f}"
     return Span(f"{text}+" if row.partial else text)
 
 
-def _errors(cluster: ClusterModel, row: RouteRow) -> Span:
+def _errors_cell(cluster: ClusterModel, row: RouteRow) -> Span:
     if not row.requests:
         return NO_VALUE
     rate = _error_rate(row)
@@ -45,15 +45,15 @@ def _errors(cluster: ClusterModel, row: RouteRow) -> Span:
     )
 
 
-def _latency(milliseconds: int) -> Span:
+def _latency_cell(milliseconds: int) -> Span:
     return Span(format_latency(milliseconds)) if milliseconds else NO_VALUE
 
 
 def route_summary(cluster: ClusterModel, row: RouteRow) -> Span:
     """A route with its figures, as a line of its service's details."""
-    parts = [f"{_rate(cluster, row).text} req/s"]
+    parts = [f"{_rate_cell(cluster, row).text} req/s"]
     if row.requests:
-        parts.append(f"{_errors(cluster, row).text} errors")
+        parts.append(f"{_errors_cell(cluster, row).text} errors")
     if row.p95:
         parts.append(f"p95 {format_latency(row.p95)}")
     text = f"{row.name} → {row.port}: {', '.join(parts)}"
@@ -72,10 +72,10 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("ROUTE", lambda _, r: Span(r.name, "bold"), 16, 60, grows_first=True),
         ColumnSpec("SERVICE", lambda c, r: Span(_service_name(c, r)), 10, 40, 2),
         ColumnSpec("PORT", lambda _, r: Span(str(r.port)), 5, rank=8, right=True, wide=True),
-        numeric_column("REQ/S", _rate, lambda _, r: r.rate or 0, min_width=6, rank=1),
-        numeric_column("ERRORS", _errors, lambda _, r: _error_rate(r), min_width=7, rank=1),
-        numeric_column("P50", lambda _, r: _latency(r.p50), lambda _, r: r.p50, rank=6),
-        numeric_column("P95", lambda _, r: _latency(r.p95), lambda _, r: r.p95, rank=3),
+        numeric_column("REQ/S", _rate_cell, lambda _, r: r.rate or 0, min_width=6, rank=1),
+        numeric_column("ERRORS", _errors_cell, lambda _, r: _error_rate(r), min_width=7, rank=1),
+        numeric_column("P50", lambda _, r: _latency_cell(r.p50), lambda _, r: r.p50, rank=6),
+        numeric_column("P95", lambda _, r: _latency_cell(r.p95), lambda _, r: r.p95, rank=3),
         ColumnSpec("POINTS TO", lambda _, r: Span(r.points_to), 10, 24, 4),
         ColumnSpec("CERTIFICATE", lambda _, r: Span(r.certificate), 16, 50, 4),
         ColumnSpec(
@@ -85,6 +85,6 @@ TABLE: Final[TableSpec] = TableSpec(
     rows=route_rows,
     words=lambda c, r: " ".join((r.name, *r.aliases, _service_name(c, r), r.certificate)),
     severity=route_severity,
-    note=_note,
+    note=_route_note,
     empty="no routes",
 )

@@ -99,7 +99,7 @@ def _pending_summary(cluster: ClusterModel, summary: TaskSummary) -> str:
     return f"{word} {amounts.age(since, cluster.at)}"
 
 
-def _image(_: ClusterModel, row: ServiceRow) -> Span:
+def _image_cell(_: ClusterModel, row: ServiceRow) -> Span:
     current = row.image
     before = row.before
     if row.update not in UPDATING or not before:
@@ -116,7 +116,7 @@ def service_usage(cluster: ClusterModel, row: ServiceRow) -> ResourceUsage:
     return cluster.sample.services.get(row.id, NOTHING)
 
 
-def _trend(cluster: ClusterModel, row: ServiceRow) -> Span:
+def _trend_cell(cluster: ClusterModel, row: ServiceRow) -> Span:
     """A sparkline of a service's CPU usage in the last five minutes, scaled to its peak."""
     values = trend(cluster, lambda p: p.services.get(row.id, NOTHING).cpu, TREND, TREND_PERIODS)
     return Span(sparkline(values, max(values)), "busy")
@@ -153,10 +153,10 @@ TABLE: Final[TableSpec] = TableSpec(
         ColumnSpec("MODE", lambda _, r: Span(format_mode(r.mode), "dim"), 10, 14, 6),
         numeric_column("REPLICAS", format_replicas, ready_count, min_width=8, rank=1),
         ColumnSpec("STATE", service_state, 14, 18, 2, key=urgency, high_first=True),
-        ColumnSpec("IMAGE", _image, 12, 50, 5, end=True),
+        ColumnSpec("IMAGE", _image_cell, 12, 50, 5, end=True),
         usage_column("CPU", "cpu", lambda c, r: c.sample.services.get(r.id), 3),
         usage_column("MEM", "memory", lambda c, r: c.sample.services.get(r.id), 3),
-        ColumnSpec("5 MIN", _trend, TREND, rank=4),
+        ColumnSpec("5 MIN", _trend_cell, TREND, rank=4),
         ColumnSpec("PORTS", lambda _, r: Span(format_ports(r)), 5, 24, 7),
         ColumnSpec("STACK", lambda _, r: Span(r.stack), 6, 20, 8, wide=True),
         age_column("AGE", lambda r: r.created, 8)._replace(wide=True),

@@ -37,18 +37,18 @@ def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
     return mark_of(problems_of(cluster, "stack", row.id))
 
 
-def _services(cluster: ClusterModel, row: StackRow) -> Span:
+def _services_cell(cluster: ClusterModel, row: StackRow) -> Span:
     converged = sum(services.is_converged(cluster, service) for service in row.services)
     style = stack_severity(cluster, row) or ("good" if converged == len(row.services) else "busy")
     return Span(f"{converged}/{len(row.services)}", style)
 
 
-def _tasks(cluster: ClusterModel, row: StackRow) -> Span:
+def _tasks_cell(cluster: ClusterModel, row: StackRow) -> Span:
     running = sum(services.ready_count(cluster, service) for service in row.services)
     return Span(f"{running}/{sum(service.wanted for service in row.services)}")
 
 
-def _usage(cluster: ClusterModel, row: StackRow) -> ResourceUsage:
+def _stack_usage(cluster: ClusterModel, row: StackRow) -> ResourceUsage:
     return sum((services.service_usage(cluster, service) for service in row.services), NOTHING)
 
 
@@ -56,12 +56,18 @@ TABLE: Final[TableSpec] = TableSpec(
     name="stacks",
     columns=(
         ColumnSpec("STACK", lambda _, r: Span(r.id, "bold"), 12, 40),
-        numeric_column("SERVICES", _services, lambda _, r: len(r.services), min_width=8, rank=1),
         numeric_column(
-            "TASKS", _tasks, lambda _, r: sum(s.wanted for s in r.services), min_width=9, rank=2
+            "SERVICES", _services_cell, lambda _, r: len(r.services), min_width=8, rank=1
         ),
-        usage_column("CPU", "cpu", _usage, 3)._replace(min_width=7),
-        usage_column("MEM", "memory", _usage, 3),
+        numeric_column(
+            "TASKS",
+            _tasks_cell,
+            lambda _, r: sum(s.wanted for s in r.services),
+            min_width=9,
+            rank=2,
+        ),
+        usage_column("CPU", "cpu", _stack_usage, 3)._replace(min_width=7),
+        usage_column("MEM", "memory", _stack_usage, 3),
         age_column("AGE", lambda r: min(service.created for service in r.services), 4),
     ),
     rows=stack_rows,

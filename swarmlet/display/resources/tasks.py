@@ -29,7 +29,7 @@ from swarmlet.model.problems import ClusterProblem, Severity
 STARTING_STATES: Final = frozenset({"assigned", "accepted", "preparing", "ready", "starting"})
 
 
-def _problems(cluster: ClusterModel, task: TaskRow) -> Sequence[ClusterProblem]:
+def _service_problems(cluster: ClusterModel, task: TaskRow) -> Sequence[ClusterProblem]:
     service = cluster.services.get(task.service)
     return problems_of(cluster, "service", service.name) if service else ()
 
@@ -45,7 +45,7 @@ def unique_name(cluster: ClusterModel, task: TaskRow) -> str:
     return task_label(task_name(cluster, task), task.id)
 
 
-def _image(cluster: ClusterModel, task: TaskRow) -> Span:
+def _image_cell(cluster: ClusterModel, task: TaskRow) -> Span:
     """The cell for a task's image, with its digest if the name alone is ambiguous."""
     service = cluster.services.get(task.service)
     versions = (
@@ -71,7 +71,9 @@ def task_state(cluster: ClusterModel, task: TaskRow) -> Span:
     if task.desired in ("shutdown", "remove"):
         return Span("stopping", "busy")
     style = task_severity(cluster, task) or ("good" if task.state == "running" else "busy")
-    is_unserved = any(problem.severity is Severity.OUTAGE for problem in _problems(cluster, task))
+    is_unserved = any(
+        problem.severity is Severity.OUTAGE for problem in _service_problems(cluster, task)
+    )
     return Span(task.state, "bad" if is_unserved else style)
 
 
@@ -97,7 +99,7 @@ def _slot_key(task: TaskRow) -> tuple[int, str]:
 def task_severity(cluster: ClusterModel, task: TaskRow) -> str:
     """The style of a task that has failed or has an error: that of its service's problems."""
     is_faulty = task.state in BROKEN or (task.error and task.state not in ENDED)
-    return mark_of(_problems(cluster, task)) if is_faulty else ""
+    return mark_of(_service_problems(cluster, task)) if is_faulty else ""
 
 
 def task_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[TaskRow]:
@@ -124,7 +126,7 @@ TABLE: Final[TableSpec] = TableSpec(
         age_column("SINCE", lambda t: t.since, 3),
         usage_column("CPU", "cpu", lambda c, t: c.sample.tasks.get(t.id), 4),
         usage_column("MEM", "memory", lambda c, t: c.sample.tasks.get(t.id), 4),
-        ColumnSpec("IMAGE", _image, 12, 40, 6, end=True),
+        ColumnSpec("IMAGE", _image_cell, 12, 40, 6, end=True),
         ColumnSpec("ID", lambda _, t: Span(t.id[:SHORT_ID], "dim"), SHORT_ID, rank=8, wide=True),
     ),
     rows=task_rows,

@@ -57,7 +57,7 @@ def _is_address(text: str) -> bool:
 
 def validate_description(description: NodeDescription, peer: str) -> None:
     """Raise RemoteProtocolError if a node's description is too large."""
-    if _size(description) > MAX_DESCRIPTION:
+    if _encoded_size(description) > MAX_DESCRIPTION:
         raise RemoteProtocolError(f"{peer} sent a description that is too long")
 
 
@@ -93,13 +93,13 @@ def decode_known_statuses(message: bytes) -> StatusReport | None:
         report = msgspec.msgpack.decode(message, type=_Statuses)
     except UNREADABLE:
         return None
-    statuses = ((id_, _status(status)) for id_, status in report.statuses)
+    statuses = ((id_, _decode_status(status)) for id_, status in report.statuses)
     return StatusReport(
         seq=report.seq, statuses=tuple((i, status) for i, status in statuses if status)
     )
 
 
-def _status(message: msgspec.Raw) -> TaskStatus | None:
+def _decode_status(message: msgspec.Raw) -> TaskStatus | None:
     try:
         return msgspec.msgpack.decode(message, type=TaskStatus)
     except UNREADABLE:
@@ -173,7 +173,7 @@ def attach_command(node_id: str, requested: AttachedContainer) -> AttachContaine
     names += [name for a in requested.attachments for name in (a.network_id, a.address, *a.aliases)]
     if not _IDENT.fullmatch(requested.id) or not requested.attachments:
         raise InvalidInput("a container needs an identifier and a network")
-    if any(len(n) > MAX_NAME for n in names) or _size(container) > MAX_CONTAINER:
+    if any(len(n) > MAX_NAME for n in names) or _encoded_size(container) > MAX_CONTAINER:
         raise InvalidInput(
             f"container {_truncate(requested.name)[:MAX_NAME]}: its names are too long"
         )
@@ -193,5 +193,5 @@ def container_report_commands(
     ]
 
 
-def _size(message: msgspec.Struct) -> int:
+def _encoded_size(message: msgspec.Struct) -> int:
     return len(msgspec.msgpack.encode(message))

@@ -91,7 +91,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         node_id=task.node_id,
         spec=_with_defaults(view, replace(spec, networks=_NO_NETWORK) if task.main_task else spec),
         main_task=task.main_task,
-        desired=_desired(view, task),
+        desired=_desired_state(view, task),
         state=task.status.state,
         ports=task.ports,
         attachments=task.attachments,
@@ -108,7 +108,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
     )
 
 
-def _desired(view: StoreView, task: Task) -> TaskState:
+def _desired_state(view: StoreView, task: Task) -> TaskState:
     """The desired state to send: stop if the node lacks the task's runtime (after a downgrade)."""
     node = view.node(task.node_id)
     is_unfit = node is not None and not has_runtime(task.spec.container.runtime, node)
@@ -221,7 +221,7 @@ class PayloadSync:
         for task_id in task_ids:
             self._track_references(task_id, _payload_ids(view.task(task_id)))
         in_use = set(self._users)
-        return list(_messages(view, sorted(in_use - before), sorted(before - in_use)))
+        return list(_payload_messages(view, sorted(in_use - before), sorted(before - in_use)))
 
     def _track_references(self, task_id: str, payload_ids: frozenset[str]) -> None:
         old_ids = self._ids_by_task.pop(task_id, frozenset())
@@ -240,7 +240,7 @@ def all_payloads(view: StoreView, spec: TaskSpec) -> Payloads:
     """The secrets and configs of a spec, in one message."""
     ids = sorted(payloads_of(spec.container))
     payloads = (view.secrets.get(ident) or view.configs.get(ident) for ident in ids)
-    return _message([payload for payload in payloads if payload])
+    return _payload_message([payload for payload in payloads if payload])
 
 
 def _payload_ids(task: Task | None) -> frozenset[str]:
@@ -250,7 +250,9 @@ def _payload_ids(task: Task | None) -> frozenset[str]:
     return payloads_of(task.spec.container)
 
 
-def _messages(view: StoreView, new: Sequence[str], removed: Sequence[str]) -> Iterator[Payloads]:
+def _payload_messages(
+    view: StoreView, new: Sequence[str], removed: Sequence[str]
+) -> Iterator[Payloads]:
     """Messages of bounded size that add and revoke payloads. Deleted payloads are left out."""
     piece: list[Secret | Config] = []
     bytes_left = MAX_DATA
@@ -260,16 +262,16 @@ def _messages(view: StoreView, new: Sequence[str], removed: Sequence[str]) -> It
         if payload is None:
             continue
         if piece and len(payload.data) > bytes_left:
-            yield _message(piece)
+            yield _payload_message(piece)
             piece = []
             bytes_left = MAX_DATA
         piece.append(payload)
         bytes_left -= len(payload.data)
     if piece or removed:
-        yield replace(_message(piece), gone=tuple(removed))
+        yield replace(_payload_message(piece), gone=tuple(removed))
 
 
-def _message(piece: Sequence[Secret | Config]) -> Payloads:
+def _payload_message(piece: Sequence[Secret | Config]) -> Payloads:
     return Payloads(
         data={payload.id: payload.data for payload in piece},
         templates=tuple(payload.id for payload in piece if payload.spec.templating is not None),

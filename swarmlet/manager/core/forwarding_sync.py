@@ -137,7 +137,7 @@ class TopicSnapshot:
         self.stale: set[str] = set()
         #: Beyond this a new snapshot costs less than the changes for each subscriber.
         self.max_stale = min(self.size // 2, max(MAX_RECORDS, self.size // 10))
-        self._source = _pages(_rows(records, frozenset({topic})))
+        self._source = _split_into_pages(_rows_by_field(records, frozenset({topic})))
         self._pages: list[_Page] = []
 
     def __iter__(self) -> Iterator[_Page]:
@@ -182,19 +182,21 @@ class ChangeLog:
         starts = range(cursor + -cursor % MAX_RECORDS, self.end - MAX_RECORDS + 1, MAX_RECORDS)
         if len(starts) < _WHOLE_PAGES or self._field == _GONE:
             pages = []
-            rows = self._slice(cursor, self.end)
+            rows = self._rows_between(cursor, self.end)
         else:
-            pages = list(filter(None, map(self._page, starts)))
-            rows = self._slice(cursor, starts[0]) + self._slice(starts[-1] + MAX_RECORDS, self.end)
+            pages = list(filter(None, map(self._page_from, starts)))
+            rows = self._rows_between(cursor, starts[0]) + self._rows_between(
+                starts[-1] + MAX_RECORDS, self.end
+            )
         self.skip(subscriber)
         return pages, rows
 
-    def _slice(self, start: int, stop: int) -> list[Any]:
+    def _rows_between(self, start: int, stop: int) -> list[Any]:
         return list(filter(None, self._rows[start - self._first : stop - self._first]))
 
-    def _page(self, start: int) -> _Page | None:
+    def _page_from(self, start: int) -> _Page | None:
         if start not in self._pages:
-            rows = self._slice(start, start + MAX_RECORDS)
+            rows = self._rows_between(start, start + MAX_RECORDS)
             self._pages[start] = _Page({self._field: rows}) if rows else None
         return self._pages[start]
 
@@ -256,7 +258,7 @@ class RecordTable:
                 self._changed[topic, old.field][ident] = None
                 self._changed[topic, _GONE][ident] = ident
                 _discard(self.members, topic, ident)
-            self.histories[topic].add(ident, _hash(new, topic) - _hash(old, topic))
+            self.histories[topic].add(ident, _record_hash(new, topic) - _record_hash(old, topic))
             if topic not in self.members:
                 del self.histories[topic]
             if snapshot := self._snapshots.get(topic):
@@ -402,7 +404,7 @@ class ForwardingSync:
             data_port=cluster.data_port if cluster else DEFAULT_DATA_PORT,
             digests=self._table.digests(self._topics),
         )
-        return _messages(header, chain(*snapshots, pages), compress=self._compress)
+        return _page_messages(header, chain(*snapshots, pages), compress=self._compress)
 
     def _resume(self, topics: frozenset[str]) -> bool:
         """Queue only the changes that a reconnected node missed; False if it needs everything."""
@@ -426,8 +428,10 @@ class ForwardingSync:
         idents = set[str]().union(*self._pending, logged.pop(_GONE, ()))
         records = self._table.records
         deleted = idents.difference(records)
-        others = _rows([records[ident] for ident in idents - deleted], self._topics)
-        return chain(whole_pages, _pages(chain(logged.items(), [(_GONE, list(deleted))], others)))
+        others = _rows_by_field([records[ident] for ident in idents - deleted], self._topics)
+        return chain(
+            whole_pages, _split_into_pages(chain(logged.items(), [(_GONE, list(deleted))], others))
+        )
 
     def _shared_pages(self) -> list[_Page]:
         """The node's unsent changes, built once for all nodes that need the same ones."""
@@ -497,14 +501,14 @@ def _encode(
     return EncodedRecord(ident, _FIELDS[type(record)], data, topics, exposure, node)
 
 
-def _hash(record: EncodedRecord | None, topic: str) -> int:
+def _record_hash(record: EncodedRecord | None, topic: str) -> int:
     """A record's contribution to the digest of a topic."""
     if record is None or topic not in record.topics:
         return 0
     return int.from_bytes(hashlib.blake2b(record.data, digest_size=_DIGEST_BYTES).digest())
 
 
-def _rows(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[_Rows]:
+def _rows_by_field(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[_Rows]:
     """Group encoded records by message field; list records outside ``topics`` as deleted."""
     for start in range(0, len(records), MAX_RECORDS):
         fields: defaultdict[str, list[bytes | str]] = defaultdict(list)
@@ -516,7 +520,7 @@ def _rows(records: Sequence[EncodedRecord], topics: frozenset[str]) -> Iterator[
         yield from fields.items()
 
 
-def _pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
+def _split_into_pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
     """Split encoded records into pages that each fit in one message; at least one page."""
     page: dict[str, list[Any]] = {}
     room = MAX_RECORDS
@@ -543,7 +547,7 @@ def _encode_page(page: dict[str, list[Any]]) -> dict[str, Any]:
     }
 
 
-def _messages(
+def _page_messages(
     header: ForwardingUpdate, pages: Iterator[_Page], *, compress: bool
 ) -> Iterator[ForwardingUpdate]:
     page = next(pages)

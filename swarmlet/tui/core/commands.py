@@ -112,10 +112,10 @@ def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
 
 def completion_candidates(state: DashboardState, text: str) -> list[str]:
     *before, prefix = text.split(" ")
-    return sorted({word for word in _next(state, before) if word.startswith(prefix)})
+    return sorted({word for word in _next_words(state, before) if word.startswith(prefix)})
 
 
-def _next(state: DashboardState, before: list[str]) -> Iterable[str]:
+def _next_words(state: DashboardState, before: list[str]) -> Iterable[str]:
     """The words that may follow ``before`` on the command line."""
     if not before:
         return [*VIEW_NAMES, *NOUNS, *(word for word in VERBS if _is_offered(state, word)), "quit"]
@@ -162,7 +162,11 @@ def dispatch_action(
     if not rows:
         return _refuse(state, "no row is selected")
     if table in {"events", "problems"}:
-        return _event(state, rows[0]) if table == "events" else _problem(state, rows[0].problem)
+        return (
+            _open_event(state, rows[0])
+            if table == "events"
+            else _open_problem(state, rows[0].problem)
+        )
     first = rows[0]
     if verb == "logs" or (verb == "open" and table == "tasks"):
         page = navigation.log_page(table, first, state.displayed_cluster, state.pager_count + 1)
@@ -177,7 +181,7 @@ def dispatch_action(
             else actions.row_name(first)
         )
         return show_command_output(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
-    return _change(state, verb, table, rows)
+    return _start_action(state, verb, table, rows)
 
 
 def _services_of(state: DashboardState, routes: Sequence[RouteRow]) -> Sequence[Any]:
@@ -185,7 +189,7 @@ def _services_of(state: DashboardState, routes: Sequence[RouteRow]) -> Sequence[
     return [services[route.service] for route in routes if route.service in services]
 
 
-def _problem(state: DashboardState, problem: ClusterProblem) -> UpdateResult:
+def _open_problem(state: DashboardState, problem: ClusterProblem) -> UpdateResult:
     """Open the page of a problem's service, stack or node."""
     names = {"services": problem.service, "stacks": problem.stack, "nodes": problem.object}
     for table, name in names.items():
@@ -194,7 +198,7 @@ def _problem(state: DashboardState, problem: ClusterProblem) -> UpdateResult:
     return _refuse(state, f"{problem.object} has no page here")
 
 
-def _event(state: DashboardState, row: EventRow) -> UpdateResult:
+def _open_event(state: DashboardState, row: EventRow) -> UpdateResult:
     """Open the page of the object that an event is about."""
     table = f"{row.event.kind}s"
     target = (
@@ -221,7 +225,9 @@ def _open_pager(
     return navigation.push_page(replace(state, pager_count=effect.number), page, effect)
 
 
-def _change(state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]) -> UpdateResult:
+def _start_action(
+    state: DashboardState, verb: str, table: str, rows: Sequence[BoardRow]
+) -> UpdateResult:
     """Start an action on rows: open a shell or a confirmation dialog. Refused while offline."""
     if state.is_offline:
         return _refuse(state, "actions are disabled until the managers answer again")

@@ -33,7 +33,7 @@ def row_filter(table: TableSpec, cluster: ClusterModel, query: str) -> Callable[
 
 
 def text_filter(query: str) -> TextPredicate:
-    tests = [_test(word) for word in query.split()]
+    tests = [_predicate_for(word) for word in query.split()]
 
     def fits(line: str) -> bool:
         line = line.lower()
@@ -42,10 +42,10 @@ def text_filter(query: str) -> TextPredicate:
     return fits
 
 
-def _test(word: str) -> TextPredicate:
+def _predicate_for(word: str) -> TextPredicate:
     """Compile one word of a filter into a predicate on lower-case text."""
     if word.startswith("!") and len(word) > 1:
-        unwanted = _test(word[1:])
+        unwanted = _predicate_for(word[1:])
         return lambda line: not unwanted(line)
     if word.startswith("~") and len(word) > 1:
         try:

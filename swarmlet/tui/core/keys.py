@@ -67,7 +67,7 @@ class InputDecoder:
         self._buffer += data
         events: list[InputEvent] = []
         while self._buffer:
-            event, consumed = self._paste() if self._in_paste else self._next()
+            event, consumed = self._decode_paste() if self._in_paste else self._next_event()
             if not consumed:
                 break
             self._buffer = self._buffer[consumed:]
@@ -83,11 +83,11 @@ class InputDecoder:
         self._buffer = b""
         return [KeyPressed("esc")] if pending == b"\x1b" else []
 
-    def _next(self) -> tuple[InputEvent | None, int]:
+    def _next_event(self) -> tuple[InputEvent | None, int]:
         """Decode the next event, and count its bytes; the count is 0 if it is incomplete."""
         buffer = self._buffer
         if buffer[0] != ESC:
-            return self._character()
+            return self._decode_character()
         if match := _SEQUENCE.match(buffer):
             self._in_paste = match[0] == _PASTE
             return _decode_sequence(match), match.end()
@@ -100,7 +100,7 @@ class InputDecoder:
         incomplete = _INCOMPLETE.match(buffer)
         return None, max(1, incomplete.end() if incomplete else 1)
 
-    def _character(self) -> tuple[InputEvent | None, int]:
+    def _decode_character(self) -> tuple[InputEvent | None, int]:
         first = self._buffer[0]
         if first in _CONTROLS:
             return KeyPressed(_CONTROLS[first]), 1
@@ -115,7 +115,7 @@ class InputDecoder:
             return None, 1
         return (KeyPressed(text) if text.isprintable() else None), size
 
-    def _paste(self) -> tuple[InputEvent | None, int]:
+    def _decode_paste(self) -> tuple[InputEvent | None, int]:
         end = self._buffer.find(_PASTED)
         if end < 0:
             return None, 0

@@ -51,7 +51,7 @@ def refresh_pane(pane: Pane, cluster: ClusterModel) -> Pane:
     if pane.viewport.sort:
         all_rows = _sort_rows(table, cluster, all_rows, pane)
     rows = tuple(all_rows)
-    viewport = pane.viewport._replace(cursor=_cursor(table, pane, rows))
+    viewport = pane.viewport._replace(cursor=_cursor_position(table, pane, rows))
     marked = viewport.marks and viewport.marks & {row.id for row in rows}
     return replace(
         pane,
@@ -70,7 +70,7 @@ def _sort_rows(
     return sorted(rows, key=lambda row: key(cluster, row), reverse=backwards)
 
 
-def _cursor(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
+def _cursor_position(table: TableSpec, pane: Pane, rows: Sequence[BoardRow]) -> int:
     cursor = pane.viewport.cursor
     if pane.row is None or (table.stream and cursor == 0):
         return 0

@@ -64,10 +64,12 @@ def scroll_sideways(pager: Pager, key: str) -> Pager:
 
 def export_text(pager: Pager) -> str:
     """The pager's filtered lines as plain text, for saving to a file."""
-    return "".join(f"{' '.join(filter(None, _parts(line)))}\n" for line in visible_lines(pager))
+    return "".join(
+        f"{' '.join(filter(None, _line_parts(line)))}\n" for line in visible_lines(pager)
+    )
 
 
-def _parts(line: PagerLine) -> Iterator[str]:
+def _line_parts(line: PagerLine) -> Iterator[str]:
     yield line.time
     yield f"{line.source} |" if line.source else ""
     yield line.text
@@ -100,7 +102,7 @@ def draw_text(pager: Pager, width: int, height: int) -> RenderedText:
     if pager.top >= 0:
         count = 0
         for line in visible[pager.top : pager.top + height]:
-            drawn += _lines(pager, line, styles[line.source], (names, width))
+            drawn += _screen_lines(pager, line, styles[line.source], (names, width))
             count += 1
             if len(drawn) >= height:
                 break
@@ -109,11 +111,11 @@ def draw_text(pager: Pager, width: int, height: int) -> RenderedText:
     while first > 0 and len(drawn) < height:
         first -= 1
         line = visible[first]
-        drawn[:0] = _lines(pager, line, styles[line.source], (names, width))
+        drawn[:0] = _screen_lines(pager, line, styles[line.source], (names, width))
     return RenderedText(drawn[-height:], first, len(visible) - first)
 
 
-def _lines(
+def _screen_lines(
     pager: Pager, line: PagerLine, source_style: str, widths: tuple[int, int]
 ) -> Iterator[Line]:
     """Draw one line of a pager, as several screen lines if wrapping is on."""

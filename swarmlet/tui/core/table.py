@@ -92,26 +92,26 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
     viewport = content.viewport
     width = content.width
     columns = layout_columns(table, preferred, width, wide=viewport.wide)
-    head = fit_line(tuple(_titles(columns, viewport)), width)
+    head = fit_line(tuple(_title_spans(columns, viewport)), width)
     if not content.rows:
         return RenderedTable(
             [head, fit_line((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, []
         )
     content = content._replace(last_width=columns[-1][1])
-    top = _top(content, height - 1)
+    top = _first_visible_row(content, height - 1)
     lines = [head]
     numbers = []
     for number in range(top, len(content.rows)):
         if len(lines) >= height:
             break
-        row_lines = [_row(content, columns, number), *_notes(content, number)]
+        row_lines = [_draw_row(content, columns, number), *_draw_note(content, number)]
         del row_lines[height - len(lines) :]
         lines += row_lines
         numbers += [number] * len(row_lines)
     return RenderedTable(lines, top, numbers)
 
 
-def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
+def _title_spans(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
     yield Span(" " * (MARGIN - GAP))
     arrow = "▴" if viewport.backwards else "▾"
     for column, width in columns:
@@ -120,13 +120,13 @@ def _titles(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
         yield Span(" " * GAP + text, "sorted" if mark else "head")
 
 
-def _top(content: TableContent, height: int) -> int:
+def _first_visible_row(content: TableContent, height: int) -> int:
     """The first row to show: the previous one, adjusted to keep the cursor visible."""
     viewport = content.viewport
     count = len(content.rows)
 
     def line_count(first: int, end: int) -> int:
-        return sum(1 + len(_notes(content, number)) for number in range(first, end))
+        return sum(1 + len(_draw_note(content, number)) for number in range(first, end))
 
     top = min(viewport.top, count - 1)
     if viewport.cursor >= 0:
@@ -139,7 +139,7 @@ def _top(content: TableContent, height: int) -> int:
     return top
 
 
-def _row(content: TableContent, columns: ColumnLayout, number: int) -> Line:
+def _draw_row(content: TableContent, columns: ColumnLayout, number: int) -> Line:
     """Draw one row. The row under the cursor has one colour, to be readable in every theme."""
     row = content.rows[number]
     selected = number == content.viewport.cursor
@@ -152,16 +152,16 @@ def _row(content: TableContent, columns: ColumnLayout, number: int) -> Line:
     spans = [Span("▸" if selected else " "), mark, Span(" ")]
     for column, width in columns:
         text, style = column.cell(content.cluster, row)
-        spans += [Span(_cell(text, width, column), style), Span(" " * GAP)]
+        spans += [Span(_fit_cell(text, width, column), style), Span(" " * GAP)]
     line = fit_line(spans[:-1], content.width)
     return (Span("".join(span.text for span in line), "cursor"),) if selected else line
 
 
-def _cell(text: str, width: int, column: ColumnSpec) -> str:
+def _fit_cell(text: str, width: int, column: ColumnSpec) -> str:
     return fit_text(keep_end(text, width) if column.end else text, width, right=column.right)
 
 
-def _notes(content: TableContent, number: int) -> list[Line]:
+def _draw_note(content: TableContent, number: int) -> list[Line]:
     """Draw the note below a row: one line, or several for the row under the cursor."""
     row = content.rows[number]
     selected = number == content.viewport.cursor

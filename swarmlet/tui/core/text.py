@@ -121,14 +121,14 @@ def overlay(screen: Sequence[Line], lines: Sequence[Line], top: int, left: int) 
             background = result[number]
             right = left + line_width(line)
             result[number] = (
-                *_part(background, 0, left),
+                *_slice_line(background, 0, left),
                 *line,
-                *_part(background, right, line_width(background)),
+                *_slice_line(background, right, line_width(background)),
             )
     return result
 
 
-def _part(line: Line, start: int, end: int) -> Line:
+def _slice_line(line: Line, start: int, end: int) -> Line:
     """Slice a line by cell positions. Half of a wide character becomes a blank."""
     spans: list[Span] = []
     column = 0
@@ -136,12 +136,12 @@ def _part(line: Line, start: int, end: int) -> Line:
         if column + display_width(text) > start and column < end:
             first = max(0, start - column)
             stop = min(display_width(text), end - column)
-            spans.append(Span(_cells(text, first, stop), style))
+            spans.append(Span(_slice_text(text, first, stop), style))
         column += display_width(text)
     return tuple(spans)
 
 
-def _cells(text: str, start: int, end: int) -> str:
+def _slice_text(text: str, start: int, end: int) -> str:
     if text.isascii():
         return text[start:end]
     head = set_cell_size(text, end)

@@ -196,7 +196,7 @@ def _freeze(state: DashboardState, _: str) -> UpdateResult:
     return navigation.refresh_state(replace(state, frozen=frozen)), ()
 
 
-def _help(state: DashboardState, _: str) -> UpdateResult:
+def _open_help(state: DashboardState, _: str) -> UpdateResult:
     if state.page.name == "keys":
         return navigation.pop_page(state)
     return navigation.push_page(
@@ -217,7 +217,7 @@ _GLOBAL_ACTIONS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]]
     "freeze": _freeze,
     "filter": lambda state, _: (open_prompt(state, "/"), ()),
     "command": lambda state, _: (open_prompt(state, ":"), ()),
-    "help": _help,
+    "help": _open_help,
     "save": _save,
     "redraw": lambda state, _: (state, (Redraw(),)),
     "retry": lambda state, _: (state, (Reconnect(),)),

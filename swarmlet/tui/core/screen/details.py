@@ -81,7 +81,7 @@ def _format_facts(facts: Iterable[Detail], width: int) -> list[Line]:
     ]
 
 
-def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:
+def _wrapped_detail(key: str, value: Span, width: int) -> Iterator[Detail]:
     texts = wrap(one_line(value.text), width - _INDENT, max_lines=_REASON_LINES, placeholder="…")
     for number, text in enumerate(texts):
         yield "" if number else key, Span(text, value.style)
@@ -90,9 +90,9 @@ def _wrapped(key: str, value: Span, width: int) -> Iterator[Detail]:
 def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterator[Detail]:
     """Yield the lines ``why`` (the problem) and ``update`` of a service's detail page."""
     reason = services.service_note(cluster, row)
-    yield from _wrapped("why", Span(reason, services.service_severity(cluster, row)), width)
+    yield from _wrapped_detail("why", Span(reason, services.service_severity(cluster, row)), width)
     if not is_update_the_problem(cluster, row):
-        yield from _wrapped("update", Span(row.message), width)
+        yield from _wrapped_detail("update", Span(row.message), width)
 
 
 def _route_facts(cluster: ClusterModel, scope: ListScope) -> Iterator[Detail]:
@@ -148,7 +148,7 @@ def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[De
         Span(f"{state.text}{location} for {amounts.age(task.since, cluster.at)}", state.style),
     )
     if error := tasks.task_error(cluster, task):
-        yield from _wrapped("why", Span(error, tasks.task_severity(cluster, task)), width)
+        yield from _wrapped_detail("why", Span(error, tasks.task_severity(cluster, task)), width)
     usage = tasks.task_usage(cluster, task)
     limit = f" of {short_bytes(task.memory)}" if task.memory else ""
     yield (
@@ -179,15 +179,15 @@ class Gauge(NamedTuple):
     limit: float = 0
 
 
-def _traffic(usage: ResourceUsage) -> int:
+def _network_bytes(usage: ResourceUsage) -> int:
     return usage.received + usage.sent
 
 
-def _disk(usage: ResourceUsage) -> int:
+def _disk_bytes(usage: ResourceUsage) -> int:
     return usage.read + usage.written
 
 
-def _gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
+def _cluster_gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
     usage = cluster.used
     nodes = cluster.nodes.values()
     cpus = sum(n.nano_cpus for n in nodes)
@@ -199,8 +199,8 @@ def _gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
     return (
         Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
         Gauge("Memory", attrgetter("memory"), f"{full} of {short_bytes(memory)}", full, memory),
-        Gauge("Network", _traffic, flow, f"{short_bytes(_traffic(usage))}/s"),
-        Gauge("Disk", _disk, disk, f"{short_bytes(_disk(usage))}/s"),
+        Gauge("Network", _network_bytes, flow, f"{short_bytes(_network_bytes(usage))}/s"),
+        Gauge("Disk", _disk_bytes, disk, f"{short_bytes(_disk_bytes(usage))}/s"),
     )
 
 
@@ -211,22 +211,22 @@ def cluster_charts(cluster: ClusterModel, width: int, height: int) -> list[Line]
         (
             [
                 rule(gauge.title, gauge.label, chart_width),
-                *_area(cluster, gauge, chart_width, height),
+                *_area_chart(cluster, gauge, chart_width, height),
             ],
             chart_width,
         )
-        for gauge in _gauges(cluster)
+        for gauge in _cluster_gauges(cluster)
     ]
     return join_columns(blocks)
 
 
-def _area(cluster: ClusterModel, gauge: Gauge, width: int, height: int) -> list[Line]:
-    values = _values(cluster, gauge, width - 1)
+def _area_chart(cluster: ClusterModel, gauge: Gauge, width: int, height: int) -> list[Line]:
+    values = _gauge_values(cluster, gauge, width - 1)
     rows = chart(values, gauge.limit or max(values), height)
     return [(Span(f" {row}", "busy"),) for row in rows]
 
 
-def _values(cluster: ClusterModel, gauge: Gauge, cells: int) -> list[float]:
+def _gauge_values(cluster: ClusterModel, gauge: Gauge, cells: int) -> list[float]:
     return trend(cluster, lambda period: gauge.value(period.total), cells)
 
 
@@ -234,9 +234,9 @@ def cluster_line(cluster: ClusterModel, width: int) -> Line:
     """The cluster's usage as sparklines in one line, for small screens."""
     chart_width = width // 4
     line: list[Span] = []
-    for gauge in _gauges(cluster):
+    for gauge in _cluster_gauges(cluster):
         cells = max(0, chart_width - len(gauge.title) - len(gauge.short) - 4)
-        values = _values(cluster, gauge, cells)
+        values = _gauge_values(cluster, gauge, cells)
         bars = sparkline(values, gauge.limit or max(values, default=0))
         spans = (Span(f" {gauge.title} ", "title"), Span(bars, "busy"), Span(f" {gauge.short}"))
         line += fit_line(spans, chart_width)

@@ -43,14 +43,14 @@ def header(state: DashboardState) -> Line:
     width = state.size[0]
     right = (*freshness(state), Span(" "))
     left = [Span(" swarmlet ", "tab"), Span(f" {one_line(state.displayed_cluster.name)} ", "bold")]
-    for part in _facts(state.displayed_cluster):
+    for part in _header_facts(state.displayed_cluster):
         if line_width(left) + line_width(right) + display_width(part.text) + 3 > width:
             break
         left += [Span("  "), part]
     return justify(left, right, width)
 
 
-def _facts(cluster: ClusterModel) -> Iterator[Span]:
+def _header_facts(cluster: ClusterModel) -> Iterator[Span]:
     """The header's facts about problems, managers and nodes, the most important first."""
     if found := cluster.problems.found:
         worst = max(found, key=lambda problem: problem.severity)
@@ -118,7 +118,7 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
     """The footer line (a prompt, a notice or key hints), with its click targets."""
     width = state.size[0]
     if state.prompt:
-        return _prompt(state), []
+        return _prompt_line(state), []
     if state.notice:
         return fit_line((Span(f" {one_line(state.notice.text)}", state.notice.style),), width), []
     role = ClientRole.VIEWER if state.is_offline else state.role
@@ -145,7 +145,7 @@ def input_line(field: TextInput) -> Sequence[Span]:
     return Span(field.before), Span(field.after[:1] or " ", "caret"), Span(field.after[1:])
 
 
-def _prompt(state: DashboardState) -> Line:
+def _prompt_line(state: DashboardState) -> Line:
     line = [Span(f" {state.prompt}", "key"), *input_line(state.field)]
     if state.prompt == ":":
         candidates = (
@@ -175,7 +175,9 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
         return None
     lines = [(Span(one_line(state.cluster.stale_reason)),), ()]
     lines += [
-        _member(state.cluster, node.id) for node in state.cluster.nodes.values() if node.manager
+        _member_line(state.cluster, node.id)
+        for node in state.cluster.nodes.values()
+        if node.manager
     ]
     lines += [
         (),
@@ -191,7 +193,7 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
     return "No quorum", lines
 
 
-def _member(cluster: ClusterModel, ident: str) -> Line:
+def _member_line(cluster: ClusterModel, ident: str) -> Line:
     node = cluster.nodes[ident]
     word = Span("answers", "good") if node.reachable else Span("does not answer", "bad")
     return (Span(f"{one_line(node.name):<16} {node.addr:<22} ", ""), word)

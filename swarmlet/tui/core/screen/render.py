@@ -64,14 +64,16 @@ class Block(NamedTuple):
 def layout_page(state: DashboardState, width: int, height: int) -> Block:
     current = state.page
     if current.pager:
-        return _text(state, current.pager, width, height)
+        return _render_pager(state, current.pager, width, height)
     if current.name == "overview":
         is_large = width >= WIDE and height >= TALL
         return (
-            _overview(state, width, height) if is_large else _small_overview(state, width, height)
+            _render_overview(state, width, height)
+            if is_large
+            else _small_overview(state, width, height)
         )
     head = (
-        _raft(state.displayed_cluster)
+        _raft_lines(state.displayed_cluster)
         if current.name == "raft"
         else details.detail_lines(current.scope, state.displayed_cluster, width)
     )
@@ -80,7 +82,7 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
     if head and height > TALL:
         head = [*head, EMPTY]
     head = head[: max(0, height - MIN_LIST_LINES)]
-    list_block = _list(state, 0, width, height - len(head))
+    list_block = _render_list(state, 0, width, height - len(head))
     return _with_header(head, list_block)
 
 
@@ -92,7 +94,7 @@ def _with_header(head: list[Line], block: Block) -> Block:
 # -- lists -----------------------------------------------------------------------------------------
 
 
-def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
+def _render_list(state: DashboardState, number: int, width: int, height: int) -> Block:
     """Render one list of the current page, with its title line."""
     current = state.page
     pane = current.panes[number]
@@ -102,7 +104,7 @@ def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
     drawn = draw_table(content, pane.widths, max(2, height - 1))
     style = "title" if focused or len(current.panes) == 1 else "quiet"
     head = rule(
-        pane.table.capitalize(), _summary(pane, state.displayed_cluster), width, style=style
+        pane.table.capitalize(), _list_summary(pane, state.displayed_cluster), width, style=style
     )
     targets = (
         ClickTarget(y, 0, width, RowClicked(number, row)) for y, row in enumerate(drawn.rows, 2)
@@ -110,7 +112,7 @@ def _list(state: DashboardState, number: int, width: int, height: int) -> Block:
     return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(targets))
 
 
-def _summary(pane: Pane, cluster: ClusterModel) -> str:
+def _list_summary(pane: Pane, cluster: ClusterModel) -> str:
     """The note in a list's title: the numbers of rows, problems and marks, and any filters."""
     viewport = pane.viewport
     parts = [f"{len(pane.rows):,}".replace(",", " ")]
@@ -132,7 +134,7 @@ def _summary(pane: Pane, cluster: ClusterModel) -> str:
 # -- the overview ----------------------------------------------------------------------------------
 
 
-def _overview(state: DashboardState, width: int, height: int) -> Block:
+def _render_overview(state: DashboardState, width: int, height: int) -> Block:
     """Render the large overview: charts, services, nodes beside events, and the task bar."""
     cluster = state.displayed_cluster
     services_need = 3 + sum(
@@ -143,10 +145,10 @@ def _overview(state: DashboardState, width: int, height: int) -> Block:
     head = [*details.cluster_charts(cluster, width, max(2, min(CHART_HEIGHT, spare))), EMPTY]
     available = height - len(head) - 1
     lower = max(min(lower_need, available // 2), available - services_need)
-    top = _list(state, 0, width, available - lower)
+    top = _render_list(state, 0, width, available - lower)
     upper = [*top.lines, *[EMPTY] * (available - lower - len(top.lines))]
     half = (width - 2) // 2
-    nodes, event_block = (_list(state, n, half, lower - 1) for n in (1, 2))
+    nodes, event_block = (_render_list(state, n, half, lower - 1) for n in (1, 2))
     bottom = join_columns([(nodes.lines, half), (event_block.lines, width - 2 - half)])
     bottom += [EMPTY] * (lower - len(bottom))
     lines = [*head, *upper, *bottom, details.task_state_bar(cluster, width)]
@@ -168,14 +170,14 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     cluster = state.displayed_cluster
     focus = state.page.focus
     block = Block([details.cluster_line(cluster, width)])
-    foot = [*_ticker(cluster), details.task_state_bar(cluster, width)] if height > 14 else []
+    foot = [*_ticker_lines(cluster), details.task_state_bar(cluster, width)] if height > 14 else []
     room = height - 1 - len(foot)
-    lists = {_SERVICES: _list(state, _SERVICES, width, room)}
+    lists = {_SERVICES: _render_list(state, _SERVICES, width, room)}
     rest = room - len(lists[_SERVICES].lines)
     if focus == _SERVICES and rest > _LIST_HEAD:
-        lists[_NODES] = _list(_scrolled_to_trouble(state), _NODES, width, rest)
+        lists[_NODES] = _render_list(_scrolled_to_trouble(state), _NODES, width, rest)
     elif focus != _SERVICES:
-        focused = _list(state, focus, width, room)
+        focused = _render_list(state, focus, width, room)
         lists = (lists if len(focused.lines) <= rest else {}) | {focus: focused}
     windows = [(pane.viewport.top, pane.height) for pane in state.page.panes]
     for number, part in lists.items():
@@ -208,7 +210,7 @@ def _node_line(cluster: ClusterModel, width: int) -> Line:
     return fit_line(spans, width)
 
 
-def _ticker(cluster: ClusterModel) -> list[Line]:
+def _ticker_lines(cluster: ClusterModel) -> list[Line]:
     lines: list[Line] = []
     for event in islice(reversed(cluster.events), TICKER):
         time_text = events.format_time(event.at, cluster.zone)
@@ -222,7 +224,7 @@ def _ticker(cluster: ClusterModel) -> list[Line]:
 # -- the others ------------------------------------------------------------------------------------
 
 
-def _raft(cluster: ClusterModel) -> list[Line]:
+def _raft_lines(cluster: ClusterModel) -> list[Line]:
     raft = cluster.raft
     count = sum(node.manager for node in cluster.nodes.values())
     facts = (
@@ -234,7 +236,7 @@ def _raft(cluster: ClusterModel) -> list[Line]:
     return [(Span(f" {key:<9}", "dim"), Span(value)) for key, value in facts]
 
 
-def _text(state: DashboardState, pager: Pager, width: int, height: int) -> Block:
+def _render_pager(state: DashboardState, pager: Pager, width: int, height: int) -> Block:
     current = state.page
     head = (
         details.detail_lines(current.scope, state.displayed_cluster, width)
