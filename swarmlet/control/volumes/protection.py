@@ -184,40 +184,63 @@ def all_problems(view: StoreView, group: VolumeGroup, now: Instant) -> list[Prob
 def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     """A group's problems that follow from the state, without those of overdue copies or backups."""
     group_labels = volumes.group_labels(view, group)
+    wanted_copies = labels.COPIES.get(group_labels, 1) - 1
     if group.shared:
-        if labels.COPIES.get(group_labels, 1) > 1 or labels.REPOSITORY.name in group_labels:
+        if wanted_copies or labels.REPOSITORY.name in group_labels:
+            # Its owner would otherwise rely on copies and backups that are never made.
             yield Problem(
                 "its settings ask for copies or backups, which such a volume does not get",
                 "use the tools of its storage",
             )
         return
+    # This needs no data, so it can be put right before the first backup fails.
     if missing := missing_secret(view, group_labels):
         yield Problem(missing)
     if group.candidates or group.incomplete:
         yield Problem(volumes.unavailable_reason(view, group, has_subject=False))
-    if group.empty and group.primary and settings.is_lost(view, group.primary):
-        yield from _primary_problems(view, group)
-    if not group.primary or group.empty:
+    if not group.primary:
+        return
+    if group.empty:
+        # No data is known yet, so a missing copy would be a false alarm. A lost node is none: the
+        # first task may have written there, and the service waits for that node.
+        if settings.is_lost(view, group.primary):
+            yield from _primary_problems(view, group)
         return
     yield from _primary_problems(view, group)
-    holders = (copy.node_id for copy in group.copies)
-    yield from writing_services(view, group.names, group.primary, *holders)
-    yield from _copy_problems(view, group, labels.COPIES.get(group_labels, 1) - 1)
+    # A writer on the node of a copy would otherwise be noticed only when it blocks the failover.
+    copy_nodes = (copy.node_id for copy in group.copies)
+    yield from writing_services(view, group.names, group.primary, *copy_nodes)
+    yield from _copy_problems(view, group, wanted_copies)
+    yield from _failed_operations(view, group)
+    yield from _warnings_of_tasks(view, group)
+
+
+def _failed_operations(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     for result in group.results:
-        if result.failures and (
-            result.kind is not Kind.FAILOVER or settings.is_lost(view, group.primary)
-        ):
-            yield Problem(f"{result.message} ({format_time(result.at)})")
-    checked = group.result(Kind.VERIFY)
-    if group.is_latest(group.refuted_id) and not (checked and checked.failures):
+        if not result.failures:
+            continue
+        if result.kind is Kind.FAILOVER and not settings.is_lost(view, group.primary):
+            continue  # the primary is back, so no later failover would clear this alarm
+        yield Problem(f"{result.message} ({format_time(result.at)})")
+    # Only the last verification has a result. If an older backup has passed since, nothing else
+    # says that a restore of the latest one would bring bad data.
+    verification = group.result(Kind.VERIFY)
+    is_reported = verification is not None and verification.failures > 0
+    if group.is_latest(group.refuted_id) and not is_reported:
         yield Problem(
             f"the latest backup, {group.refuted_id[:8]}, has failed its verification",
             f"make another one: swarmlet volume backup {group.id}",
         )
-    running = (
-        t for t in volumes.tasks_of(view, *group.names) if t.status.state is TaskState.RUNNING
-    )
-    yield from map(Problem, sorted({t.status.err for t in running if t.is_active and t.status.err}))
+
+
+def _warnings_of_tasks(view: StoreView, group: VolumeGroup) -> list[Problem]:
+    """What nodes say of running tasks, such as that an image keeps data outside of the volumes."""
+    warnings = {
+        task.status.err
+        for task in volumes.tasks_of(view, *group.names)
+        if task.is_active and task.status.state is TaskState.RUNNING and task.status.err
+    }
+    return [Problem(warning) for warning in sorted(warnings)]
 
 
 def writer_problem(writer: str, name: str, place: str = "its nodes") -> Problem:
