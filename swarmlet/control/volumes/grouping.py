@@ -92,36 +92,77 @@ def _is_made_by_reader(view: StoreView, node_id: str, volume: NodeVolume) -> boo
 
 def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
     """Update a volume group's record from the current services, tasks and primary node."""
-    tasks, group_labels = volumes.tasks_of(view, *group.names), volumes.group_labels(view, group)
-    scheduled_at = group.scheduled_at
-    if labels.SCHEDULE.read(group_labels) is None:
-        scheduled_at = Instant(0)
-    elif scheduled_at <= 0 or is_misdated(scheduled_at, now):
-        scheduled_at = now
-    updated = replace(group, owners=settings.current_owners(view, group), scheduled_at=scheduled_at)
-    if updated.owners and not group.owners:
+    tasks = volumes.tasks_of(view, *group.names)
+    group_labels = volumes.group_labels(view, group)
+    updated = replace(
+        group,
+        owners=settings.current_owners(view, group),
+        scheduled_at=_schedule_start(group, group_labels, now),
+    )
+    is_managed_again = updated.owners and not group.owners
+    if is_managed_again:
         updated = _with_other_data(updated, tasks)
     if any(stale.node_id == updated.primary and stale.volumes for stale in updated.stale):
+        # The cleanup would set aside the very data that counts.
         updated = operations.without_stale(updated, updated.primary)
     if view.format < formats.V0_3:
+        # The log would drop the fields below, and the same write would be proposed for ever.
         return updated
+
+    idle_since = _lasting_idle_since(view, group)
     has_copies = group.primary and (group.copies or labels.COPIES.get(group_labels, 1) > 1)
     is_idle = has_copies and not any(task.is_placed for task in tasks)
-    idle_since = group.idle_since
-    if settings.is_ready(view, group.primary) and idle_since < settings.drained_since(view, group):
-        idle_since = 0  # a plain container may have written since the last task
-    if is_idle and not idle_since:  # the last copy needs no pause
+    if not is_idle:
+        idle_since = 0  # a task may write, so no copy may count as having all writes
+    elif not idle_since:
+        idle_since = view.index
+        # Copies may have failed because their pauses were too long. The last copy needs no pause,
+        # and a drain waits for it, so it must not sit out their backoff.
         updated = operations.without_backoff(updated, Kind.COPY)
+
+    if updated.empty:
+        updated = _with_first_use(view, updated, tasks)
+
     lost_at = _lost_at(view, group, now)
-    in_service = group.lost_in_service if group.lost_at else not settings.drained_since(view, group)
+    if not lost_at:
+        lost_in_service = False
+    elif group.lost_at:
+        # Decided once, at the loss: draining a dead node must not block the failover.
+        lost_in_service = group.lost_in_service
+    else:
+        lost_in_service = not settings.drained_since(view, group)
     return replace(
-        _with_first_use(view, updated, tasks) if updated.empty else updated,
-        idle_since=(idle_since or view.index) if is_idle else 0,
+        updated,
+        idle_since=idle_since,
         lost_at=lost_at,
         found_on=group.found_on if lost_at else "",
-        lost_in_service=bool(lost_at) and in_service,
+        lost_in_service=lost_in_service,
         backups=group.backups or _backups_of_format_6(group, group_labels),
     )
+
+
+def _schedule_start(group: VolumeGroup, group_labels: Mapping[str, str], now: Instant) -> Instant:
+    """The time after which the next scheduled backup comes; 0 without a schedule."""
+    if labels.SCHEDULE.read(group_labels) is None:
+        return Instant(0)  # else a schedule that is set again would be overdue at once
+    if group.scheduled_at <= 0:
+        return now
+    if is_misdated(group.scheduled_at, now):
+        return now  # a wrong clock has set it, and no backup would be made until that date
+    return group.scheduled_at
+
+
+def _lasting_idle_since(view: StoreView, group: VolumeGroup) -> int:
+    """The group's ``idle_since``, or 0 if its node was drained after that.
+
+    A plain container may have written since the last task. The drain must make a new last copy, or
+    those writes would leave with the node. A node that is not ready cannot make one, so there the
+    old copy goes on counting.
+    """
+    is_drained_since = group.idle_since < settings.drained_since(view, group)
+    if is_drained_since and settings.is_ready(view, group.primary):
+        return 0
+    return group.idle_since
 
 
 def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
