@@ -179,15 +179,22 @@ def choose_target(
     view: StoreView, group: VolumeGroup, kind: OperationKind, is_capable: Callable[[str], bool]
 ) -> str:
     """The best node for a move or for one more copy; "" if there is none."""
+    is_copy = kind is OperationKind.COPY
     holders = {copy.node_id for copy in group.copies}
-    excluded = {group.primary, *(holders if kind is OperationKind.COPY else ())}
+    excluded = {group.primary}
+    if is_copy:
+        excluded |= holders  # a second copy on one node protects nothing
     has_files = holders.union(stale.node_id for stale in group.stale if not stale.volumes)
-    last = group.result(kind)
-    failing = last.target if last and last.failures > 1 else ""
+    failing = failing_target(group, kind)
 
     def rank(node: Node) -> tuple[bool, bool, int, int, str]:
-        load = len(view.volumes.related(node.id)), len(view.tasks_on_node(node.id))
-        return node.id == failing, node.id not in has_files, *load, node.id
+        return (
+            node.id == failing,  # else a node with a full disk would be chosen for ever
+            node.id not in has_files,  # a node that has a snapshot needs only the changes
+            len(view.volumes.related(node.id)),  # else all volumes would gather on one node
+            len(view.tasks_on_node(node.id)),
+            node.id,
+        )
 
     services = services_of(view, group)
     suitable = (
@@ -197,17 +204,31 @@ def choose_target(
         and node.schedulable
         and is_capable(node.id)
         and can_receive(view, group, node)
+        # Tasks follow their data, so they would stay pending on a node that they may not use.
         and all(suits_group(view, service, node) for service in services)
     )
-    is_copy = kind is OperationKind.COPY
     nodes = list(islice(suitable, _COPY_TRIALS if is_copy else None))
-    needs = colocation_needs(view, group) if nodes else []
+    if not nodes:
+        return ""
+    needs = colocation_needs(view, group)
     for node in nodes:
         if is_copy and node.id == failing:
-            break
+            break  # its room is of no use if the copy never arrives
         if has_room(view, group, node) and not colocation_conflict(view, needs, node):
             return node.id
-    return nodes[0].id if is_copy and nodes else ""
+    if is_copy:
+        # A copy protects the data also on a full node: a failover can preempt tasks, or move on.
+        return nodes[0].id
+    return ""  # a move would stop tasks that could not start again
+
+
+def failing_target(group: VolumeGroup, kind: OperationKind) -> str:
+    """The last target of moves or copies that keep failing; "" if they do not.
+
+    One failure is not enough: the next try can use the files that have arrived.
+    """
+    last = group.result(kind)
+    return last.target if last and last.failures > 1 else ""
 
 
 def verifying_service(view: StoreView, group: VolumeGroup) -> Service | None:
