@@ -194,26 +194,46 @@ class _Planner:
 
     def _prune(self) -> ReplaceVolumeGroups | None:
         """Delete a group without data, or its removed nodes, old failures and surplus copies."""
-        view, group = self._view, self._group
-        is_wanted = group.primary or group.owners or group.requested or self._tasks
-        if not is_wanted and all(self._has_passed(r.at, MAX_RETRY) for r in group.results):
+        view = self._view
+        group = self._group
+        # A group with a primary stays without any service: it alone says where the data is.
+        is_needed = group.primary or group.owners or group.requested or self._tasks
+        # Results keep it for a while, so that a user can still read why a request has failed.
+        if not is_needed and all(self._has_passed(r.at, MAX_RETRY) for r in group.results):
             return ReplaceVolumeGroups(expect={group.id: group.version}, groups=())
         kept = replace(
             group,
+            # A copy on a removed node would count as protection that is not there.
             copies=tuple(copy for copy in group.copies if view.node(copy.node_id)),
             stale=tuple(stale for stale in group.stale if view.node(stale.node_id)),
             results=tuple(r for r in group.results if not self._is_old_failure(r)),
         )
-        if (requested := group.requested) and (
-            (requested.target and view.node(requested.target) is None)
-            or (requested.kind is Kind.MOVE and requested.target == group.primary)
-        ):
-            kept = replace(kept, requested=None)
-        holders = {copy.node_id for copy in kept.copies}
-        if group.owners and self._has_primary() and len(holders) > self._wanted_copies:
-            worst = min(kept.copies, key=lambda c: (self._is_usable(c), c.snapshot)).node_id
-            kept = operations.with_stale(operations.without_copy(kept, worst), StaleData(worst))
+        if group.requested and self._is_pointless(group.requested):
+            kept = replace(kept, requested=None)  # while it is queued, other requests are refused
+        kept = self._without_surplus_copy(kept)
         return None if kept == group else write(kept)
+
+    def _is_pointless(self, request: VolumeOperation) -> bool:
+        """Whether a request's node was removed, or already has the volumes that are to move."""
+        if request.target and self._view.node(request.target) is None:
+            return True
+        return request.kind is Kind.MOVE and request.target == self._group.primary
+
+    def _without_surplus_copy(self, group: VolumeGroup) -> VolumeGroup:
+        """Give up one copy if there are more than the labels ask for; a cleanup deletes it."""
+        if not group.owners:
+            # No labels apply, which reads as "no copies". Removing a service, or a deployment that
+            # forgets its labels, would delete them all.
+            return group
+        if not self._has_primary():
+            return group  # the copies may be the only good data that is left
+        holders = {copy.node_id for copy in group.copies}
+        if len(holders) <= self._wanted_copies:
+            return group
+        # A copy that could not take over goes first, however new it is; then the oldest.
+        worst = min(group.copies, key=lambda copy: (self._is_usable(copy), copy.snapshot))
+        group = operations.without_copy(group, worst.node_id)
+        return operations.with_stale(group, StaleData(worst.node_id))
 
     def _stop_tasks(self) -> list[AnyCommand]:
         """Stop tasks whose data is outdated, or is about to be."""
