@@ -140,29 +140,56 @@ def conclude(
 ) -> ReplaceVolumeGroups:
     """The command that advances, completes or fails an operation after a node's reply."""
     if reply.error:
-        group = replace(group, outdated=group.outdated or reply.outdated)
-        tried = f"{_backup_title(op)} was restored, but " if op.phase is Phase.TRIAL else ""
-        if tried and op.request_id and op.backup and group.is_latest(op.backup.backup_id):
-            group = replace(group, refuted_id=op.backup.backup_id)
-        reason = tried + reply.error
-        if reply.output and not op.request_id and view.format >= formats.V0_4:
-            reason += f"; swarmlet volume verify {group.id} shows its output"
-        return fail(view, group, op, reason, now, reply.output if op.request_id else "")
+        return _conclude_failure(view, group, op, reply, now)
     if op.phase is Phase.INSTALL:
+        # Only now: before the install, tasks on the target would find partial data, or none.
         return _promote(view, group, op, reply, now)
     if op.phase is Phase.PREPARE and op.kind in {Kind.RESTORE, Kind.VERIFY}:
         return _use_backup(view, group, op, reply, now)
     if op.phase is Phase.PREPARE and op.kind in {Kind.MOVE, Kind.COPY}:
+        # Tasks wrote while these files were sent. They are of one instant only after a last pass.
         return write(enter(group, replace(op, phase=Phase.SNAPSHOT)))
     if op.kind in {Kind.MOVE, Kind.FAILOVER}:
+        # A failover has the snapshot of its copy. A move has just made one, named by this attempt.
         snapshot = op.snapshot or op.attempt
         return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=snapshot)))
-    message = reply.message and f"{reply.message} on node {node_name(view, op.target)}"
+    message = _success_message(view, op, reply)
+    group = _record(_completed(group, op, reply, now), op, message, now)
+    # A cleanup has a message only if it has set data aside, which may hold writes that are missed.
+    is_warning = op.kind is Kind.CLEANUP or bool(reply.warnings)
+    return write(group, message, warning=is_warning)
+
+
+def _conclude_failure(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+) -> ReplaceVolumeGroups:
+    if reply.outdated:
+        # Only a success clears this. Another error says nothing about the primary's data.
+        group = replace(group, outdated=True)
+    reason = reply.error
+    if op.phase is Phase.TRIAL:
+        reason = f"{_backup_title(op)} was restored, but {reason}"
+        # A user may check more than the schedule does. Without this mark, the next scheduled
+        # verification would pass the same backup, and clear the alarm.
+        if op.request_id and op.backup and group.is_latest(op.backup.backup_id):
+            group = replace(group, refuted_id=op.backup.backup_id)
+    # A command's output may hold data, and the reason reaches notifications. So the output is
+    # stored apart, and only for the user who asked.
+    if op.request_id:
+        return fail(view, group, op, reason, now, reply.output)
+    if reply.output and view.format >= formats.V0_4:  # older formats store no output
+        reason += f"; swarmlet volume verify {group.id} shows its output"
+    return fail(view, group, op, reason, now)
+
+
+def _success_message(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> str:
+    """The result of an operation that leaves the primary where it is; "" if it has no news."""
+    message = ""
+    if reply.message:
+        message = f"{reply.message} on node {node_name(view, op.target)}"
     if op.kind is Kind.VERIFY:
         message = f"verified {_backup_title(op)}: {message}"
-    message = "; ".join(filter(None, (message, *reply.warnings)))
-    group = _record(_completed(group, op, reply, now), op, message, now)
-    return write(group, message, warning=op.kind is Kind.CLEANUP or bool(reply.warnings))
+    return "; ".join(filter(None, (message, *reply.warnings)))
 
 
 def _backup_title(op: VolumeOperation) -> str:
