@@ -208,22 +208,39 @@ def _takes_used_repository(
     return store.effective_format >= formats.V0_3 and any(repository_user(store, r) for r in taken)
 
 
+def _conflicts(store: Store, old: list[VolumeGroup], command: ReplaceVolumeGroups) -> bool:
+    """Whether a write of volume groups was decided on an older state, or would break the table."""
+    if {group.id: group.version for group in old} != command.expect:
+        # It would undo what happened since, such as a placement that ended the group's idle time.
+        return True
+    if not all(group.names for group in command.groups):
+        return True  # a group's first name is its ID
+    # A volume in two groups could have two primary nodes, and a writer on each.
+    names = [name for group in command.groups for name in group.names]
+    if len(set(names)) != len(names):
+        return True
+    if any(store.volumes.get(name) not in (None, *old) for name in names):
+        return True
+    # Each group is planned alone, so two may find a repository free. If both created it, they
+    # would ruin it.
+    return _takes_used_repository(store, old, command.groups)
+
+
+def _announce(store: Store, command: ReplaceVolumeGroups) -> None:
+    """Give a write's event to the services that own or mount the volumes."""
+    names = [name for group in command.groups for name in group.names]
+    owners = {service_id for group in command.groups for service_id, _ in group.owners}
+    users = {task.service_id for task in tasks_of(store, *names) if task.is_active}
+    for service in filter(None, map(store.service, sorted(owners | users))):
+        store.announce(service, "volume", command.event, warning=command.warning)
+
+
 @applies
 def _replace_groups(store: Store, command: ReplaceVolumeGroups, _now: Instant) -> Outcome:
     old = [group for group in map(store.volumes.get, command.expect) if group]
-    names = [name for group in command.groups for name in group.names]
-    if (
-        {group.id: group.version for group in old} != command.expect
-        or not all(group.names for group in command.groups)
-        or len(set(names)) != len(names)
-        or any(store.volumes.get(name) not in (None, *old) for name in names)
-        or _takes_used_repository(store, old, command.groups)
-    ):
+    if _conflicts(store, old, command):
         return STALE
     store.replace_volumes(old, [replace(group, version=store.index) for group in command.groups])
     if command.event:
-        owners = {service_id for group in command.groups for service_id, _ in group.owners}
-        users = {task.service_id for task in tasks_of(store, *names) if task.is_active}
-        for service in filter(None, map(store.service, sorted(owners | users))):
-            store.announce(service, "volume", command.event, warning=command.warning)
+        _announce(store, command)
     return None
