@@ -588,27 +588,36 @@ class _Planner:
         )
 
     def _copy(self) -> VolumeOperation | None:
-        group, last = self._group, self._group.result(Kind.COPY)
+        """The next copy to make or to refresh, if one is due."""
+        group = self._group
         if group.operation or not self._wanted_copies or not self._may_retry(Kind.COPY):
             return None
-        failing = last.target if last and last.failures > 1 else ""
+        failing = settings.failing_target(group, Kind.COPY)
         usable = list(filter(self._is_usable, group.copies))
-        # A holder that is away or fails is replaced when it has missed a round, or at once if the
-        # last copy is waited for.
-        holders = {
-            copy.node_id
-            for copy in group.copies
-            if (copy in usable and copy.node_id != failing)
-            or not (self._has_missed_round(copy) or copy.snapshot < group.idle_since)
-        }
-        is_short = len(holders) < self._wanted_copies
-        new = self._to_best_node(Kind.COPY) if is_short else None
-        if is_short and not (new or usable):  # a copy on a drained node is better than none
-            usable = [copy for copy in group.copies if is_ready(self._view, copy.node_id)]
-        due = [new] if new else []
-        due += (
-            self._operation(Kind.COPY, copy.node_id)
-            for copy in sorted(usable, key=lambda copy: copy.snapshot)
-            if self._is_due(copy)
-        )
+        holders = set()
+        for copy in group.copies:
+            is_refreshable = copy in usable and copy.node_id != failing
+            if is_refreshable or not self._needs_other_node(copy):
+                holders.add(copy.node_id)
+        due = []
+        to_refresh = usable
+        if len(holders) < self._wanted_copies:
+            if new := self._to_best_node(Kind.COPY):
+                due.append(new)
+            elif not usable:
+                # No node suits the tasks. A fresh copy on a drained node still saves the data.
+                to_refresh = [copy for copy in group.copies if is_ready(self._view, copy.node_id)]
+        # The oldest first: else a copy that is due again and again would starve the others.
+        for copy in sorted(to_refresh, key=lambda copy: copy.snapshot):
+            if self._is_due(copy):
+                due.append(self._operation(Kind.COPY, copy.node_id))
+        # A failing node comes last. Its copy stays the oldest, so it would always be the one tried.
         return min(due, key=lambda op: op.target == failing, default=None)
+
+    def _needs_other_node(self, copy: VolumeCopy) -> bool:
+        """Whether a copy that cannot be refreshed where it is must now be made elsewhere.
+
+        Not at once, or each reboot of its node would send all data to another one. But the last
+        copy cannot wait, since the primary may be about to be switched off.
+        """
+        return self._has_missed_round(copy) or copy.snapshot < self._group.idle_since
