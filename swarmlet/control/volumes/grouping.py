@@ -57,16 +57,39 @@ def locate(
 ) -> VolumeGroup:
     """Create a volume's group from the live nodes' volume lists, preferring a volume in use."""
     by_node = {node: v for node, listed in listings.items() for v in listed if v.name == name}
-    tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
-    if any(v.storage or _is_foreign(view, v) for v in by_node.values()):
-        return VolumeGroup(names=(name,), shared=True)
-    in_use = {task.node_id for task in tasks if task.is_active}
-    unreachable = {t.node_id for t in tasks if t.running_at or t.is_placed} - listings.keys()
-    found = (n for n, v in by_node.items() if not (v.is_snapshot or _is_made_by_reader(view, n, v)))
-    holders = sorted(in_use or unreachable.union(found))
+    for volume in by_node.values():
+        # Moving or cleaning up shared storage would destroy what all nodes use. Another stack's
+        # volume is left alone too, or a deployer's labels could back it up and so read it.
+        if volume.storage or _is_foreign(view, volume):
+            return VolumeGroup(names=(name,), shared=True)
+    holders = sorted(_nodes_with_data(view, name, by_node, listings.keys()))
+    if not holders:
+        return VolumeGroup(names=(name,), empty=True)
     if len(holders) > 1:
+        # A user must choose: a guess could start the service on the wrong data.
         return VolumeGroup(names=(name,), candidates=tuple(holders))
-    return VolumeGroup(names=(name,), primary=holders[0] if holders else "", empty=not holders)
+    return VolumeGroup(names=(name,), primary=holders[0])
+
+
+def _nodes_with_data(
+    view: StoreView, name: str, by_node: Mapping[str, NodeVolume], asked: Collection[str]
+) -> set[str]:
+    """The nodes that may have a volume's present data. ``by_node`` is what the ``asked`` list."""
+    tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
+    # What a task uses now counts. Else the remains of earlier tasks on other nodes would make a
+    # running service wait for a user's choice.
+    if in_use := {task.node_id for task in tasks if task.is_active}:
+        return in_use
+    # A node that is down lists nothing, but a task may have written there. If it were left out,
+    # the service would start empty elsewhere.
+    holders = {task.node_id for task in tasks if task.running_at or task.is_placed}
+    holders.difference_update(asked)
+    for node_id, volume in by_node.items():
+        # No task can mount a snapshot. And a global reader creates the volume on every node, so a
+        # new service would wait for a choice among empty volumes.
+        if not volume.is_snapshot and not _is_made_by_reader(view, node_id, volume):
+            holders.add(node_id)
+    return holders
 
 
 def _is_foreign(view: StoreView, volume: NodeVolume) -> bool:
