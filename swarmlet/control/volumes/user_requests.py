@@ -217,28 +217,47 @@ def sources_for(
 
     Volumes that were set aside or restored with ``source`` are included. Raises InvalidInput.
     """
-    source_labels = listed[source].labels
-    origin = (
-        source_labels.get(ASIDE_LABEL)
-        or (source != name and source_labels.get(RESTORED_LABEL))
-        or source
-    )
+    origin = _origin(listed[source], name)
     if origin in group.names and origin != name:
-        raise InvalidInput(
-            f"volume {source} has the data of {origin}",
-            advice=f"swarmlet volume restore {origin} --from {source}" if origin != source else "",
-        )
-    companions: dict[str, str] = {}
-    if origin == name and (ASIDE_LABEL in source_labels or source == name):
-        companions = {other: other + source.removeprefix(name) for other in group.names}
-    elif origin == name:
-        ident = source_labels.get(RESTORE_ID_LABEL)
-        together = (v for v in listed.values() if ident and v.labels.get(RESTORE_ID_LABEL) == ident)
-        companions = {volume.labels.get(RESTORED_LABEL, ""): volume.name for volume in together}
-    matches = {
-        own: other for own, other in companions.items() if own in group.names and other in listed
+        # For example, a database's log would replace its tables.
+        advice = f"swarmlet volume restore {origin} --from {source}" if origin != source else ""
+        raise InvalidInput(f"volume {source} has the data of {origin}", advice=advice)
+    sources = {}
+    if origin == name:
+        # The volumes of a group fit together only if they are of one instant. Restored alone, the
+        # tables would meet a log from another time.
+        for own, companion in _companions(group, name, source, listed).items():
+            if own in group.names and companion in listed:
+                sources[own] = companion
+    sources[name] = source
+    return sources
+
+
+def _origin(source: NodeVolume, name: str) -> str:
+    """The name of the volume whose data ``source`` has, when it is to replace volume ``name``."""
+    if set_aside_from := source.labels.get(ASIDE_LABEL):
+        return set_aside_from
+    if source.name == name:
+        return name  # its own volume on another node, whatever backup once created that
+    return source.labels.get(RESTORED_LABEL) or source.name
+
+
+def _companions(
+    group: VolumeGroup, name: str, source: str, listed: Mapping[str, NodeVolume]
+) -> dict[str, str]:
+    """The names that volumes got when they were set aside or restored along with ``source``."""
+    source_labels = listed[source].labels
+    if ASIDE_LABEL in source_labels or source == name:
+        suffix = source.removeprefix(name)  # the time, for all that were set aside together
+        return {own: own + suffix for own in group.names}
+    restore_id = source_labels.get(RESTORE_ID_LABEL)
+    if not restore_id:
+        return {}  # else all volumes without that label would count as restored together
+    return {
+        volume.labels.get(RESTORED_LABEL, ""): volume.name
+        for volume in listed.values()
+        if volume.labels.get(RESTORE_ID_LABEL) == restore_id
     }
-    return matches | {name: source}
 
 
 def restore(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
