@@ -52,25 +52,38 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
         yield SpecNotice(NEEDS_UPGRADE)
     if missing := protection.missing_secret(view, spec.labels):
         yield SpecNotice(missing)
-    mounts = spec.task_template.container.mounts
-    # A sidecar's volumes have the settings of its main service, which a deployment writes later.
-    owner = view.service_by_name(main_name(spec))
-    is_covered = bool(main_name(spec)) and (owner is None or labels.is_managed(owner.spec))
-    is_known = is_covered or any(view.volumes.get(mount.source) for mount in mounts)
-    if len(view.nodes()) > 1 and not is_known:
+    # With one node, no task can start away from its data.
+    if len(view.nodes()) > 1 and not _is_managed_by_other(view, spec):
         for text in labels.unmanaged_warnings(spec):
             yield SpecNotice(text, NoticeCause.VOLUME_UNMANAGED)
-    if mounts:
+    if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
-    for source in () if labels.is_opted_out(spec.labels) else labels.exclusive_sources(spec):
-        tasks = volumes.tasks_of(view, source) if view.volumes.get(source) else ()
+    if not labels.is_opted_out(spec.labels):
+        yield from map(SpecNotice, _second_user_warnings(view, spec))
+
+
+def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
+    """Whether a service's tasks follow their volumes even if it has no labels for them."""
+    if main := main_name(spec):
+        # A sidecar's volumes have the settings of its main service. A deployment writes that one
+        # later, so its absence is no reason for a warning.
+        owner = view.service_by_name(main)
+        if owner is None or labels.is_managed(owner.spec):
+            return True
+    return any(view.volumes.get(mount.source) for mount in spec.task_template.container.mounts)
+
+
+def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Warn if another service has a managed volume open that one task of this service writes."""
+    for source in labels.exclusive_sources(spec):
+        if view.volumes.get(source) is None:
+            continue
+        # A service and its sidecars share their volumes on purpose.
         main = main_name(spec) or spec.name
         members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}
-        others = {task.service_name for task in tasks if task.is_active} - members
-        if others:
-            yield SpecNotice(
-                f"service {min(others)} also has volume {source} open; a database allows only one"
-            )
+        users = {task.service_name for task in volumes.tasks_of(view, source) if task.is_active}
+        if others := users - members:
+            yield f"service {min(others)} also has volume {source} open; a database allows only one"
 
 
 def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
