@@ -415,24 +415,42 @@ def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
     """The volume groups that would lose data if a node left the cluster, each with a message."""
     node = node_name(view, node_id)
     for group in volumes.related_groups(view, node_id):
-        others = [c for c in complete_copies(group) if c.node_id != node_id]
-        if group.primary == node_id and group.empty:
-            yield group, f"a task may have written to {group.title} on node {node}"
-        elif group.primary == node_id:
-            if any(has_all_writes(group, c) and settings.is_ready(view, c.node_id) for c in others):
-                continue
-            copy = next((c for c in others if settings.is_ready(view, c.node_id)), None)
-            if copy is None:
-                yield group, f"only node {node} has {group.title}"
-            else:
-                since = format_time(copy.data_at)
-                yield group, f"only node {node} has the writes to {group.title} since {since}"
-        elif (
-            settings.is_lost(view, group.primary)
-            and any(copy.node_id == node_id for copy in group.copies)
-            and all(settings.is_lost(view, copy.node_id) for copy in others)
-        ):
+        if group.primary == node_id:
+            if loss := _loss_with_primary(view, group):
+                yield group, loss
+        elif _has_last_copy(view, group, node_id):
             yield group, f"node {node} has the last copy of {group.title}"
+
+
+def _copies_elsewhere(group: VolumeGroup, node_id: str) -> list[VolumeCopy]:
+    """The copies on other nodes, the newest first. One that lacks a volume replaces nothing."""
+    return [copy for copy in complete_copies(group) if copy.node_id != node_id]
+
+
+def _loss_with_primary(view: StoreView, group: VolumeGroup) -> str:
+    """The data that would be lost if a group's primary node left; "" for none."""
+    node = node_name(view, group.primary)
+    if group.empty:
+        # The node has reported no container, but it may have been cut off before it could.
+        return f"a task may have written to {group.title} on node {node}"
+    # A copy on a node that is away does not count: that node may never return.
+    copies = _copies_elsewhere(group, group.primary)
+    reachable = [copy for copy in copies if settings.is_ready(view, copy.node_id)]
+    if not reachable:
+        return f"only node {node} has {group.title}"
+    if any(has_all_writes(group, copy) for copy in reachable):
+        return ""
+    since = format_time(reachable[0].data_at)
+    return f"only node {node} has the writes to {group.title} since {since}"
+
+
+def _has_last_copy(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
+    """Whether a node has a copy, and the primary and all other complete copies are lost."""
+    if not settings.is_lost(view, group.primary):
+        return False  # the primary can make a new copy
+    if not any(copy.node_id == node_id for copy in group.copies):
+        return False
+    return all(settings.is_lost(view, copy.node_id) for copy in _copies_elsewhere(group, node_id))
 
 
 def require_dispensable(view: StoreView, node_id: str) -> None:
