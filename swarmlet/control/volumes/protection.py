@@ -284,32 +284,48 @@ def secret_removal_warning(view: StoreView, secret: Secret) -> str:
 def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     node = node_name(view, group.primary)
     if settings.is_lost(view, group.primary):
-        state = "is down" if view.node(group.primary) else "was removed"
-        doubt = ", and its first task may have written there" if group.empty else ""
-        advice, op = recovery_advice(view, group), group.operation
-        # A copy that is being installed is not among the copies, but it is newer than a backup.
-        is_installing = op is not None and op.kind is Kind.FAILOVER and op.blocks_tasks
-        if op and is_installing and settings.is_ready(view, op.target):
-            target = node_name(view, op.target)
-            advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
-        elif view.node(group.primary) and not settings.is_ready(view, group.found_on):
-            advice = f"start {node} again; only if it is lost for good, {advice}"
-        if note := takeover_note(view, group):
-            advice = f"{note}; {advice}"
-        yield Problem(f"its node {node} {state}{doubt}", advice)
-    elif group.outdated:
+        message = f"its node {node} "
+        message += "is down" if view.node(group.primary) else "was removed"
+        if group.empty:
+            message += ", and its first task may have written there"
+        yield Problem(message, _lost_primary_advice(view, group))
+        return
+    if group.outdated:
         yield Problem(
             f"node {node} has lost the data, or has older data in its place, so it is not copied",
             recovery_advice(view, group),
         )
-    elif view.format < formats.V0_3 or (
-        group.protected and not group.stamp and not group.operation
-    ):
-        subject = "a manager" if view.format < formats.V0_3 else f"node {node}"
-        yield Problem(
-            f"{subject} runs an older release, which takes any volume of this name for the data",
-            "upgrade swarmlet there",
-        )
+        return
+    # Without stamps, an empty or older volume of this name would overwrite the good copies.
+    if view.format < formats.V0_3:
+        older = "a manager"
+    elif group.protected and not group.stamp and not group.operation:
+        older = f"node {node}"  # it has answered without a stamp, and no operation brings one
+    else:
+        return
+    yield Problem(
+        f"{older} runs an older release, which takes any volume of this name for the data",
+        "upgrade swarmlet there",
+    )
+
+
+def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
+    """What to do about a lost primary. The way that loses the fewest writes comes first."""
+    advice = recovery_advice(view, group)
+    op = group.operation
+    if op and op.kind is Kind.FAILOVER and op.blocks_tasks and settings.is_ready(view, op.target):
+        # A copy that is being installed is not among the copies, so the only advice would be a
+        # backup, which lacks more writes.
+        target = node_name(view, op.target)
+        advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
+    elif view.node(group.primary) and not settings.is_ready(view, group.found_on):
+        # Only the node has all writes. It cannot return if it was removed, or if its machine has
+        # joined again as another node.
+        node = node_name(view, group.primary)
+        advice = f"start {node} again; only if it is lost for good, {advice}"
+    if note := takeover_note(view, group):
+        advice = f"{note}; {advice}"  # a user must know that waiting may drop writes too
+    return advice
 
 
 def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator[Problem]:
