@@ -229,32 +229,62 @@ def _use_backup(
 def _completed(
     group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> VolumeGroup:
+    """The group after a successful operation that leaves its primary where it is."""
     if op.kind is Kind.CLEANUP:
         return without_stale(group, op.target)
     if op.kind is Kind.VERIFY and op.backup:
-        passed = op.backup.backup_id or group.verified_id  # a tar file has no identifier
-        refuted = "" if group.refuted_id == op.backup.backup_id else group.refuted_id
-        return replace(group, verified_id=passed, verified_at=now, refuted_id=refuted)
-    # A node with an older release answers without a stamp, and may have replaced the volumes.
-    group = replace(group, stamp=reply.stamp and max(group.stamp, reply.stamp), outdated=False)
+        return _with_verified(group, op.backup.backup_id, now)
+    if reply.stamp:
+        # Never lower: a backup runs beside copies, and may end after one with a higher stamp.
+        stamp = max(group.stamp, reply.stamp)
+    else:
+        # A node with an older release answers without a stamp, and may have replaced the volumes.
+        # With the old stamp, they would count as outdated after its upgrade.
+        stamp = 0
+    group = replace(group, stamp=stamp, outdated=False)
     if op.kind is Kind.COPY:
-        # The target stays stale, so that the snapshot before this one is removed.
-        obstacles = ((c.image_error, c.writer) for c in group.copies if c.node_id == op.target)
-        copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at, *next(obstacles, ("", "")))
-        return replace(group, copies=(*without_copy(group, op.target).copies, copy))
-    if op.backup is None:
+        return _with_new_copy(group, op)
+    if op.backup is None:  # only PROTECT is left that has no backup
         return replace(group, protected=True)
-    if not is_archive(op.backup.repository):
-        earlier = group.backup_record(op.backup.repository)
-        record = reply.record or earlier or BackupRecord(repository=op.backup.repository)
-        group = with_record(group, record)
-    # A verification came before this backup, whatever date a wrong clock has given to it.
-    results = tuple(
-        replace(r, at=Instant(op.data_at - 1)) if r.kind is Kind.VERIFY and r.at > op.data_at else r
-        for r in group.results
-    )
-    group = replace(group, backed_up_at=op.data_at, results=results)
-    return group if op.request_id else replace(group, scheduled_at=now)
+    return _with_new_backup(group, op, op.backup.repository, reply, now)
+
+
+def _with_verified(group: VolumeGroup, backup_id: str, now: Instant) -> VolumeGroup:
+    if group.refuted_id == backup_id:  # that another backup passes says nothing about this one
+        group = replace(group, refuted_id="")
+    # A tar file has no ID. The last verified one stays, because retention spares that backup.
+    return replace(group, verified_id=backup_id or group.verified_id, verified_at=now)
+
+
+def _with_new_copy(group: VolumeGroup, op: VolumeOperation) -> VolumeGroup:
+    """Record a completed copy. Its node stays stale, so that the snapshot before it is removed."""
+    copy = VolumeCopy(op.target, op.names, op.attempt, op.data_at)
+    if previous := next((c for c in group.copies if c.node_id == op.target), None):
+        # These obstacles are the node's. Without them, their alarm would end with each new copy.
+        copy = replace(copy, image_error=previous.image_error, writer=previous.writer)
+    return replace(group, copies=(*without_copy(group, op.target).copies, copy))
+
+
+def _with_new_backup(
+    group: VolumeGroup, op: VolumeOperation, repository: str, reply: VolumeReply, now: Instant
+) -> VolumeGroup:
+    if not is_archive(repository):
+        # A node with an older release sends no record. There must be one all the same, or a
+        # repository that has vanished would be created anew without a word.
+        earlier = group.backup_record(repository)
+        group = with_record(group, reply.record or earlier or BackupRecord(repository=repository))
+    results = []
+    for result in group.results:
+        if result.kind is Kind.VERIFY and result.at > op.data_at:
+            # It came before this backup, whatever date a wrong clock has given to it. With that
+            # date, its failure would outlast all new backups, and none would be verified.
+            results.append(replace(result, at=Instant(op.data_at - 1)))
+        else:
+            results.append(result)
+    group = replace(group, backed_up_at=op.data_at, results=tuple(results))
+    if op.request_id:
+        return group  # a user's backup may go elsewhere, so it stands in for no scheduled one
+    return replace(group, scheduled_at=now)
 
 
 def with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
