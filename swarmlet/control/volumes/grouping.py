@@ -205,17 +205,32 @@ def _with_first_use(view: StoreView, group: VolumeGroup, tasks: list[Task]) -> V
 
     A primary that left a task unreported stays, marked as stale: the task may have written there.
     """
-    if not group.primary:  # a task may have been placed just before the primary was unset
+    if not group.primary:
+        # A task may have been placed just before the primary was unset, and will write there.
         placed = (task.node_id for task in tasks if task.is_active and task.is_placed)
         group = replace(group, primary=next(placed, ""))
     if any(task.container_id or task.running_at for task in tasks):
         return replace(group, empty=False)
-    if not view.node(group.primary) or _is_in_doubt(group) or any(may_run(view, t) for t in tasks):
-        return group
-    own = [task for task in tasks if task.node_id == group.primary]
-    if own and not any(t.is_placed or t.status.state is TaskState.ORPHANED for t in own):
+    if view.node(group.primary) is None:
+        return group  # nobody can be asked, so only a user may give up what a removed node has
+    if _is_in_doubt(group):
+        return group  # that a later task was rejected does not prove that the first wrote nothing
+    if any(may_run(view, task) for task in tasks):
+        return group  # it may create the volumes at any moment
+    if _ended_unused([task for task in tasks if task.node_id == group.primary]):
+        # Else a service would be bound for good to a node that has rejected it, and has no data.
         return replace(group, primary="")
+    # The mark makes the leader ask the node for its volumes, as soon as it is ready.
     return operations.with_stale(group, StaleData(group.primary))
+
+
+def _ended_unused(tasks: list[Task]) -> bool:
+    """Whether their node itself has reported the end of these tasks, which have no container.
+
+    The leader orphans a task without the node's word. If all tasks were deleted, nothing is known.
+    """
+    is_unreported = any(task.is_placed or task.status.state is TaskState.ORPHANED for task in tasks)
+    return bool(tasks) and not is_unreported
 
 
 def _is_in_doubt(group: VolumeGroup) -> bool:
