@@ -387,25 +387,44 @@ class _Planner:
 
     def _with_settings(self, op: VolumeOperation) -> VolumeOperation:
         """Fill in the spec and target of a backup or verification. Raises SwarmletError."""
-        view, group = self._view, self._group
         if op.kind is Kind.BACKUP and op.backup is None:
-            return replace(op, backup=settings.backup_spec(view, group, {}))
-        is_recent = op.kind is Kind.VERIFY or (op.backup is not None and bool(op.backup.sources))
-        if is_recent and is_ready(view, op.target) and not self._has_stamps(op.target):
-            raise FailedPrecondition("the node runs an older release of swarmlet; upgrade it")
-        node_id = {Kind.RESTORE: op.target, Kind.MOVE: group.primary}.get(op.kind)
+            return replace(op, backup=settings.backup_spec(self._view, self._group, {}))
+        self._require_capable_node(op)
+        if op.kind is Kind.VERIFY:
+            return self._with_verifier(op)
+        return op
+
+    def _require_capable_node(self, op: VolumeOperation) -> None:
+        """Refuse what a node's older release would get wrong. Raises FailedPrecondition."""
+        view = self._view
+        # 0.2.0 cannot verify, and would overlook the sources and so restore the wrong data.
+        has_sources = op.backup is not None and bool(op.backup.sources)
+        if op.kind is Kind.VERIFY or has_sources:
+            if is_ready(view, op.target) and not self._has_stamps(op.target):
+                raise FailedPrecondition("the node runs an older release of swarmlet; upgrade it")
+        if op.kind is Kind.RESTORE:
+            node_id = op.target
+        elif op.kind is Kind.MOVE:
+            node_id = self._group.primary
+        else:
+            return
         if node_id and 0 < self._inputs.format_of(node_id) < formats.V0_4:
-            # That node would refuse to go on beside a reader, after the tasks have stopped.
+            # That node refuses to go on beside a reader, but only after the tasks have stopped. The
+            # service would be down for nothing.
             for task, _ in settings.other_users(view, op.names, node_id):
                 raise FailedPrecondition(
                     f"service {task.service_name} has the volume open on {node_name(view, node_id)}"
                     ", which runs an older release of swarmlet; upgrade it, or remove that mount"
                 )
-        if op.kind is not Kind.VERIFY:
-            return op
+
+    def _with_verifier(self, op: VolumeOperation) -> VolumeOperation:
+        """Fill in the backup that is verified, and the node that does it. Raises SwarmletError."""
+        view = self._view
+        group = self._group
         backup = op.backup
-        if backup is None:
+        if backup is None:  # a scheduled verification
             backup = settings.verify_spec(view, group, settings.backup_spec(view, group, {}))
+            # By its ID: the latest backup in the repository may be of another volume of this name.
             record = group.backup_record(backup.repository)
             backup = replace(backup, backup_id=record.backup_id if record else "")
         service = view.service(backup.service_id)
