@@ -12,11 +12,11 @@ from swarmlet.control.volumes import grouping, operations, protection, settings
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
+from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.volumes import labels
-from swarmlet.model.volumes.records import OperationKind as Kind
-from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.records import (
+    BackupRecord,
     OperationResult,
     StaleData,
     VolumeCopy,
@@ -24,6 +24,8 @@ from swarmlet.model.volumes.records import (
     VolumeOperation,
     repository_key,
 )
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats, volumes
@@ -573,30 +575,39 @@ class _Planner:
         return self._operation(Kind.BACKUP, group.primary)
 
     def _verify(self) -> VolumeOperation | None:
-        group, when = self._group, labels.VERIFY.read(self._labels)
+        """A scheduled verification of the latest backup, if one is due."""
+        group = self._group
+        when = labels.VERIFY.read(self._labels)
         record = group.backup_record(labels.REPOSITORY.get(self._labels, ""))
-        if not when or record is None or group.requested or self._view.format < formats.V0_3:
+        if not when or record is None or self._view.format < formats.V0_3:
             return None
+        if group.requested:
+            return None  # a verification can take hours, and must not hold up a user
         if group.refuted_id and group.refuted_id == record.backup_id:
-            return None
+            return None  # a user's check has failed it; a weaker one must not declare it good
+        if self._is_verification_due(record, when=when) and self._may_retry(Kind.VERIFY):
+            return self._operation(Kind.VERIFY, "")
+        return None
+
+    def _is_verification_due(self, latest: BackupRecord, *, when: CronSchedule | bool) -> bool:
+        group = self._group
         last = group.result(Kind.VERIFY)
         if last and last.failures:
-            # A failure that a user's own command found cannot be disproved by another check.
-            is_due = self._has_backup_after(last) or (
-                not last.request_id
-                and (
-                    last.failures < operations.VERIFY_TRIES
-                    or self._has_passed(last.at, VERIFY_RETRY)
-                )
-            )
-        elif not group.verified_at:
-            is_due = True
-        elif isinstance(when, bool):
-            is_due = record.backup_id not in {"", group.verified_id}
-        else:
-            period = when.next_after(group.verified_at) - group.verified_at
-            is_due = self._has_passed(group.verified_at, period)
-        return self._operation(Kind.VERIFY, "") if is_due and self._may_retry(Kind.VERIFY) else None
+            if self._has_backup_after(last):
+                return True  # the new backup may be good, and would end the alarm
+            if last.request_id:
+                return False  # another check cannot disprove what a user's own command has found
+            # The node may have been at fault, so others try. But each try restores the whole
+            # backup, which would go on day and night for a bad one.
+            has_tries_left = last.failures < operations.VERIFY_TRIES
+            return has_tries_left or self._has_passed(last.at, VERIFY_RETRY)
+        if not group.verified_at:
+            return True  # else unusable backups would go unnoticed until the first scheduled time
+        if isinstance(when, bool):
+            # An older node reports no ID. That backup would look new after each verification.
+            return bool(latest.backup_id) and latest.backup_id != group.verified_id
+        period = when.next_after(group.verified_at) - group.verified_at
+        return self._has_passed(group.verified_at, period)
 
     def _is_due(self, copy: VolumeCopy) -> bool:
         group = self._group
