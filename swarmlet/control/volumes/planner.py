@@ -372,20 +372,34 @@ class _Planner:
         """Whether an operation waits for a budget, a node's session, or a repository in use."""
         if op.kind is Kind.MOVE:
             return self._awaits_budget()
-        if op.kind in {Kind.VERIFY, Kind.RESTORE}:
-            # A new leader learns a node's release only when the node has connected.
-            nodes = [op.target] if op.target else [node.id for node in self._view.nodes()]
-            if any(is_ready(self._view, n) and not self._inputs.format_of(n) for n in nodes):
-                self._delays.append(REPOSITORY_RECHECK)
-                return True
-        is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
-        place = labels.REPOSITORY.get(self._labels, "") if is_scheduled else ""
-        key = repository_key(place) if place else op.repository
-        is_taken = key and volumes.repository_user(self._view, key)
-        if is_taken or (is_scheduled and key and self._has_queued_request(key)):
-            self._delays.append(REPOSITORY_RECHECK)
+        if self._awaits_session(op) or self._awaits_repository(op):
+            self._delays.append(REPOSITORY_RECHECK)  # their end need not change this group
             return True
         return False
+
+    def _awaits_session(self, op: VolumeOperation) -> bool:
+        """Whether a node that may get a verification or a restore has yet to connect.
+
+        Only then does a new leader learn the node's release. Before, it would take the node for an
+        older one, and fail the operation for a false reason.
+        """
+        if op.kind not in {Kind.VERIFY, Kind.RESTORE}:
+            return False
+        nodes = [op.target] if op.target else [node.id for node in self._view.nodes()]
+        return any(is_ready(self._view, n) and not self._inputs.format_of(n) for n in nodes)
+
+    def _awaits_repository(self, op: VolumeOperation) -> bool:
+        is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
+        repository = op.repository
+        if is_scheduled:  # it gets its settings only when it begins
+            if place := labels.REPOSITORY.get(self._labels, ""):
+                repository = repository_key(place)
+        if not repository:
+            return False
+        if volumes.repository_user(self._view, repository):
+            return True  # two groups that both create a repository would ruin it
+        # Else the schedules of many groups could keep a user's restore waiting.
+        return is_scheduled and self._has_queued_request(repository)
 
     def _with_settings(self, op: VolumeOperation) -> VolumeOperation:
         """Fill in the spec and target of a backup or verification. Raises SwarmletError."""
