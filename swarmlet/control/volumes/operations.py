@@ -205,25 +205,44 @@ def _use_backup(
         op, names=tuple(sorted(reply.names)), snapshot=op.attempt, data_at=reply.data_at
     )
     if op.kind is Kind.VERIFY and op.backup:
+        # The result must name the backup that was tried, also if "the latest" was asked for.
         backup = replace(op.backup, backup_id=reply.record.backup_id if reply.record else "")
         return write(enter(group, replace(fetched, phase=Phase.TRIAL, backup=backup)))
     missing = set(group.names) - set(reply.names)
-    # Of volumes that were set aside together, the empty ones left no data.
-    is_backup = op.backup is not None and bool(op.backup.repository)
-    if missing and is_backup and op.target != group.primary and not is_lost(view, group.primary):
+    # Of volumes that were set aside together, the empty ones left no data, so none is missed.
+    is_from_backup = op.backup is not None and bool(op.backup.repository)
+    leaves_live_primary = op.target != group.primary and not is_lost(view, group.primary)
+    if missing and is_from_backup and leaves_live_primary:
+        # The whole group follows the restore. The missing volume would start empty on the target,
+        # although the primary has its data.
         primary = node_name(view, group.primary)
         reason = (
             f"the backup lacks volume {min(missing)}; restore it on node {primary}, which has that"
         )
         return fail(view, group, op, reason, now)
-    if op.backup and reply.record and reply.record.backup_id and not op.backup.sources:
-        # Restoring a backup of an earlier volume adopts all of that volume's backups for this
-        # group.
-        known = group.backup_record(op.backup.repository) or reply.record
-        is_earlier = (reply.postdated_to or reply.data_at) < known.since
-        group = with_record(group, replace(known, since=Instant(0)) if is_earlier else known)
+    group = _with_restored_record(group, op, reply)
+    # In the foreground, so that no copy or move reads the volumes while they are replaced.
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=reply.warnings)
     return write(enter(without_operation(group, op), install))
+
+
+def _with_restored_record(
+    group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
+) -> VolumeGroup:
+    """Note that a group continues the series of backups from which it is restored.
+
+    Else those backups would count as another volume's, and never expire.
+    """
+    if op.backup is None or reply.record is None or not reply.record.backup_id:
+        return group  # a tar file or a volume has no series
+    if op.backup.sources:
+        return group  # under a new name it is another volume, with backups of its own
+    record = group.backup_record(op.backup.repository) or reply.record
+    # ``since`` is a date in the repository's order, which a wrong clock may have moved.
+    is_of_earlier_volume = (reply.postdated_to or reply.data_at) < record.since
+    if is_of_earlier_volume:
+        record = replace(record, since=Instant(0))
+    return with_record(group, record)
 
 
 def _completed(
