@@ -336,27 +336,47 @@ def _promotion_message(
 def _promote(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
+    """The command that makes an operation's target the primary, after it has installed the data."""
     message = _promotion_message(view, group, op, reply, now)
-    if op.kind is Kind.FAILOVER and not (op.request_id or has_all_writes(group, op)):
+    is_automatic_failover = op.kind is Kind.FAILOVER and not op.request_id
+    if is_automatic_failover and not has_all_writes(group, op):
+        # Nobody has agreed to this loss. It is stored in the same entry as the new primary, so
+        # that no change of the leader can leave it unreported.
         loss = ClusterProblem.of(ProblemKind.WRITES_LOST, group.id, message, now)
         headline = f"{group.title} has lost the writes since {format_time(op.data_at)}"
         group = replace(group, loss=replace(loss, id=f"{loss.id}/{op.attempt}", headline=headline))
-    kept = {Kind.BACKUP, Kind.VERIFY}
+
+    # The other results are about the old primary. Their failures would be false alarms.
+    lasting_results = {Kind.BACKUP, Kind.VERIFY}
     if op.kind is Kind.MOVE and is_pending_since_failover(view, group):
-        kept.add(Kind.FAILOVER)  # its message has the age of the data
-    expect = {group.id: group.version}
+        lasting_results.add(Kind.FAILOVER)  # only its message has the age of the data
+
     if group.primary:
+        # Only a move has taken all writes along, so only its source may be deleted. After a
+        # failover or a restore, the old data is set aside.
         moved_as = op.snapshot if op.kind is Kind.MOVE else 0
         group = with_stale(group, StaleData(group.primary, group.names, moved_as))
+    group = without_stale(group, op.target)  # else a cleanup would set the new data aside
+
+    expect = {group.id: group.version}
     for name in sorted(set(op.names) - set(group.names)):  # the backup has brought it along
         other = view.volumes.get(name)
-        if other is None or is_vacant(other):
-            expect |= {other.id: other.version} if other else {}
-            group = replace(group, names=tuple(sorted((*group.names, name))))
+        if other is not None:
+            if not is_vacant(other):
+                continue  # it has got data or a request meanwhile, whose record would be lost
+            expect[other.id] = other.version
+        group = replace(group, names=tuple(sorted((*group.names, name))))
+
+    # Backups may have failed because of the old node or its data. The new data must not wait.
     group = without_backoff(group, Kind.BACKUP)
+    # A volume that was not installed lacks the new stamp, and would count as outdated.
     is_whole = set(op.names) >= set(group.names)
+    if op.kind is Kind.RESTORE:
+        # Copies went on during the fetch. No copy from before this install may take over by
+        # itself, or it would undo the restore.
+        group = replace(group, restored_as=op.attempt)
     group = replace(
-        without_stale(group, op.target),
+        group,
         primary=op.target,
         candidates=(),
         incomplete=False,
@@ -364,10 +384,9 @@ def _promote(
         stamp=reply.stamp if is_whole else 0,
         outdated=False,
         empty=False,
-        idle_since=0,
+        idle_since=0,  # the copies may be of other data, so none may count as having all writes
         lost_at=Instant(0),
-        restored_as=op.attempt if op.kind is Kind.RESTORE else group.restored_as,
-        results=tuple(r for r in group.results if r.kind in kept),
+        results=tuple(r for r in group.results if r.kind in lasting_results),
     )
     command = write(_record(group, op, message, now), message, warning=op.kind is Kind.FAILOVER)
     return replace(command, expect=expect)
