@@ -75,18 +75,25 @@ def stop_tasks(
 
     Planned stops go through their ``gate``, which must allow them.
     """
+    stops = []
+    for task in tasks:
+        if task.is_active:
+            planned_stop = gate.stop(task) if gate else None
+            stops.append(planned_stop or shut_down(task.id))
+    commands = list(change_commands(stops))
     stopped = {task.id for task in tasks}
-    stops = ((gate and gate.stop(task)) or shut_down(task.id) for task in tasks if task.is_active)
-    commands = list(change_commands(list(stops)))
-    for key in sorted(
-        {task.slot_key for task in tasks if task.job_iteration is None and not task.main_task}
-    ):
-        service = view.service(key[0])
-        is_filled = any(t.is_active and t.id not in stopped for t in view.tasks_in_slot(key))
-        if service and key[1] and not is_filled:
-            new = NewTask(id=new_id(), slot=key[1], desired=TaskState.READY)
-            version = service.spec_version
-            commands.append(CreateTasks(service_id=service.id, spec_version=version, tasks=(new,)))
+    # A job's tasks are replaced by the job, and sidecars along with their main task.
+    slots = {task.slot_key for task in tasks if task.job_iteration is None and not task.main_task}
+    for key in sorted(slots):
+        service_id, slot, _ = key
+        service = view.service(service_id)
+        if service is None or not slot:
+            continue  # a global service gets a new task on that node anyway
+        if any(task.is_active and task.id not in stopped for task in view.tasks_in_slot(key)):
+            continue  # a second task in the slot would be a second writer
+        new = NewTask(id=new_id(), slot=slot, desired=TaskState.READY)
+        version = service.spec_version
+        commands.append(CreateTasks(service_id=service.id, spec_version=version, tasks=(new,)))
     return commands
 
 
