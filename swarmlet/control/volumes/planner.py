@@ -246,20 +246,25 @@ class _Planner:
 
     def _stop_tasks(self) -> list[AnyCommand]:
         """Stop tasks whose data is outdated, or is about to be."""
-        group, op = self._group, self._group.operation
-        # A task on a lost primary goes on if its node is back before the install ends.
-        stops_all = op and op.blocks_tasks and not is_lost(self._view, group.primary)
-        to_stop = [
-            task
-            for task in self._tasks
-            if group.primary
-            and task.is_active
-            and task.is_placed
-            and (stops_all or task.node_id != group.primary)
-        ]
-        if op and op.phase is Phase.INSTALL and op.kind is not Kind.MOVE:
+        group = self._group
+        op = group.operation
+        # Writes after a move's last pass, or during an install, would be left behind. But a task on
+        # a lost primary is not stopped yet: it goes on if its node is back before the install ends.
+        stops_on_primary = op and op.blocks_tasks and not is_lost(self._view, group.primary)
+        to_stop = []
+        if group.primary:  # without one, nobody knows yet which task has the wrong data
+            for task in self._tasks:
+                if not (task.is_active and task.is_placed):
+                    continue
+                # On another node, a task writes to data that no longer counts.
+                if stops_on_primary or task.node_id != group.primary:
+                    to_stop.append(task)
+        is_move = op is not None and op.kind is Kind.MOVE
+        if op and op.phase is Phase.INSTALL and not is_move:
+            # Else a service that has used up its restarts on bad data would stay down on good data.
             to_stop += self._given_up_tasks()
-        gate = Gate(self._view, self._now) if op and op.kind is Kind.MOVE else None
+        # Only a move can wait for a budget. The other stops keep data from being lost or mixed.
+        gate = Gate(self._view, self._now) if is_move else None
         return stop_tasks(self._view, to_stop, self._inputs.new_id, gate)
 
     def _awaits_budget(self) -> bool:
