@@ -276,11 +276,16 @@ class _Planner:
     def _given_up_tasks(self) -> Iterator[Task]:
         """Failed tasks that their restart policy does not replace, to retry on the new data."""
         for key in {task.slot_key for task in self._tasks}:
-            service, attempts = self._view.service(key[0]), self._view.tasks_in_slot(key)
+            service_id, slot, _ = key
+            service = self._view.service(service_id)
+            if service is None or slot > service.spec.replicas:
+                continue  # a new task would bring back a slot that was scaled away
+            attempts = self._view.tasks_in_slot(key)
+            if any(task.is_active for task in attempts):
+                continue
             last = restart.newest_attempt(attempts)
-            is_wanted = service is not None and key[1] <= service.spec.replicas
-            if last and is_wanted and last.status.state in {TaskState.FAILED, TaskState.REJECTED}:
-                yield from () if any(task.is_active for task in attempts) else (last,)
+            if last and last.status.state in {TaskState.FAILED, TaskState.REJECTED}:
+                yield last
 
     # --- an operation under way -----------------------------------------------------------------
 
