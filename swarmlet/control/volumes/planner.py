@@ -311,22 +311,28 @@ class _Planner:
         return None if goes_on else write(without_operation(group, op))
 
     def _is_still_wanted(self, op: VolumeOperation) -> bool:
+        """Whether an operation that has not reached its install goes on."""
         group = self._group
-        if op.kind is Kind.BACKUP and (
-            op.target != group.primary or (group.operation and group.operation.blocks_tasks)
-        ):
-            return False  # it begins anew when the volumes have arrived
-        if op.request_id:
+        if op.kind is Kind.BACKUP:
+            # It would save outdated or half replaced files as the latest backup. It begins anew
+            # when the volumes have arrived.
+            is_switching = group.operation is not None and group.operation.blocks_tasks
+            if op.target != group.primary or is_switching:
+                return False
+        if op.request_id:  # a user may have cancelled the request, or replaced it
             return group.requested is not None and group.requested.request_id == op.request_id
         if op.kind is Kind.MOVE:
-            return self._must_move()
+            return self._must_move()  # else tasks would stop for a drain that is over
         if op.kind is Kind.FAILOVER:
-            return is_lost(self._view, group.primary)
+            return is_lost(self._view, group.primary)  # a primary that is back has more writes
         if op.kind is Kind.VERIFY:
             return bool(labels.VERIFY.read(self._labels)) and not self._holds_up_user(op)
-        # A restore that waited for a backup would take it for the latest.
-        gives_way = op.kind is Kind.BACKUP and self._is_requested(Kind.RESTORE)
-        return not gives_way and (bool(op.attempt) or not self._awaits_start())
+        if op.kind is Kind.BACKUP and self._is_requested(Kind.RESTORE):
+            # It saves the damaged data. A restore that waited for it would take it for the latest.
+            return False
+        # Between its phases, the operation gives way to a task that has begun to start meanwhile.
+        is_under_way = bool(op.attempt)
+        return is_under_way or not self._awaits_start()
 
     def _holds_up_user(self, op: VolumeOperation) -> bool:
         """Whether a background operation blocks a volume operation that a user requested."""
