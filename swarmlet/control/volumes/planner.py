@@ -297,18 +297,26 @@ class _Planner:
         return not (op.blocks_tasks and (is_busy or self._is_in_use(op.target)))
 
     def _interrupt(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
-        view, group = self._view, self._group
+        """The command that fails or drops an operation under way; None if it goes on."""
+        view = self._view
+        group = self._group
         if op.phase is Phase.INSTALL:
             return self._interrupt_install(op)
-        reads_primary = op.kind not in {Kind.RESTORE, Kind.VERIFY, Kind.FAILOVER}
-        needed = [op.target, group.primary] if reads_primary else [op.target]
-        if lost := [node_id for node_id in needed if is_lost(view, node_id)]:
-            reason = f"node {node_name(view, lost[0])} is down"
-            return operations.fail(view, group, op, reason, self._now)
-        # Another member may have stopped since a move began. It then begins anew later.
+        needed_nodes = [op.target]
+        # The others must work without the primary: they are the ways to recover from its loss.
+        if op.kind not in {Kind.RESTORE, Kind.VERIFY, Kind.FAILOVER}:
+            needed_nodes.append(group.primary)
+        for node_id in needed_nodes:
+            if is_lost(view, node_id):
+                # The call to it may hang, and no failover could begin while this operation lasts.
+                reason = f"node {node_name(view, node_id)} is down"
+                return operations.fail(view, group, op, reason, self._now)
+        # Another member may have stopped since a move began, so that stopping these tasks would
+        # break their budget. The move then begins anew later.
         is_held = op.kind is Kind.MOVE and op.blocks_tasks and self._awaits_budget()
-        goes_on = self._is_still_wanted(op) and not is_held
-        return None if goes_on else write(without_operation(group, op))
+        if self._is_still_wanted(op) and not is_held:
+            return None
+        return write(without_operation(group, op))
 
     def _is_still_wanted(self, op: VolumeOperation) -> bool:
         """Whether an operation that has not reached its install goes on."""
