@@ -362,18 +362,27 @@ class _Planner:
         )
 
     def _interrupt_install(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
-        """Fail a snapshot's install if its node is down; cancel it if it is no longer needed."""
-        view, group = self._view, self._group
+        """Fail a snapshot's install if its node is down; cancel it if it is no longer needed.
+
+        A failed install is kept and tried again, since its snapshot may be the best data there is.
+        """
+        view = self._view
+        group = self._group
         if is_lost(view, op.target) and not op.failed:
             return operations.fail(view, group, op, "the node is down", self._now)
-        if op.kind is Kind.FAILOVER and not op.request_id and self._has_primary():
+        is_automatic_failover = op.kind is Kind.FAILOVER and not op.request_id
+        if is_automatic_failover and self._has_primary():
+            # The primary has writes that the copy lacks. Only a user may give them up now.
             event = f"node {node_name(view, group.primary)} is back; no failover"
             return write(replace(group, operation=None), event)
         if view.node(op.target) is None:
-            return write(replace(group, operation=None))
-        is_waiting, is_restored = op.failed and not op.attempt, self._is_requested(Kind.RESTORE)
-        if is_waiting and (self._has_primary() or is_restored or self._failover()):
-            return write(replace(group, operation=None))
+            return write(replace(group, operation=None))  # it would block the tasks for ever
+        awaits_retry = op.failed and not op.attempt
+        if awaits_retry:
+            # No task starts while an install is pending. It must not keep the service from other
+            # data: the intact primary, a backup that a user asks for, or another copy.
+            if self._has_primary() or self._is_requested(Kind.RESTORE) or self._failover():
+                return write(replace(group, operation=None))
         return None
 
     # --- the next operation ---------------------------------------------------------------------
