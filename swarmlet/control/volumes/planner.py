@@ -290,11 +290,19 @@ class _Planner:
     # --- an operation under way -----------------------------------------------------------------
 
     def _is_runnable(self, op: VolumeOperation) -> bool:
-        view, primary = self._view, self._group.primary
-        if is_lost(view, op.target) or (op.failed and not self._may_retry(op.kind, op.request_id)):
+        """Whether the nodes may be called for an operation's present phase."""
+        primary = self._group.primary
+        if is_lost(self._view, op.target):
             return False
-        is_busy = self._is_in_use(primary) and not is_lost(view, primary)
-        return not (op.blocks_tasks and (is_busy or self._is_in_use(op.target)))
+        if op.failed and not self._may_retry(op.kind, op.request_id):
+            return False
+        if not op.blocks_tasks:
+            return True
+        # What a task on the primary wrote from now on would be left behind. A lost node reports no
+        # end of its tasks, so a failover would wait for ever.
+        if self._is_in_use(primary) and not is_lost(self._view, primary):
+            return False
+        return not self._is_in_use(op.target)  # files must not be replaced under a task
 
     def _interrupt(self, op: VolumeOperation) -> ReplaceVolumeGroups | None:
         """The command that fails or drops an operation under way; None if it goes on."""
