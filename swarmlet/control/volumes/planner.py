@@ -549,18 +549,27 @@ class _Planner:
         return op if self._may_retry(op.kind, op.request_id) else None
 
     def _failover(self) -> VolumeOperation | None:
-        view, group = self._view, self._group
-        after = labels.FAILOVER_AFTER.get(self._labels, labels.DEFAULT_FAILOVER_AFTER)
-        usable = protection.failover_copies(view, group, self._now)
-        if not usable or not self._has_passed(self._now - self._inputs.lost_for, after):
+        """The automatic failover that is due, if any."""
+        view = self._view
+        group = self._group
+        copies = protection.failover_copies(view, group, self._now)
+        if not copies:
+            return None
+        # A failover drops the writes since the copy. A node that only reboots must not cause one.
+        wait = labels.FAILOVER_AFTER.get(self._labels, labels.DEFAULT_FAILOVER_AFTER)
+        if not self._has_passed(self._now - self._inputs.lost_for, wait):
             return None
         last = group.result(Kind.FAILOVER)
         failing = last.target if last and last.failures else ""
-        usable.sort(key=lambda c: (bool(c.obstacle), c.node_id == failing))
-        copy = next(self._useful_copies(usable), None)
-        if copy is None or (copy.node_id == failing and not self._may_retry(Kind.FAILOVER)):
+        # The newest copy comes first, unless it is known not to work: else no other would be tried.
+        copies.sort(key=lambda copy: (bool(copy.obstacle), copy.node_id == failing))
+        copy = next(self._useful_copies(copies), None)
+        if copy is None:
+            return None  # writes would be given up, and the service would still be down
+        if copy.node_id == failing and not self._may_retry(Kind.FAILOVER):
             return None
-        # It begins with the images: without them, no task would start on the copy.
+        # It begins with the images: without them, no task would start on the copy. Managers of
+        # format 6 do not know that phase of a failover.
         phase = Phase.PREPARE if view.format >= formats.V0_3 else Phase.INSTALL
         return operations.failover_to(copy, phase)
 
