@@ -619,22 +619,29 @@ class _Planner:
         return self._operation(Kind.PROTECT, group.primary)
 
     def _cleanup(self) -> VolumeOperation | None:
-        group = self._group
-        last = group.result(Kind.CLEANUP)
-        for stale in sorted(group.stale, key=lambda s: bool(last and last.target == s.node_id)):
-            if stale.volumes:
-                is_needed = self._is_in_use(stale.node_id)
-            else:
-                transfers = map(group.result, (Kind.MOVE, Kind.COPY))
-                is_needed = any(r and r.failures and r.target == stale.node_id for r in transfers)
-            is_needed |= group.background is not None and group.background.target == stale.node_id
-            if (
-                is_ready(self._view, stale.node_id)
-                and not is_needed
-                and self._may_retry(Kind.CLEANUP)
-            ):
+        """The next cleanup of a node's stale data, if one may run."""
+        last = self._group.result(Kind.CLEANUP)
+        last_node = last.target if last else ""
+        # The node of the last try comes last: else one that keeps failing would block the others.
+        for stale in sorted(self._group.stale, key=lambda stale: stale.node_id == last_node):
+            if not is_ready(self._view, stale.node_id) or self._is_still_needed(stale):
+                continue
+            if self._may_retry(Kind.CLEANUP):
                 return self._operation(Kind.CLEANUP, stale.node_id)
         return None
+
+    def _is_still_needed(self, stale: StaleData) -> bool:
+        group = self._group
+        if group.background and group.background.target == stale.node_id:
+            return True  # the cleanup would delete the backup that was just fetched there
+        if stale.volumes:
+            return self._is_in_use(stale.node_id)  # a task would lose the files that it writes
+        # The next try of a failed transfer uses the files that have arrived. Without them, a large
+        # volume might never get through a bad connection.
+        for result in map(group.result, (Kind.MOVE, Kind.COPY)):
+            if result and result.failures and result.target == stale.node_id:
+                return True
+        return False
 
     def _backup(self) -> VolumeOperation | None:
         group, schedule = self._group, labels.SCHEDULE.read(self._labels)
