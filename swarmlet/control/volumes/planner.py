@@ -604,16 +604,20 @@ class _Planner:
         return self._to_best_node(Kind.MOVE) if is_due else None
 
     def _protect(self) -> VolumeOperation | None:
+        """The operation that stamps the primary's volumes, or checks their stamps, if it is due."""
         group = self._group
-        if group.protected:
-            # The node may have rejected a task because the volume is gone.
+        if not group.protected:
+            # Before a task has run, the volumes may not exist, and the operation would fail.
+            is_due = any(task.running_at for task in self._tasks)
+        else:
+            # The node may have rejected a task because the volume is gone. Without copies and
+            # backups, nothing else would look. A check raises the stamp, so each task causes one.
             may_be_gone = group.outdated or any(
                 task.status.state is TaskState.REJECTED and task.version > group.stamp
                 for task in self._tasks
             )
+            # An older node answers without a stamp, and would be asked again and again.
             is_due = (may_be_gone or not group.stamp) and self._has_stamps(group.primary)
-        else:
-            is_due = any(task.running_at for task in self._tasks)
         if not is_due or not self._may_retry(Kind.PROTECT):
             return None
         return self._operation(Kind.PROTECT, group.primary)
