@@ -506,14 +506,19 @@ class _Planner:
 
     def _candidates(self) -> Iterator[VolumeOperation | None]:
         """The operations that are due, the most urgent first; None for each kind that is not."""
-        view, group = self._view, self._group
-        if any(other.operation for other in grouping.neighbours(view, group)):
-            return  # the neighbour merges both groups when its operation ends
+        group = self._group
+        if any(other.operation for other in grouping.neighbours(self._view, group)):
+            # The neighbour merges both groups when its operation ends. If they took turns, they
+            # would never be merged, and never be copied at one instant.
+            return
         yield self._requested()
+        # A user has chosen the data and its node. A failover or a move would compete with that.
         is_restoring = group.background is not None and group.background.kind is Kind.RESTORE
         if not is_restoring:
             yield self._failover()
         if not self._has_primary() or group.empty:
+            # All the rest relies on the primary's data. Half a restore would overwrite good copies,
+            # and a cleanup might remove the only data that is left.
             return
         if not is_restoring:
             yield self._move()
@@ -521,10 +526,12 @@ class _Planner:
             return
         yield self._protect()
         if not group.copies:
-            yield self._copy()  # before the old primary's data goes
+            # Before the cleanup: until this copy exists, the old primary has the only other data.
+            yield self._copy()
         yield self._cleanup()
         yield self._backup()
         yield self._verify()
+        # Last, because a copy can be due all the time, and would starve the others.
         yield self._copy()
 
     def _is_requested(self, kind: Kind) -> bool:
