@@ -542,17 +542,25 @@ class _Planner:
         return not any(t.is_active and volumes.unlocated(self._view, t) for t in self._tasks)
 
     def _requested(self) -> VolumeOperation | None:
-        group, op = self._group, self._group.requested
-        if op is None or not self._is_complete():
+        """The operation that a user has asked for, if it may begin."""
+        group = self._group
+        op = group.requested
+        if op is None:
             return None
+        if not self._is_complete():
+            return None  # a volume that is in no group yet would be left behind
         if any(other.request_id == op.request_id for other in group.operations):
-            return None
+            return None  # it has begun
         if op.kind is Kind.MOVE and not (self._has_primary() and is_ready(self._view, op.target)):
             return None
+        # The volumes may have moved, or the group may have grown, since the request was made.
         if op.kind is Kind.BACKUP:
             op = replace(op, target=group.primary)
-        names = tuple(dict.fromkeys(op.names + group.names))
-        op = replace(op, names=names if op.kind is Kind.RESTORE else group.names)
+        if op.kind is Kind.RESTORE:
+            # The backup may bring further volumes. The first name stays, as it selects the backup.
+            op = replace(op, names=tuple(dict.fromkeys(op.names + group.names)))
+        else:
+            op = replace(op, names=group.names)
         return op if self._may_retry(op.kind, op.request_id) else None
 
     def _failover(self) -> VolumeOperation | None:
