@@ -396,13 +396,19 @@ class _Planner:
     # --- the next operation ---------------------------------------------------------------------
 
     def _start(self) -> ReplaceVolumeGroups | None:
-        view, group = self._view, self._group
-        if group.operation and (group.operation.kind is not Kind.COPY or group.background):
-            return None
+        """The command that begins the most urgent operation for which there is a place."""
+        view = self._view
+        group = self._group
+        if group.operation:
+            # Background work may begin only beside a copy, since copies may follow each other
+            # without a gap. A move, an install or a cleanup would take its files away.
+            if group.operation.kind is not Kind.COPY or group.background:
+                return None
         for candidate in filter(None, self._candidates()):
             op = replace(candidate, is_background=self._suits_background(candidate))
-            if (group.background if op.is_background else group.operation) or self._must_queue(op):
-                continue
+            running = group.background if op.is_background else group.operation
+            if running or self._must_queue(op):
+                continue  # a backup that waits for its repository must not delay a copy
             try:
                 op = self._with_settings(op)
             except SwarmletError as exc:
