@@ -123,20 +123,41 @@ class _Planner:
         self._delays: list[int] = []
 
     def plan(self) -> VolumePlan:
-        group = self._group
-        refreshed = grouping.refresh(self._view, group, self._now)
-        since = Instant(self._now - self._inputs.lost_for if refreshed.lost_at else 0)
-        if self._view.format >= formats.V0_4 and abs(since - group.awaited_since) > SECOND:
-            refreshed = replace(refreshed, awaited_since=since)
-        command = (
-            (write(refreshed) if refreshed != group else None)
-            or next(filter(None, map(self._interrupt, group.operations)), None)
-            or (None if group.operation else self._regroup())
-            or self._start()
-        )
-        commands = (command,) if command else tuple(self._stop_tasks())
-        runnable = () if commands else tuple(filter(self._is_runnable, group.operations))
+        """Plan one step. Nodes are called only when nothing is left to commit."""
+        runnable: tuple[VolumeOperation, ...] = ()
+        if command := self._next_write():
+            commands: tuple[AnyCommand, ...] = (command,)
+        else:
+            commands = tuple(self._stop_tasks())
+        if not commands:
+            runnable = tuple(filter(self._is_runnable, self._group.operations))
         return VolumePlan(commands, runnable, min(self._delays, default=None))
+
+    def _next_write(self) -> ReplaceVolumeGroups | None:
+        """The most urgent change of the group's record. Each rule relies on those before it."""
+        group = self._group
+        # First, or a failover would be decided on outdated owners, idle time and time of loss.
+        refreshed = self._with_awaited_since(grouping.refresh(self._view, group, self._now))
+        if refreshed != group:
+            return write(refreshed)
+        for op in group.operations:
+            if command := self._interrupt(op):
+                return command
+        # An operation works on the group's volumes and copies as they were when it began.
+        if group.operation is None:
+            if command := self._regroup():
+                return command
+        return self._start()
+
+    def _with_awaited_since(self, group: VolumeGroup) -> VolumeGroup:
+        """Note since when this leader waits for a lost primary, so that all can date a failover."""
+        if self._view.format < formats.V0_4:
+            return group  # the log would drop the field, and the write would be proposed for ever
+        since = Instant(self._now - self._inputs.lost_for if group.lost_at else 0)
+        # It is the difference of two clocks. Without a tolerance, each plan would write it anew.
+        if abs(since - group.awaited_since) > SECOND:
+            return replace(group, awaited_since=since)
+        return group
 
     def _has_passed(self, since: int, period: int) -> bool:
         """Whether a period is over; also if it starts in the future, after a clock jump."""
