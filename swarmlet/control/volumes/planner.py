@@ -101,8 +101,9 @@ def restart_readers(
     view: StoreView, op: VolumeOperation, reply: VolumeReply, new_id: Callable[[], str]
 ) -> list[AnyCommand]:
     """After an install, replace the tasks that were not stopped: they still see the old files."""
-    is_installed = op.phase is Phase.INSTALL and not reply.error
-    others = settings.other_users(view, op.names, op.target) if is_installed else ()
+    if op.phase is not Phase.INSTALL or reply.error:
+        return []
+    others = settings.other_users(view, op.names, op.target)
     return stop_tasks(view, [task for task, _ in others if task.job_iteration is None], new_id)
 
 
@@ -208,7 +209,8 @@ class _Planner:
     # --- the group itself -----------------------------------------------------------------------
 
     def _regroup(self) -> ReplaceVolumeGroups | None:
-        view, group = self._view, self._group
+        view = self._view
+        group = self._group
         return grouping.split(view, group) or grouping.merge(view, group) or self._prune()
 
     def _has_backup_after(self, result: OperationResult) -> bool:
@@ -291,7 +293,8 @@ class _Planner:
     def _awaits_budget(self) -> bool:
         """Whether a move must wait, because a budget holds the tasks that it would stop."""
         is_held = bool(Gate(self._view, self._now).obstacle(*self._tasks))
-        self._delays += [RECHECK] if is_held else []
+        if is_held:
+            self._delays.append(RECHECK)
         return is_held
 
     def _given_up_tasks(self) -> Iterator[Task]:
@@ -617,7 +620,8 @@ class _Planner:
 
     def _useful_copies(self, copies: list[VolumeCopy]) -> Iterator[VolumeCopy]:
         """The volume copies that are worth a failover, because the tasks could start afterwards."""
-        view, group = self._view, self._group
+        view = self._view
+        group = self._group
         if settings.can_start_on(view, group, copies[0].node_id) or self._to_best_node(Kind.MOVE):
             yield copies[0]
         # Preemption may make room, but it brings no partner.
@@ -633,7 +637,8 @@ class _Planner:
 
     def _must_move(self) -> bool:
         """Whether volumes must move: their node is drained, or unsuitable after a failover."""
-        view, group = self._view, self._group
+        view = self._view
+        group = self._group
         if self._is_requested(Kind.MOVE):
             return False
         return volumes.moves_with_drain(view, group) or (
@@ -690,9 +695,12 @@ class _Planner:
         return False
 
     def _backup(self) -> VolumeOperation | None:
-        group, schedule = self._group, labels.SCHEDULE.read(self._labels)
-        if schedule is None or self._is_requested(Kind.RESTORE):
+        group = self._group
+        schedule = labels.SCHEDULE.read(self._labels)
+        if schedule is None:
             return None
+        if self._is_requested(Kind.RESTORE):
+            return None  # the damaged data would become the latest backup, and be restored
         remaining = schedule.next_after(group.scheduled_at) - self._now
         if not self._has_passed(self._now, remaining) or not self._may_retry(Kind.BACKUP):
             return None
@@ -736,8 +744,11 @@ class _Planner:
     def _is_due(self, copy: VolumeCopy) -> bool:
         group = self._group
         return (
+            # It could not take over by itself: it lacks a volume, or would undo a restore.
             copy.names != group.names
-            or copy.snapshot < max(group.restored_as, group.idle_since)
+            or copy.snapshot < group.restored_as
+            # The last task has ended. A drain waits for a copy that has all its writes.
+            or copy.snapshot < group.idle_since
             or self._has_passed(copy.data_at, self._every)
         )
 
