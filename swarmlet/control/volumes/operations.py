@@ -118,18 +118,33 @@ def without_backoff(group: VolumeGroup, kind: Kind) -> VolumeGroup:
 def note_copy(
     view: StoreView, group: VolumeGroup, copy: VolumeCopy, found: VolumeCopy | None
 ) -> ReplaceVolumeGroups | None:
-    """The command that records a lost copy, or a change of what keeps tasks from it, if any."""
+    """The command that records what a check of a copy's node has found; None if nothing is new.
+
+    ``found`` is None if the node no longer has the copy. Otherwise it says whether a task could
+    start there: the node may be unable to get the image, or a plain container may be in the way.
+    """
     node = node_name(view, copy.node_id)
     if found is None:
-        rest, event = without_copy(group, copy.node_id), f"node {node} has lost its copy"
-        return write(rest, event, warning=True) if copy in group.copies else None
-    error, writer = found.image_error, found.writer if view.format >= formats.V0_4 else ""
-    own = [other for other in group.copies if other.node_id == copy.node_id]
-    if all(bool(c.image_error) == bool(error) and c.writer == writer for c in own):
+        if copy not in group.copies:
+            return None  # a newer copy has replaced it during the check, and must not be dropped
+        return write(
+            without_copy(group, copy.node_id), f"node {node} has lost its copy", warning=True
+        )
+    image_error = found.image_error
+    # An older format would drop the writer, which would then be news at each check.
+    writer = found.writer if view.format >= formats.V0_4 else ""
+    on_node = [other for other in group.copies if other.node_id == copy.node_id]
+    # A registry may word its error differently each time. That is not worth a write and a warning.
+    if all(bool(c.image_error) == bool(image_error) and c.writer == writer for c in on_node):
         return None
-    copies = (replace(c, image_error=error, writer=writer) if c in own else c for c in group.copies)
-    event = found.obstacle and f"no task could start from the copy on {node}: {found.obstacle}"
-    return write(replace(group, copies=tuple(copies)), event, warning=True)
+    copies = tuple(
+        replace(c, image_error=image_error, writer=writer) if c in on_node else c
+        for c in group.copies
+    )
+    event = ""
+    if found.obstacle:
+        event = f"no task could start from the copy on {node}: {found.obstacle}"
+    return write(replace(group, copies=copies), event, warning=True)
 
 
 # --- results ------------------------------------------------------------------------------------
