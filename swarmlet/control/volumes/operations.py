@@ -75,7 +75,11 @@ def enter(group: VolumeGroup, operation: VolumeOperation) -> VolumeGroup:
         leaves_files = operation.kind in {Kind.MOVE, Kind.COPY, Kind.RESTORE, Kind.VERIFY}
         return with_stale(group, StaleData(target)) if leaves_files else group
     if target == group.primary:
+        # Volumes are replaced one by one. If the install stops halfway, no task may start on the
+        # mixture, and it must not be copied.
         return replace(group, incomplete=True)
+    # The install uses up the target's snapshots, so its copy no longer counts. If it stops halfway,
+    # the volumes that it has made there must not pass for the group's data.
     return with_stale(without_copy(group, target), StaleData(target, operation.names))
 
 
@@ -93,8 +97,9 @@ def with_stale(group: VolumeGroup, stale: StaleData) -> VolumeGroup:
     """Record that a node has stale data of the volume group, which needs a cleanup."""
     old = next((s for s in group.stale if s.node_id == stale.node_id), None)
     if old and not stale.volumes:
-        return group
+        return group  # the old entry may name outdated volumes, which would stay for ever
     if old and old.volumes:
+        # Without ``moved_as``: no one move has taken all of this along, so it is only set aside.
         stale = StaleData(stale.node_id, tuple(sorted({*old.volumes, *stale.volumes})))
     return replace(group, stale=(*without_stale(group, stale.node_id).stale, stale))
 
