@@ -41,7 +41,7 @@ def write(group: VolumeGroup, event: str = "", *, warning: bool = False) -> Repl
     return ReplaceVolumeGroups(
         expect={group.id: group.version} if group.version else {},
         groups=(group,),
-        event=event and f"{group.title}: {event}",
+        event=f"{group.title}: {event}" if event else "",
         warning=warning,
     )
 
@@ -174,7 +174,7 @@ def conclude(
         snapshot = op.snapshot or op.attempt
         return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=snapshot)))
     message = _success_message(view, op, reply)
-    group = _record(_completed(group, op, reply, now), op, message, now)
+    group = _with_result(_completed(group, op, reply, now), op, message, now)
     # A cleanup has a message only if it has set data aside, which may hold writes that are missed.
     is_warning = op.kind is Kind.CLEANUP or bool(reply.warnings)
     return write(group, message, warning=is_warning)
@@ -335,7 +335,8 @@ def with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
 def _promotion_message(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> str:
-    source, target = node_name(view, group.primary), node_name(view, op.target)
+    source = node_name(view, group.primary)
+    target = node_name(view, op.target)
     data = f"with the data of {format_time(op.data_at)}, then {format_age(now - op.data_at)} old"
     parts = [
         {
@@ -349,7 +350,10 @@ def _promotion_message(
     if missing := ", ".join(name for name in group.names if name not in op.names):
         effect = "stays as it is" if op.target == group.primary else "starts empty"
         parts.append(f"volume {missing} was not in that data, and {effect}")
-    parts += (*op.warnings, reply.message and f"{reply.message} there", *reply.warnings)
+    parts += op.warnings
+    if reply.message:
+        parts.append(f"{reply.message} there")
+    parts += reply.warnings
     return "; ".join(filter(None, parts))
 
 
@@ -408,7 +412,9 @@ def _promote(
         lost_at=Instant(0),
         results=tuple(r for r in group.results if r.kind in lasting_results),
     )
-    command = write(_record(group, op, message, now), message, warning=op.kind is Kind.FAILOVER)
+    command = write(
+        _with_result(group, op, message, now), message, warning=op.kind is Kind.FAILOVER
+    )
     return replace(command, expect=expect)
 
 
@@ -432,18 +438,21 @@ def fail(
     node = f" {where} node {node_name(view, op.target)}" if op.target else ""
     message = f"{op.kind}{node} failed: {reason}"
     failures = 1 + (last.failures if last else 0)
-    group = _record(group, op, message, now, failures=failures, output=output)
+    group = _with_result(group, op, message, now, failures=failures, output=output)
     if op.phase is Phase.INSTALL:
+        # The target may be half replaced, and only this operation knows the snapshot to finish it.
         group = replace(group, operation=replace(op, attempt=0, failed=True))
-    return write(group, "" if last and last.message == message else message, warning=True)
+    if last and last.message == message:
+        return write(group, warning=True)  # else each retry would repeat the event
+    return write(group, message, warning=True)
 
 
 def skip_verification(group: VolumeGroup, op: VolumeOperation, now: Instant) -> VolumeGroup:
     """End a scheduled verification. It counts as failed, and is not tried again soon."""
-    return _record(group, op, "verify was cancelled", now, failures=VERIFY_TRIES)
+    return _with_result(group, op, "verify was cancelled", now, failures=VERIFY_TRIES)
 
 
-def _record(
+def _with_result(
     group: VolumeGroup,
     op: VolumeOperation,
     message: str,
@@ -467,7 +476,8 @@ def _record(
     if requested and requested.request_id == op.request_id and not is_retried:
         requested = None
     last = group.result(op.kind)
-    if last and not (message or last.failures):
-        result = last  # it may name data that was set aside
+    if last and not last.failures and not message:
+        # A success without news keeps the result before it, which may name data that was set aside.
+        result = last
     others = (r for r in group.results if r.kind is not op.kind)
     return replace(without_operation(group, op), requested=requested, results=(*others, result))
