@@ -311,31 +311,41 @@ def neighbours(view: StoreView, group: VolumeGroup) -> Iterator[VolumeGroup]:
 
 def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
     """The command that merges two volume groups which one task mounts together, or None."""
-    others = (g for g in neighbours(view, group) if not (g.requested and group.requested))
-    other = next((g for g in others if g.operation is None), None)
+    other = next((g for g in neighbours(view, group) if _can_merge(group, g)), None)
     if other is None:
         return None
-    younger, older = sorted((other, group), key=lambda g: (g.backed_up_at, len(g.copies)))
+    # The dates and results are those of the better protected group, so that adding a volume to a
+    # database does not wipe out the history of its backups.
+    minor, major = sorted((other, group), key=lambda g: (g.backed_up_at, len(g.copies)))
     merged = replace(
-        older,
+        major,
         names=tuple(sorted(group.names + other.names)),
         owners=group.owners + other.owners,
+        # Each lacks a volume now, so none takes over by itself. A user may still need one.
         copies=group.copies + other.copies,
         requested=group.requested or other.requested,
-        background=None,
+        background=None,  # it would back up or restore only a part
+        # What is wrong with one volume is wrong with the group, since tasks need all of them.
         incomplete=group.incomplete or other.incomplete,
-        protected=group.protected and other.protected,
-        stamp=min(group.stamp, other.stamp),
         outdated=group.outdated or other.outdated,
+        protected=group.protected and other.protected,
+        stamp=min(group.stamp, other.stamp),  # the higher one would make a good volume outdated
         idle_since=0,
     )
-    for stale in younger.stale:
+    for stale in minor.stale:
         merged = operations.with_stale(merged, stale)
-    for record in younger.backups:
+    for record in minor.backups:
         kept = merged.backup_record(record.repository) or record
+        # The later date: the backups before it are another volume's, and must not expire.
         merged = operations.with_record(merged, replace(kept, since=max(kept.since, record.since)))
     expect = {group.id: group.version, other.id: other.version}
     return ReplaceVolumeGroups(expect=expect, groups=(merged,))
+
+
+def _can_merge(group: VolumeGroup, other: VolumeGroup) -> bool:
+    if other.requested and group.requested:
+        return False  # a group holds one request, so a user's other one would be lost
+    return other.operation is None  # it would be dropped halfway, or move only a part
 
 
 def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
