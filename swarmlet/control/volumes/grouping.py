@@ -350,13 +350,13 @@ def _can_merge(group: VolumeGroup, other: VolumeGroup) -> bool:
 
 def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
     """Split off volumes that are no longer mounted, so that copies need not include them."""
-    if len(group.names) == 1 or not group.owners or group.requested or group.incomplete:
+    if len(group.names) == 1:
         return None
-    mounted = {name for task in _present_tasks(view, group) for name in task_volumes(task)}
-    for service_id, number in group.owners:
-        if service := view.service(service_id):
-            spec = service.spec
-            mounted.update(slot_volumes(spec.task_template, service_id, spec.name, number))
+    if not group.owners:
+        return None  # without a spec that says what is mounted, the volumes stay together
+    if group.requested or group.incomplete:
+        return None  # the request would be lost, and a restore must replace all that it began
+    mounted = _mounted_volumes(view, group)
     unused = [name for name in group.names if name not in mounted]
     if not unused or mounted.isdisjoint(group.names):
         return None
@@ -366,6 +366,18 @@ def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
         groups=(part_of(group, mounted), rest),
         event=f"{rest.title} is no longer mounted; its data stays, without new copies or backups",
     )
+
+
+def _mounted_volumes(view: StoreView, group: VolumeGroup) -> set[str]:
+    """The volumes that a group's tasks mount now, or that its owners' next tasks will mount."""
+    # A task of the previous spec may still write to a volume that an update takes away.
+    mounted = {name for task in _present_tasks(view, group) for name in task_volumes(task)}
+    # A service that sleeps or is scaled to 0 has no task, but still needs its volumes.
+    for service_id, number in group.owners:
+        if service := view.service(service_id):
+            spec = service.spec
+            mounted.update(slot_volumes(spec.task_template, service_id, spec.name, number))
+    return mounted
 
 
 def part_of(group: VolumeGroup, wanted: Collection[str]) -> VolumeGroup:
