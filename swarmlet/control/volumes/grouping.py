@@ -257,12 +257,16 @@ def with_found_data(
     group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
     """Record which node now has the volumes of a lost node, judging by their version stamps."""
-    stamps = {}
+    if not group.stamp:
+        return replace(group, found_on="")  # any volume of this name would pass for the data
+    # An install that never ended leaves high stamps on volumes that have an older copy's data.
     half_installed = {stale.node_id for stale in group.stale if stale.volumes}
+    stamps = {}
     for node_id in sorted(listings.keys() - half_installed):
         own = {v.name: v.stamp for v in listings[node_id] if not v.is_snapshot}
-        if (stamp := min(own.get(name, 0) for name in group.names)) >= group.stamp > 0:
-            stamps[node_id] = stamp
+        lowest = min(own.get(name, 0) for name in group.names)  # one missing volume rules it out
+        if lowest >= group.stamp:
+            stamps[node_id] = lowest
     return replace(group, found_on=max(stamps, key=stamps.__getitem__, default=""))
 
 
