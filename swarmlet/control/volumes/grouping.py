@@ -34,16 +34,21 @@ from swarmlet.state.task_claims import may_run
 def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
     """The volume groups that a state change affects, and the volumes that have no group yet."""
     names = set(change.volumes)
-    for ident in change.nodes | change.services if view.volumes else ():
-        names.update(view.volumes.related(ident))
+    if view.volumes:
+        for ident in change.nodes | change.services:
+            names.update(view.volumes.related(ident))
     tasks = [task for task in change.tasks.values() if task.has_mounts]
     for service in filter(None, map(view.service, change.services)):
         if labels.is_managed(service.spec):
             tasks += view.active_tasks(service.id)
     for task in tasks + volumes.tasks_of(view, *change.volumes):
         names.update(volumes.unlocated(view, task))
-        names.update(group.id for group in volumes.groups_of(view, task))
-    return change.volumes | {g.id if (g := view.volumes.get(name)) else name for name in names}
+        names.update(own.id for own in volumes.groups_of(view, task))
+    dirty = set(change.volumes)
+    for name in names:
+        group = view.volumes.get(name)
+        dirty.add(group.id if group else name)
+    return dirty
 
 
 def needs_group(view: StoreView, name: str) -> bool:
@@ -194,6 +199,8 @@ def _with_other_data(group: VolumeGroup, tasks: list[Task]) -> VolumeGroup:
     others = {task.node_id for task in tasks if task.is_active and task.is_placed} - known
     if not others or not group.primary or group.operation:
         return group
+    # The recorded primary may be long outdated. If it stayed, the running tasks would be stopped
+    # and sent back to its old data. So a user chooses, and the copies of that data no longer count.
     candidates = tuple(sorted({group.primary, *others}))
     for copy in group.copies:
         group = operations.with_stale(group, StaleData(copy.node_id))
@@ -271,13 +278,20 @@ def with_found_data(
 
 
 def _lost_at(view: StoreView, group: VolumeGroup, now: Instant) -> Instant:
+    """The time of the last contact with a lost primary; 0 if it is not lost."""
     if not group.primary or not is_lost(view, group.primary):
         return Instant(0)
+    if group.lost_at:
+        # The first date stays. A later one, as after the node's removal, would make the copies seem
+        # to lack more writes, and max-age would forbid the failover.
+        return group.lost_at
     node = view.node(group.primary)
-    if group.lost_at or node is None:
-        return group.lost_at or now
-    _, silence = failure_timeouts(view.cluster.spec, len(view.nodes())) if view.cluster else (0, 0)
-    return Instant(node.status.since - silence)
+    if node is None:
+        return now
+    if view.cluster is None:
+        return node.status.since
+    _, silence = failure_timeouts(view.cluster.spec, len(view.nodes()))
+    return Instant(node.status.since - silence)  # it was silent that long before it counted as down
 
 
 def _backups_of_format_6(
@@ -307,7 +321,10 @@ def _present_tasks(view: StoreView, group: VolumeGroup) -> list[Task]:
 
 def neighbours(view: StoreView, group: VolumeGroup) -> Iterator[VolumeGroup]:
     """The other volume groups on the same node that a task mounts together with this one."""
-    for task in _present_tasks(view, group) if group.primary and not group.empty else ():
+    # An empty group's volumes may not exist yet. Copies of a group with them would fail.
+    if not group.primary or group.empty:
+        return
+    for task in _present_tasks(view, group):
         for other in volumes.groups_of(view, task):
             if other.id != group.id and other.primary == group.primary and not other.empty:
                 yield other
