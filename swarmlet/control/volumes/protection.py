@@ -66,22 +66,28 @@ def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
 
 def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
     """Why a failover to a copy needs a user's decision; "" if it may be automatic."""
-    if missing := {*group.names, *_unreported_volumes(view, group)} - set(copy.names):
-        return f"it lacks volume {min(missing)}"
+    needed = {*group.names, *_unreported_volumes(view, group)}
+    if missing := needed - set(copy.names):
+        return f"it lacks volume {min(missing)}"  # that volume would start empty
     if has_all_writes(group, copy):
-        return ""
+        return ""  # nothing is lost, however old it is
     if copy.snapshot < group.restored_as:
+        # The data that a user has replaced would come back.
         return "it has the data from before the last restore"
     primary = view.node(group.primary)
     if primary and primary.is_drained and not group.lost_in_service:
+        # A drained node was probably switched off on purpose, and still has those writes.
         return f"node {primary.hostname} was drained, and the copy lacks its last writes"
-    limit = labels.max_age(volumes.group_labels(view, group))
-    lacking = lacking_time(group, copy, now)
     if view.format < formats.V0_3 and primary and settings.is_lost(view, primary.id):
-        lacking = primary.status.since - copy.data_at
-    if abs(lacking) > limit:
+        # This format has no ``lost_at``. The copy must not age while the failover waits.
+        lacking = abs(primary.status.since - copy.data_at)
+    else:
+        # A copy from the future has a wrong date, and may be of any age.
+        lacking = abs(lacking_time(group, copy, now))
+    limit = labels.max_age(volumes.group_labels(view, group))
+    if lacking > limit:
         return (
-            f"it lacks the writes of {format_duration(abs(lacking) // NANOS * NANOS)}, "
+            f"it lacks the writes of {format_duration(lacking // NANOS * NANOS)}, "
             f"and {labels.MAX_AGE.name} allows {format_duration(limit)}"
         )
     return ""
