@@ -113,14 +113,20 @@ def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
 
 def failover_copies(view: StoreView, group: VolumeGroup, now: Instant) -> list[VolumeCopy]:
     """The copies that may replace a lost primary without a user's decision, the newest first."""
-    wanted = labels.COPIES.get(volumes.group_labels(view, group), 1)
-    if wanted < 2 or not settings.is_lost(view, group.primary):
+    if labels.COPIES.get(volumes.group_labels(view, group), 1) < 2:
+        return []  # copies may be left, but the owner no longer accepts the loss of a failover
+    if not settings.is_lost(view, group.primary):
         return []
     is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
     if view.node(group.primary) and not is_used:
-        return []  # nobody needs the data, so its node may still return
-    usable = (copy for copy in group.copies if settings.is_usable(view, group, copy.node_id))
-    allowed = (copy for copy in usable if not needs_decision(view, group, copy, now))
+        return []  # nobody needs the data now, and its node may still return with all writes
+    allowed = [
+        copy
+        for copy in group.copies
+        # On a node that the tasks may not use, writes would be given up for nothing.
+        if settings.is_usable(view, group, copy.node_id)
+        and not needs_decision(view, group, copy, now)
+    ]
     return sorted(allowed, key=lambda copy: -copy.snapshot)
 
 
