@@ -132,18 +132,31 @@ def failover_copies(view: StoreView, group: VolumeGroup, now: Instant) -> list[V
 
 def takeover_note(view: StoreView, group: VolumeGroup) -> str:
     """Says when a copy will replace a lost primary by itself, and what is lost; "" if none will."""
-    is_installing = group.operation is not None and group.operation.blocks_tasks
-    for copy in () if is_installing else failover_copies(view, group, group.lost_at):
-        has_place = settings.has_partners(view, group, copy.node_id)  # preemption may make room
-        if not (copy.obstacle if has_place else _obstacle(view, group, copy)):
-            wanted, since = volumes.group_labels(view, group), group.awaited_since
-            wait = labels.FAILOVER_AFTER.get(wanted, labels.DEFAULT_FAILOVER_AFTER)
-            when = f"at {format_time(since + wait)}" if since else f"after {format_duration(wait)}"
-            loss = f"and the writes since {format_time(copy.data_at)} are lost then"
-            effect = "with all writes" if has_all_writes(group, copy) else loss
-            node = node_name(view, copy.node_id)
-            return f"unless you act, the copy on {node} takes over {when}, {effect}"
-    return ""
+    if group.operation is not None and group.operation.blocks_tasks:
+        return ""  # an install has begun
+    copies = failover_copies(view, group, group.lost_at)
+    copy = next((copy for copy in copies if _would_take_over(view, group, copy)), None)
+    if copy is None:
+        return ""
+    group_labels = volumes.group_labels(view, group)
+    wait = labels.FAILOVER_AFTER.get(group_labels, labels.DEFAULT_FAILOVER_AFTER)
+    if group.awaited_since:
+        when = f"at {format_time(group.awaited_since + wait)}"
+    else:
+        when = f"after {format_duration(wait)}"
+    if has_all_writes(group, copy):
+        effect = "with all writes"
+    else:
+        effect = f"and the writes since {format_time(copy.data_at)} are lost then"
+    return (
+        f"unless you act, the copy on {node_name(view, copy.node_id)} takes over {when}, {effect}"
+    )
+
+
+def _would_take_over(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> bool:
+    if settings.has_partners(view, group, copy.node_id):
+        return not copy.obstacle  # a lack of room does not stop it: preemption may make some
+    return _obstacle(view, group, copy) is None
 
 
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
