@@ -403,16 +403,23 @@ def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> _Obstacl
 
 def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Problem]:
     """Copies and backups that are too old, even if nothing has failed."""
+    if group.shared or group.empty or not group.primary:
+        return  # there is nothing to copy
+    if group.lost_at:
+        return  # the lost primary is the problem; these would only repeat it
     group_labels = volumes.group_labels(view, group)
-    if group.shared or group.empty or not group.primary or group.lost_at:
+    if labels.COPIES.get(group_labels, 1) > 1:
+        # Said now, while a new copy can be made. After the loss of the primary it is too late.
+        for copy in complete_copies(group):
+            if reason := needs_decision(view, group, copy, now):
+                yield _cannot_take_over(view, copy, _Obstacle(reason))
+    schedule = labels.SCHEDULE.read(group_labels)
+    if schedule is None or not group.scheduled_at:
         return
-    for copy in complete_copies(group) if labels.COPIES.get(group_labels, 1) > 1 else ():
-        if reason := needs_decision(view, group, copy, now):
-            yield _cannot_take_over(view, copy, _Obstacle(reason))
-    if (schedule := labels.SCHEDULE.read(group_labels)) and group.scheduled_at:
-        due = schedule.next_after(group.scheduled_at)
-        if due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
-            yield Problem(f"the backup that was due at {schedule.format_time(due)} is not done")
+    due = schedule.next_after(group.scheduled_at)
+    # A backup takes time. Without a grace, each one would raise an alarm while it runs.
+    if due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
+        yield Problem(f"the backup that was due at {schedule.format_time(due)} is not done")
 
 
 # --- departing nodes ------------------------------------------------------------------------------
