@@ -95,10 +95,13 @@ def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: I
 
 def _unreported_volumes(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     """The new volumes on a lost primary node for which the tasks of a group wait as well."""
-    for task in volumes.tasks_of(view, *group.names) if group.lost_at else ():
+    if not group.lost_at:
+        return
+    for task in volumes.tasks_of(view, *group.names):
         if task.is_active and task.node_id != group.primary:
             for other in volumes.groups_of(view, task):
-                yield from other.names if other.empty and other.primary == group.primary else ()
+                if other.empty and other.primary == group.primary:
+                    yield from other.names
 
 
 def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
@@ -428,16 +431,18 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
 def awaits_last_copy(view: StoreView, group: VolumeGroup) -> bool:
     """Whether a group on a drained node needs a last copy before the node is switched off."""
     drained_since = settings.drained_since(view, group)
-    return (
-        drained_since > 0
-        and labels.COPIES.get(volumes.group_labels(view, group), 1) > 1
-        and not (group.empty or volumes.moves_with_drain(view, group))
-        and not any(
-            has_all_writes(group, copy)
-            and (copy.snapshot > drained_since or settings.is_lost(view, group.primary))
-            for copy in group.copies
-        )
-    )
+    if not drained_since or labels.COPIES.get(volumes.group_labels(view, group), 1) < 2:
+        return False
+    if group.empty or volumes.moves_with_drain(view, group):
+        return False  # no such copy is made, so the drain would wait for ever
+    for copy in group.copies:
+        if not has_all_writes(group, copy):
+            continue
+        # A plain container may have written after a copy from before the drain. But once the node
+        # is lost, no better copy can come.
+        if copy.snapshot > drained_since or settings.is_lost(view, group.primary):
+            return False
+    return True
 
 
 def last_copy_failure(view: StoreView, group: VolumeGroup) -> str:
@@ -506,7 +511,8 @@ def require_dispensable(view: StoreView, node_id: str) -> None:
     lost = list(losses(view, node_id))
     if not lost:
         return
-    group, node = lost[0][0], node_name(view, node_id)
+    group, _ = lost[0]
+    node = node_name(view, node_id)
     if settings.is_lost(view, group.primary):
         remedy = f"start that node again, or {recovery_advice(view, group)}"
     elif labels.COPIES.get(volumes.group_labels(view, group), 1) > 1:
