@@ -305,18 +305,29 @@ def require_unused(view: StoreView, name: str, *, force: bool) -> None:
 
     Without ``force``, that includes services that wait, sleep or are stopped for a move.
     """
-    if (group := view.volumes.get(name)) and not group.shared:
+    group = view.volumes.get(name)
+    if group and not group.shared:
         _require_idle(group, replaces=Kind.MOVE)
-    for task in tasks_of(view, name):
+    tasks = tasks_of(view, name)
+    for task in tasks:
+        # A task on a lost node never reports its end, so the volume could never be given up.
         if task.is_placed and not is_lost(view, task.node_id):
             raise FailedPrecondition(
                 f"volume {name} is in use by service {task.service_name}",
                 advice="remove the service or scale it to 0, and wait until its tasks have stopped",
             )
-    slots = [(task.service_id, task.number) for task in tasks_of(view, name) if task.is_active]
-    for service_id, number in () if force else (*slots, *(group.owners if group else ())):
-        spec = service.spec if (service := view.service(service_id)) else None
-        if spec and name in slot_volumes(spec.task_template, service_id, spec.name, number):
+    if force:
+        return
+    # No container has the volume now, but the next task of these slots would start empty.
+    slots = [(task.service_id, task.number) for task in tasks if task.is_active]
+    if group:
+        slots += group.owners
+    for service_id, number in slots:
+        service = view.service(service_id)
+        if service is None:
+            continue
+        spec = service.spec
+        if name in slot_volumes(spec.task_template, service_id, spec.name, number):
             raise FailedPrecondition(
                 f"volume {name} belongs to service {spec.name}",
                 advice="remove the service, or use --force: its next task starts empty",
