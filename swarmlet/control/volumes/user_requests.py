@@ -136,20 +136,27 @@ def _has_own_volumes(group: VolumeGroup, choice: DataChoice) -> bool:
 
 
 def _copy_on(group: VolumeGroup, choice: DataChoice) -> VolumeCopy | None:
-    """The best copy of the volumes on the chosen node, even one unknown to the cluster."""
+    """The best copy of the volumes on the chosen node, even one unknown to the cluster.
+
+    None if there is none, or if the node's own volumes are to be used instead.
+    """
     if known := [copy for copy in group.copies if copy.node_id == choice.node_id]:
+        # More volumes count before newer data: a missing one would start empty.
         return max(known, key=lambda copy: (len(copy.names), copy.snapshot))
+    # Volumes that await a cleanup may be half installed. Otherwise they go before a snapshot, which
+    # may be a leftover from long before the node's last writes.
     is_stale = any(stale.node_id == choice.node_id and stale.volumes for stale in group.stale)
-    if _has_own_volumes(group, choice) and not is_stale:  # else they may be half installed
+    if _has_own_volumes(group, choice) and not is_stale:
         return None
-    own = [volume for volume in choice.listed if volume.name in group.names]
-    matches = [
-        VolumeCopy(choice.node_id, group.names, number, completed_at)
-        for volume in own
-        for number, completed_at in volume.snapshots.items()
-        if sum(number in other.snapshots for other in own) == len(group.names)
-    ]
-    return max(matches, key=lambda copy: copy.snapshot, default=None)
+    listed = [volume for volume in choice.listed if volume.name in group.names]
+    whole = []
+    for volume in listed:
+        for number, completed_at in volume.snapshots.items():
+            # Snapshots with different numbers are of different instants, and do not fit together.
+            holding = [other for other in listed if number in other.snapshots]
+            if len(holding) == len(group.names):
+                whole.append(VolumeCopy(choice.node_id, group.names, number, completed_at))
+    return max(whole, key=lambda copy: copy.snapshot, default=None)
 
 
 def _require_no_newer_data(view: StoreView, group: VolumeGroup, choice: DataChoice) -> None:
