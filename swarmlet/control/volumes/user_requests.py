@@ -292,19 +292,22 @@ def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:
     """Cancel a requested volume operation, or a scheduled one. Raises FailedPrecondition."""
     op = group.operation
     if op and op.phase is OperationPhase.INSTALL:
+        # Some volumes may be replaced already, and the others would keep their old data.
         last = group.result(op.kind) if op.failed else None
         raise FailedPrecondition(
             f"the {op.kind} of {group.title} is in its last step",
             advice=f"it goes on when this is put right: {last.message}" if last else "",
         )
-    if group.requested is None:
-        if op := next((op for op in group.operations if op.kind is Kind.BACKUP), None):
-            return replace(operations.without_operation(group, op), scheduled_at=Instant(0))
-        if group.background and group.background.kind is Kind.VERIFY:
-            return operations.skip_verification(group, group.background, now)
-        raise FailedPrecondition(f"{group.title} has no move, backup or restore to cancel")
-    results = tuple(r for r in group.results if r.request_id != group.requested.request_id)
-    return replace(group, requested=None, results=results)
+    if group.requested:
+        # The planner ends the operation. Its failed tries go too, or they would stay a problem.
+        results = tuple(r for r in group.results if r.request_id != group.requested.request_id)
+        return replace(group, requested=None, results=results)
+    if backup := next((op for op in group.operations if op.kind is Kind.BACKUP), None):
+        # The schedule begins anew. Else the backup would still be due, and start again at once.
+        return replace(operations.without_operation(group, backup), scheduled_at=Instant(0))
+    if group.background and group.background.kind is Kind.VERIFY:
+        return operations.skip_verification(group, group.background, now)
+    raise FailedPrecondition(f"{group.title} has no move, backup or restore to cancel")
 
 
 def require_unused(view: StoreView, name: str, *, force: bool) -> None:
