@@ -87,6 +87,8 @@ def move_from(
         _require_no_newer_data(view, group, choice)
         if copy is not None:
             return _fail_over(view, group, target, copy, request_id)
+    # The other nodes' volumes are set aside, and the chosen one must not be. A copy on the chosen
+    # node would not survive that node, so it no longer counts.
     for other in sorted({group.primary, *group.candidates} - {source, ""}):
         group = operations.with_stale(group, StaleData(other, group.names))
     group = operations.without_copy(operations.without_stale(group, source), source)
@@ -107,7 +109,7 @@ def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
         empty=False,
         idle_since=0,
         lost_at=Instant(0),
-        restored_as=view.index,
+        restored_as=view.index,  # no copy of the rejected data may take over by itself
         results=tuple(r for r in group.results if r.kind in {Kind.BACKUP, Kind.VERIFY}),
     )
 
@@ -360,28 +362,37 @@ def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCom
     if group is None:
         return []
     rest = grouping.part_of(group, set(group.names) - {name})
-    groups = (VolumeGroup(names=(name,)), *([rest] if rest.names else []))
+    # An empty record stays. Without one, the leader would look for the volume again, and bind the
+    # tasks to the lost node on which it was last used.
+    groups = [VolumeGroup(names=(name,))]
+    if rest.names:
+        groups.append(rest)
     lost = [task for task in tasks_of(view, name) if task.is_active and task.is_placed]
     return [
-        ReplaceVolumeGroups(expect={group.id: group.version}, groups=groups),
+        ReplaceVolumeGroups(expect={group.id: group.version}, groups=tuple(groups)),
         *planner.stop_tasks(view, lost, new_id),
     ]
 
 
 def _require_idle(group: VolumeGroup, replaces: Kind | None = None) -> None:
+    """Refuse a new request while another one must end first. One of kind ``replaces`` gives way."""
     if group.shared:
         raise FailedPrecondition(
             f"{group.title} has a driver or mount options, so swarmlet leaves its data alone",
             advice="use the tools of its storage",
         )
     op = group.operation
-    if op is None or op.phase is not OperationPhase.INSTALL or op.failed:
-        op = group.requested if group.requested and group.requested.kind is not replaces else None
-    if op is not None:
-        raise FailedPrecondition(
-            f"a {op.kind} of {group.title} is under way",
-            advice=f"wait for it, or run swarmlet volume cancel {group.id}",
-        )
+    if op and op.phase is OperationPhase.INSTALL and not op.failed:
+        # Files are being replaced. A failed install does not count: a new request is the way out.
+        obstacle = op
+    elif group.requested and group.requested.kind is not replaces:
+        obstacle = group.requested  # a group holds one request, so this one would be lost
+    else:
+        return
+    raise FailedPrecondition(
+        f"a {obstacle.kind} of {group.title} is under way",
+        advice=f"wait for it, or run swarmlet volume cancel {group.id}",
+    )
 
 
 def _require_data(view: StoreView, group: VolumeGroup) -> None:
