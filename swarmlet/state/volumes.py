@@ -119,6 +119,7 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
     if not task.has_mounts:
         return VolumeAffinity()
     if names := unlocated(view, task):
+        # Some node may have the volume. On any other, the engine would create an empty one.
         return VolumeAffinity(
             wait=f"asking all nodes for volume {names[0]} (see swarmlet volume ls)"
         )
@@ -126,19 +127,26 @@ def affinity(view: StoreView, task: Task) -> VolumeAffinity:
     for group in groups:
         if reason := unavailable_reason(view, group):
             return VolumeAffinity(wait=reason)
-    bound = {group.primary: group for group in groups if group.primary}
-    if len(bound) > 1:
-        places = " and ".join(f"{g.title} is on {node_name(view, n)}" for n, g in bound.items())
-        first, *_, last = bound.values()
-        command = "swarmlet volume move"
-        if view.effective_format >= formats.V0_3:  # all managers must store the same text
-            command += f" {last.id} {node_name(view, first.primary)}"
-        return VolumeAffinity(wait=f"{places}; bring them together with {command}")
-    if bound and any(
-        _still_writes(view, other, task) for other in view.tasks_in_slot(task.slot_key)
-    ):
+    by_node = {group.primary: group for group in groups if group.primary}
+    if not by_node:
+        return VolumeAffinity()  # the volumes are new; the placement binds them to its node
+    if len(by_node) > 1:
+        # On either node, some of the volumes would start empty.
+        return VolumeAffinity(wait=_scattered_reason(view, by_node))
+    # Two tasks of one slot would be two writers, which damages a database.
+    if any(_still_writes(view, other, task) for other in view.tasks_in_slot(task.slot_key)):
         return VolumeAffinity(wait=f"another task of the slot still uses {groups[0].title}")
-    return VolumeAffinity(next(iter(bound), ""))
+    (node_id,) = by_node
+    return VolumeAffinity(node_id)
+
+
+def _scattered_reason(view: StoreView, by_node: dict[str, VolumeGroup]) -> str:
+    places = " and ".join(f"{g.title} is on {node_name(view, n)}" for n, g in by_node.items())
+    first, *_, last = by_node.values()
+    command = "swarmlet volume move"
+    if view.effective_format >= formats.V0_3:  # all managers must store the same text
+        command += f" {last.id} {node_name(view, first.primary)}"
+    return f"{places}; bring them together with {command}"
 
 
 def _still_writes(view: StoreView, other: Task, task: Task) -> bool:
@@ -195,6 +203,8 @@ def bind(store: Store, task: Task, node_id: str) -> None:
     """Mark a placed task's volume groups as in use; new volumes are bound to its node."""
     for group in groups_of(store, task):
         if not group.primary or group.idle_since:
+            # In the same entry as the placement: else a second task could take a new volume to
+            # another node, or a copy could count as having all writes while this task writes.
             primary = group.primary or node_id
             bound = replace(group, primary=primary, idle_since=0, version=store.index)
             store.replace_volumes([group], [bound])
