@@ -82,7 +82,7 @@ def stop_tasks(
             stops.append(planned_stop or shut_down(task.id))
     commands = list(change_commands(stops))
     stopped = {task.id for task in tasks}
-    # A job's tasks are replaced by the job, and sidecars along with their main task.
+    # A task that is made here would belong to no run of a job, and to no main task.
     slots = {task.slot_key for task in tasks if task.job_iteration is None and not task.main_task}
     for key in sorted(slots):
         service_id, slot, _ = key
@@ -658,7 +658,7 @@ class _Planner:
             is_due = any(task.running_at for task in self._tasks)
         else:
             # The node may have rejected a task because the volume is gone. Without copies and
-            # backups, nothing else would look. A check raises the stamp, so each task causes one.
+            # backups, nothing else would look. A check raises the stamp, so it is not repeated.
             may_be_gone = group.outdated or any(
                 task.status.state is TaskState.REJECTED and task.version > group.stamp
                 for task in self._tasks

@@ -248,7 +248,7 @@ def _failed_operations(view: StoreView, group: VolumeGroup) -> Iterator[Problem]
         if not result.failures:
             continue
         if result.kind is Kind.FAILOVER and not settings.is_lost(view, group.primary):
-            continue  # the primary is back, so no later failover would clear this alarm
+            continue  # the primary is back and no failover is needed, so it would be a false alarm
         yield Problem(f"{result.message} ({format_time(result.at)})")
     # Only the last verification has a result. If an older backup has passed since, nothing else
     # says that a restore of the latest one would bring bad data.
