@@ -93,31 +93,37 @@ async def remove_volume(call: ApiCall) -> ApiResponse | None:
 
 async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/prune``: done here if the engine would remove volumes that must stay."""
-    newest = (await call.engine.versions()).newest
-    protected, is_old_client = _protected(call), call.version < _SPARES_NAMED
-    if not protected and (is_old_client or newest >= _SPARES_NAMED):
+    engine_spares_named = (await call.engine.versions()).newest >= _SPARES_NAMED
+    protected = _protected(call)
+    client_means_named = call.version < _SPARES_NAMED
+    # An older engine would remove named volumes for a client that means only anonymous ones.
+    engine_understands = client_means_named or engine_spares_named
+    if engine_understands and not protected:
         return None
-    pruning = Pruner(call, _FILTERS)
-    include_named = is_old_client or set(pruning.filters.get("all", ())) & {"1", "true"}
-    if not include_named and newest >= _SPARES_NAMED:
-        return None
+    pruner = Pruner(call, _FILTERS)
+    includes_named = client_means_named or set(pruner.filters.get("all", ())) & {"1", "true"}
+    if engine_spares_named and not includes_named:
+        return None  # all volumes that must stay have names
     answer = await call.request_engine("GET", "/system/df")
-    removed = [
-        volume
-        for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ()
-        if (include_named or ENGINE_ID.fullmatch(volume.name))  # an anonymous volume
-        and volume.name not in protected
-        and ASIDE_LABEL not in (volume.labels or {})
-        and volume.driver == "local"
-        and not volume.options
-        and volume.usage_data is not None
-        and volume.usage_data.ref_count == 0
-        and await pruning.try_remove(f"/volumes/{quote(volume.name, safe='')}", volume.labels)
-    ]
-    reclaimed = sum(max(volume.usage_data.size, 0) for volume in removed if volume.usage_data)
-    return ApiResponse(
-        {"VolumesDeleted": [volume.name for volume in removed], "SpaceReclaimed": reclaimed}
-    )
+    removed = []
+    reclaimed = 0
+    for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
+        is_anonymous = ENGINE_ID.fullmatch(volume.name)
+        if not (includes_named or is_anonymous):
+            continue
+        # No container uses the data of a sleeping service, or data that was set aside. To the
+        # engine, both would look like garbage.
+        if volume.name in protected or ASIDE_LABEL in (volume.labels or {}):
+            continue
+        if volume.driver != "local" or volume.options:
+            continue  # its data may be on other machines; the engine's own prune spares it too
+        usage = volume.usage_data
+        if usage is None or usage.ref_count != 0:
+            continue
+        if await pruner.try_remove(f"/volumes/{quote(volume.name, safe='')}", volume.labels):
+            removed.append(volume.name)
+            reclaimed += max(usage.size, 0)  # the engine reports an unknown size as -1
+    return ApiResponse({"VolumesDeleted": removed, "SpaceReclaimed": reclaimed})
 
 
 # --- volumes of a stack -------------------------------------------------------------------------
