@@ -160,30 +160,32 @@ class VolumeStorage:
 
     async def describe(self, name: str, *, sizes: bool) -> list[NodeVolume]:
         """List the volumes and snapshots with a name, or all for ""."""
-        candidates = [
-            (parse_volume(v), Path(v["Mountpoint"])) for v in await self._engine.volumes()
-        ]
-        for folder in await _entries(await self.root()):
-            paths = [p for p in await _entries(folder) if await trio.Path(p, "data").is_dir()]
-            if paths and not folder.name.startswith("."):
-                times = await _completion_times(paths)
-                volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
-                candidates.append((volume, folder))
-        names = {volume.name for volume, _ in candidates if name in {"", volume.name}}
+        found = [(parse_volume(v), Path(v["Mountpoint"])) for v in await self._engine.volumes()]
+        found += await self._find_snapshots()
+        names = {volume.name for volume, _ in found if name in {"", volume.name}}
         users = await self._engine.volume_users(sorted(names)) if names else []
+        # The leader stops tasks when it must. Only plain containers can be in its way.
         plain = [container for container in users if not convert.task_id_of(container)]
         volumes: list[NodeVolume] = []
-        for volume, folder in candidates:
+        for volume, folder in found:
+            # An engine may take the folder of snapshots for a volume. Nobody must remove it as one.
             if volume.name in names and volume.name != SNAPSHOTS:
-                is_measured = sizes and not volume.storage
-                listed = await _measure(volume, folder) if is_measured else volume
-                if not (volume.is_snapshot or volume.storage):
-                    stamp = await read_stamp(folder)
-                    if await trio.to_thread.run_sync(_is_empty, folder):
-                        listed = replace(listed, size=0)
-                    listed = replace(listed, stamp=stamp, writers=_writers(plain, volume.name))
-                volumes.append(listed)
+                volumes.append(await _with_details(volume, folder, plain, sizes=sizes))
         return volumes
+
+    async def _find_snapshots(self) -> list[tuple[NodeVolume, Path]]:
+        """One entry for each volume that has snapshots here, with their folder."""
+        found = []
+        for folder in await _entries(await self.root()):
+            # A snapshot that was installed has no ``data`` any more, and is no copy.
+            paths = [p for p in await _entries(folder) if await trio.Path(p, "data").is_dir()]
+            is_own_folder = folder.name.startswith(".")  # work folders, and restic's cache
+            if paths and not is_own_folder:
+                times = await _completion_times(paths)
+                found.append(
+                    (NodeVolume(name=folder.name, is_snapshot=True, snapshots=times), folder)
+                )
+        return found
 
     # --- snapshots ------------------------------------------------------------------------------
 
@@ -378,6 +380,23 @@ async def _rename(source: Path, target: Path) -> None:
             durable.sync_directory(folder)
 
     await trio.to_thread.run_sync(rename)
+
+
+async def _with_details(
+    volume: NodeVolume, folder: Path, plain_containers: list[Json], *, sizes: bool
+) -> NodeVolume:
+    """Add what only the folder and the containers tell: size, stamp and writers."""
+    if volume.storage:
+        return volume  # its folder may be a remote mount, which is slow or hangs
+    if sizes:
+        volume = await _measure(volume, folder)
+    if volume.is_snapshot:
+        return volume
+    stamp = await read_stamp(folder)
+    # Also without ``sizes``: the leader must not take a reader's empty volume for the data.
+    if await trio.to_thread.run_sync(_is_empty, folder):
+        volume = replace(volume, size=0)
+    return replace(volume, stamp=stamp, writers=_writers(plain_containers, volume.name))
 
 
 async def _measure(volume: NodeVolume, folder: Path) -> NodeVolume:
