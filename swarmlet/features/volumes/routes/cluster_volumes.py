@@ -332,19 +332,39 @@ async def list_moving(call: ApiCall) -> ApiResponse:
 
 async def remove_volume(call: ApiCall) -> ApiResponse:
     """``DELETE /swarmlet/volumes/{name}``: remove a volume; ``node`` selects one of several."""
-    name, view = await volume_name(call), await fresh_view(call)
+    name = await volume_name(call)
+    view = await fresh_view(call)
     if not call.caller.is_admin:
         ownership.require_unshared(call.unfiltered.view(), call.caller, VOLUME, name)
     chosen = find_node(view, call.query["node"]).id if call.query.get("node") else ""
     group = view.volumes.get(name)
     if group and group.primary and chosen in {"", group.primary}:
         if chosen and group.copies:
+            # Whoever names a node expects the data on the others to stay.
             raise FailedPrecondition(
                 f"the copies of volume {name} on other nodes would be removed too",
                 advice="leave out --node if you want that; swarmlet volume move keeps the data",
             )
         await remove_managed(call, group, name, force=call.flag("force"))
         return ApiResponse(status=204)
+    holder = await _only_holder(call, name, chosen)
+    # The cluster would go on counting a copy that is gone.
+    user_requests.require_unrelated(call.backend.view(), name, holder)
+    await _remove_from(call, holder, name)
+    if group and holder in group.candidates:
+        # Without its record, the leader looks for the volume again, and may find only one.
+        await call.backend.propose(ReplaceVolumeGroups(expect={name: group.version}, groups=()))
+    elif group and holder == group.found_on:
+        # Else the advice would go on naming data that is gone.
+        await call.backend.propose(operations.write(replace(group, found_on="")))
+    return ApiResponse(status=204)
+
+
+async def _only_holder(call: ApiCall, name: str, chosen: str) -> str:
+    """The node whose volume is meant: the ``chosen`` one, or the only one that has such a volume.
+
+    Raises NotFound; FailedPrecondition if there are several, since each may have other data.
+    """
     survey = await survey_volumes(call, name)
     view = call.backend.view()
     holders = [n for n, volumes in survey.listings.items() if volumes and chosen in {"", n}]
@@ -356,13 +376,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
         raise FailedPrecondition(
             f"several nodes have a volume {name}: {nodes}", advice="choose one with --node"
         )
-    user_requests.require_unrelated(view, name, holders[0])
-    await _remove_from(call, holders[0], name)
-    if group and holders[0] in group.candidates:  # the leader looks for the volume again
-        await call.backend.propose(ReplaceVolumeGroups(expect={name: group.version}, groups=()))
-    elif group and holders[0] == group.found_on:
-        await call.backend.propose(operations.write(replace(group, found_on="")))
-    return ApiResponse(status=204)
+    return holders[0]
 
 
 async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
