@@ -241,22 +241,24 @@ def _status_beside_primary(
 def _entry(
     view: StoreView, survey: VolumeSurvey, node_id: str, volume: NodeVolume, now: Instant
 ) -> Json:
+    """A row of ``volume ls``: one volume, or its snapshots, on one node."""
     group = view.volumes.get(volume.name)
-    templated = view.volumes.task_ids(volume.name)
-    services = {
-        task.service_name
-        for task in view.tasks_on_node(node_id)
-        if task.id in templated or any(m.source == volume.name for m in task.spec.container.mounts)
-    }
     if volume.is_snapshot:
         role, status, data_at = _snapshot_role(view, group, node_id, volume)
     else:
-        (role, status), data_at = _volume_role(view, group, node_id, volume), volume.modified_at
+        role, status = _volume_role(view, group, node_id, volume)
+        data_at = volume.modified_at
+    services = _mounting_services(view, node_id, volume.name)
     if group and role in {"primary", "copy"}:
+        # No task mounts a copy, or the data of a sleeping service. They must not look unused.
         services.update(service.spec.name for service in settings.services_of(view, group))
-    is_main = group and not volume.is_snapshot and group.primary in {"", node_id}
     if group and role == "primary" and volume.is_older_than(group.stamp):
-        group = replace(group, outdated=True)  # the leader detects it at the next task or copy
+        # The leader detects it only at the next task or copy. Until then it would look protected.
+        group = replace(group, outdated=True)
+    protection_report = None
+    # Only on the primary's row. Until a primary is chosen, any row may become that one.
+    if group and not volume.is_snapshot and group.primary in {"", node_id}:
+        protection_report = _protection(view, group, now, survey)
     return {
         "Name": volume.name,
         "Node": node_name(view, node_id),
@@ -269,7 +271,18 @@ def _entry(
         "CreatedAt": rfc3339(volume.created_at) if volume.created_at else "",
         "UpdatedAt": rfc3339(data_at) if data_at else "",
         "Status": status,
-        "Protection": _protection(view, group, now, survey) if group and is_main else None,
+        "Protection": protection_report,
+    }
+
+
+def _mounting_services(view: StoreView, node_id: str, name: str) -> set[str]:
+    """The names of the services whose tasks on a node mount a volume."""
+    # The index knows names that a template has made, but leaves out global tasks.
+    indexed = view.volumes.task_ids(name)
+    return {
+        task.service_name
+        for task in view.tasks_on_node(node_id)
+        if task.id in indexed or any(m.source == name for m in task.spec.container.mounts)
     }
 
 
