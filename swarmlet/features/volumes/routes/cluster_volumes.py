@@ -407,11 +407,14 @@ async def remove_managed(call: ApiCall, group: VolumeGroup, name: str, *, force:
 
 
 async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, force: bool) -> None:
-    backend, view = call.backend, call.backend.view()
+    backend = call.backend
+    view = backend.view()
     user_requests.require_unused(view, name, force=force)
     others = {copy.node_id for copy in group.copies} | {stale.node_id for stale in group.stale}
+    # Copies that the cluster has forgotten hold the data too, and nothing would remove them later.
     survey = await VolumeClient(backend.nodes()).survey(name, seconds=_LIST_WITHIN)
     others.update(n for n, listed in survey.listings.items() if any(v.is_snapshot for v in listed))
+    # The primary first: if it refuses, the volume must still have its copies.
     nodes = [group.primary, *sorted(others - {group.primary})]
     lost = [node_id for node_id in nodes if settings.is_lost(view, node_id)]
     if lost and not force:
@@ -419,13 +422,16 @@ async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, fo
             f"node {node_name(view, lost[0])} has data of volume {name} and is away",
             advice="wait for it, or use --force: its data stays there, and tasks start empty",
         )
-    for node_id in (node_id for node_id in nodes if node_id not in lost):
-        await _remove_from(call, node_id, name, snapshots_only=node_id != group.primary)
+    for node_id in nodes:
+        if node_id not in lost:
+            # On another node, a volume of this name has other data, which nobody asked to remove.
+            await _remove_from(call, node_id, name, snapshots_only=node_id != group.primary)
 
     async def drop_from_state() -> None:
         if commands := user_requests.forget(await fresh_view(call), name, backend.new_id):
             await backend.propose(*commands)
 
+    # Last, so that a removal that fails halfway can be repeated, and still knows its nodes.
     await retry_on_conflict(drop_from_state, tries=TRIES)
 
 
