@@ -121,32 +121,31 @@ class VolumeBackups:
     # --- restic -----------------------------------------------------------------------------------
 
     async def _to_repository(self, request: BackUpVolumes) -> VolumeReply:
-        spec, names = request.backup, request.names
+        spec = request.backup
+        names = request.names
         repository = Repository(spec.repository, request.secret, await self._storage.restic_cache())
+        # Before the command and the pause, so that a wrong password or place disturbs no task.
         repository_id = await _open_as_before(repository, request)
         earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
         await self._run_command(request)
         saved = await self._save(request, repository, earlier)
+        # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
-        last = request.last
-        if last and spec.is_new and last.repository_id != repository_id:
-            last = None
-        since, warnings = last.since if last else Instant(0), list[str]()
-        if earlier and not (last or request.inherits):
+        warnings: list[str] = []
+        last = _last_record(request, repository_id)
+        if last:
+            since = last.since
+        elif earlier and not request.inherits:
+            # For example, a new cluster has started the service empty. Its backups must not push
+            # out the ones with the real data.
             since = Instant(earlier[-1].rank + 1)
             warnings.append(
                 f"the repository has {len(earlier)} earlier backups of another volume with this "
                 "name; they are kept, and swarmlet volume backups lists them"
             )
-        retention = spec.retention or Retention(last=spec.keep)
-        expired_ids = expired(backups, names, retention, since) - {request.verified_id}
-        gone = [f"{b.id[:8]} of {format_time(b.data_at)}" for b in backups if b.id in expired_ids]
-        if gone and not request.is_scheduled:
-            warnings.append(f"keep removes {len(gone)} of the backups: {', '.join(gone[::-1])}")
-        try:
-            await repository.forget(names, backups, expired_ids)
-        except FailedPrecondition as exc:  # a prune needs an exclusive lock
-            warnings.append(f"older ones may stay until the next backup: {exc.message}")
+        else:
+            since = Instant(0)
+        warnings += await _forget_expired(repository, request, backups, since)
         ident = backups[-1].id
         return VolumeReply(
             message=f"backed up as {ident[:8]} to {spec.repository}",
@@ -237,6 +236,36 @@ async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str
             f"another repository has replaced the one with the earlier backups; {advice}"
         )
     return ident
+
+
+def _last_record(request: BackUpVolumes, repository_id: str) -> BackupRecord | None:
+    """The record of the previous backup, unless a user has begun anew in another repository.
+
+    The old record would make what that repository holds count as this volume's own, and expire.
+    """
+    last = request.last
+    if last and request.backup.is_new and last.repository_id != repository_id:
+        return None
+    return last
+
+
+async def _forget_expired(
+    repository: Repository, request: BackUpVolumes, backups: Sequence[Backup], since: Instant
+) -> list[str]:
+    """Remove the backups that the retention does not keep. Returns warnings."""
+    retention = request.backup.retention or Retention(last=request.backup.keep)
+    expired_ids = expired(backups, request.names, retention, since)
+    expired_ids.discard(request.verified_id)  # all newer ones may be unusable
+    warnings = []
+    gone = [f"{b.id[:8]} of {format_time(b.data_at)}" for b in backups if b.id in expired_ids]
+    if gone and not request.is_scheduled:  # a user who adds a backup does not expect to lose one
+        warnings.append(f"keep removes {len(gone)} of the backups: {', '.join(gone[::-1])}")
+    try:
+        await repository.forget(request.names, backups, expired_ids)
+    except FailedPrecondition as exc:
+        # A prune needs an exclusive lock. The new backup is good all the same.
+        warnings.append(f"older ones may stay until the next backup: {exc.message}")
+    return warnings
 
 
 async def _save_live(
