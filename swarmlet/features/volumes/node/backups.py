@@ -284,15 +284,18 @@ async def _save_live(
 def expired(
     backups: Sequence[Backup], names: Collection[str], retention: Retention, since: Instant
 ) -> set[str]:
-    """The IDs of the backups of these volumes that ``retention`` does not keep.
-
-    Each volume's newest backup stays, even if that volume has left the group.
-    """
+    """The IDs of the backups of these volumes that ``retention`` does not keep."""
+    # Backups before ``since`` are of another volume with the same name, and never expire.
     own = [b for b in backups if b.rank >= since and not set(names).isdisjoint(b.names)]
-    kept = set({name: backup.id for backup in backups for name in backup.names}.values())
+    # Each volume's newest backup stays. A volume that has left the group gets no new ones, so it
+    # would end up with none.
+    newest = {name: backup.id for backup in backups for name in backup.names}
+    kept = set(newest.values())
     for name in names:
         series = [backup for backup in own if name in backup.names]
         # If the two dates of a backup differ, a clock was wrong, and either may be the true one.
-        for dates in [b.data_at for b in series], [b.rank for b in series]:
-            kept.update(series[i].id for i in retention.kept(dates))
+        own_dates = [backup.data_at for backup in series]
+        repository_dates = [backup.rank for backup in series]
+        for position in retention.kept(own_dates) | retention.kept(repository_dates):
+            kept.add(series[position].id)
     return {backup.id for backup in own} - kept
