@@ -189,15 +189,19 @@ class Repository:
     ) -> list[Backup]:
         """Mark a snapshot as a complete backup. Returns all backups, this one last."""
         tags = [f"volume:{name}" for name in names] + self._time_tags
-        tags += [f"read:{read[0]}-{read[1]}"] if read else []
-        with suppress(FailedPrecondition):
+        if read:
+            tags.append(f"read:{read[0]}-{read[1]}")
+        with suppress(FailedPrecondition):  # the lock of a lost node forbids it for 30 minutes
             await self._run("tag", f"--set={','.join(tags)}", ident)
-        for is_last_try in (False, True):  # restic tag ends with 0 even if it changed nothing
+        for is_last_try in (False, True):
+            # restic tag ends with 0 even if it changed nothing, so only the list is a proof.
             backups = await self.backups()
+            # New tags give a snapshot a new ID.
             own = [s.id for s in self._snapshots if (s.original or s.id).startswith(ident)]
             if made := next((backup for backup in backups if backup.id in own), None):
                 return [*(backup for backup in backups if backup != made), made]
             if own and not is_last_try:
+                # A second snapshot needs no exclusive lock, and can vouch for the first.
                 argv = ("backup", "--quiet", "--stdin", "--stdin-filename=confirmation")
                 await self._run(*argv, f"--tag=confirms:{own[0]}", stdin=b"complete\n")
         raise FailedPrecondition(f"the repository does not list the new snapshot {ident[:8]}")
