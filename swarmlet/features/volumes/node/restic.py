@@ -169,7 +169,8 @@ class Repository:
 
         Files count as unchanged if their size, inode and ctime are those in ``parent``.
         """
-        postdating = time_options(after, now := clock.wall_clock())
+        now = clock.wall_clock()
+        postdating = time_options(after, now)
         self._time_tags = [f"made:{now}"] if postdating else []
         output = await self._run(
             *("backup", "--json", "--quiet"),
@@ -211,15 +212,19 @@ class Repository:
     ) -> None:
         """Remove expired backups, and these volumes' snapshots that were never confirmed."""
         kept = {backup.id for backup in backups}.difference(expired)
-        ids = [
-            snapshot.id
-            for snapshot in self._snapshots
-            if snapshot.id in expired
-            or any(ident not in kept for ident in snapshot.values("confirms"))
-            or (snapshot.id not in kept and _is_unconfirmed(snapshot, names))
-        ]
-        if ids:
-            await self._run("forget", *(["--prune"] if expired else []), *ids)
+        ids = []
+        for snapshot in self._snapshots:
+            # A confirmation stays as long as its backup, which would not count without it.
+            confirms_nothing = any(ident not in kept for ident in snapshot.values("confirms"))
+            # A backup that a second snapshot has confirmed still has the tag ``unchecked``.
+            is_leftover = snapshot.id not in kept and _is_unconfirmed(snapshot, names)
+            if snapshot.id in expired or confirms_nothing or is_leftover:
+                ids.append(snapshot.id)
+        if not ids:
+            return
+        # A prune is slow, and each backup leaves a warm-up, whose data it mostly shares.
+        options = ["--prune"] if expired else []
+        await self._run("forget", *options, *ids)
 
     # --- reading --------------------------------------------------------------------------------
 
@@ -227,8 +232,11 @@ class Repository:
         """Write some volumes of a backup into a folder; returns warnings."""
         options = [f"--exclude=/{name}" for name in backup.names if name not in names]
         has_holes = b"--sparse" in await self._run("restore", "--help")
-        too_large = [] if has_holes else await self._too_large(backup, names, folder)
-        options += ["--sparse"] if has_holes else []
+        if has_holes:
+            options.append("--sparse")
+            too_large = []
+        else:  # this restic writes a sparse file at its full size, which may not fit on the disk
+            too_large = await self._too_large(backup, names, folder)
         options += ("--exclude=" + re.sub(r"([\\*?\[])", r"\\\1", file.path) for file in too_large)
         async with files.keeping_reserve(folder):
             await self._run(
