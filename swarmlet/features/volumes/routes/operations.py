@@ -107,7 +107,8 @@ async def _submit(
     creates: bool = False,
 ) -> ApiResponse:
     """Commit a request such as a move or a backup. The reply's ``ID`` is "" if it is a no-op."""
-    ident, backend = call.backend.new_id(), call.backend
+    backend = call.backend
+    ident = backend.new_id()
 
     async def write() -> VolumeGroup:
         view = await fresh_view(call)
@@ -115,18 +116,23 @@ async def _submit(
             raise FailedPrecondition(notes.NEEDS_UPGRADE, advice="upgrade the other managers")
         _require_allowed(call, name)
         group = view.volumes.get(name) or await _locate(call, name)
-        if not (group.version or group.primary or group.candidates or group.shared or creates):
-            raise no_such_volume(name)
+        exists = group.version or group.primary or group.candidates or group.shared
+        if not (exists or creates):
+            raise no_such_volume(name)  # else a mistyped name would get a record
         group = change(backend.view(), group, ident)
+        # Again, for the operation: it may reach volumes and nodes that the request did not name.
         _require_allowed(call, name, op=_open_request(group, ident))
         await backend.propose(operations.write(group))
         return group
 
     group = await retry_on_conflict(write, tries=TRIES)
-    warnings = [] if group.version else [f"from now on, tasks that mount {group.title} follow it"]
-    if (op := _open_request(group, ident)) and op.kind is OperationKind.MOVE:
+    warnings = []
+    if not group.version:
+        warnings.append(f"from now on, tasks that mount {group.title} follow it")
+    op = _open_request(group, ident)
+    if op and op.kind is OperationKind.MOVE:
         warnings += risk_warnings(backend.view(), tasks_of(backend.view(), *group.names))
-    return ApiResponse({"ID": ident if _open_request(group, ident) else "", "Warnings": warnings})
+    return ApiResponse({"ID": ident if op else "", "Warnings": warnings})
 
 
 def _require_allowed(
@@ -142,7 +148,8 @@ def _require_allowed(
     denials = list(volume_policy.volume_denials(scope, "Volume", name))
     if body is not None:
         denials += volume_policy.backup_denials(scope, body.repository, body.secret)
-        denials += volume_policy.volume_denials(scope, "Name", body.name) if body.name else ()
+        if body.name:
+            denials += volume_policy.volume_denials(scope, "Name", body.name)
     if op is not None:
         denials += volume_policy.operation_denials(scope, op)
     policy.refuse(call, f"do this with volume {name}", dict.fromkeys(denials))
@@ -153,7 +160,8 @@ async def _backup_body(call: ApiCall) -> _BackupBody:
     body = await call.body(_BackupBody)
     if body.command:  # it runs in a task, or with the data of a backup
         require_permission(call.caller, OPERATE)
-    name, _ = await volume_name(call), await fresh_view(call)
+    name = await volume_name(call)
+    await fresh_view(call)
     _require_allowed(call, name, body=body)
     return body
 
@@ -305,7 +313,10 @@ async def _volumes_in_backup(
     node_id = _reader(call, group, body)
     backups = await _read_backups(call, node_id, call.params["name"], backup, seconds)
     chosen = [b.names for b in backups if not b.id or b.id.startswith(backup.backup_id)]
-    return tuple(n for n in chosen[-1] if re.fullmatch(labels.VOLUME_NAME, n)) if chosen else ()
+    if not chosen:
+        return ()
+    # Anybody may have written the backup, and these names become paths.
+    return tuple(name for name in chosen[-1] if re.fullmatch(labels.VOLUME_NAME, name))
 
 
 async def restore_volume(call: ApiCall) -> ApiResponse:
