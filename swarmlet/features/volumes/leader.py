@@ -165,9 +165,12 @@ class VolumeController(LeaderTask):
 
     def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
         """Plan the next state changes of a group of volumes, and at most one operation to start."""
-        view, group, now = self._replica.view, self._group(ident), self._now()
+        view = self._replica.view
+        group = self._group(ident)
+        now = self._now()
         for attempt in list(attempts):
             if group is None or attempt.operation not in group.operations:
+                # It was concluded, cancelled or replaced. A late reply must not change the record.
                 attempt.scope.cancel()
                 attempts.remove(attempt)
             elif reply := attempt.reply:
@@ -179,19 +182,24 @@ class VolumeController(LeaderTask):
             return planner.VolumePlan()
         lost_for = 0.0
         if is_lost(view, group.primary):
+            # By this leader's own timer: a jump of the wall clock must not cause a failover.
             clock = trio.current_time()
             lost_for = clock - self._lost_since.setdefault(group.primary, clock)
         inputs = planner.PlannerInput(now, int(lost_for * SECOND), self._format_of, self._new_id)
         plan = planner.plan(view, group, inputs)
         started = [attempt.operation for attempt in attempts]
-        if op := next((op for op in plan.runnable if op not in started), None):
-            if not operations.is_repeatable(op):
-                drop = operations.write(operations.without_operation(group, op))
-                return planner.VolumePlan((drop,))
-            op = operations.claim(view, op, now)
-            claim = operations.write(operations.with_operation(group, op))
-            return planner.VolumePlan((claim,), (op,))
-        return plan._replace(runnable=())
+        op = next((op for op in plan.runnable if op not in started), None)
+        if op is None:
+            return plan._replace(runnable=())
+        if not operations.is_repeatable(op):
+            # The earlier trial has used up its snapshot. A second would fail a good backup.
+            drop = operations.write(operations.without_operation(group, op))
+            return planner.VolumePlan((drop,))
+        # The attempt is committed before a node is called, so that a former leader's requests have
+        # lower numbers, and nodes refuse them.
+        op = operations.claim(view, op, now)
+        claim = operations.write(operations.with_operation(group, op))
+        return planner.VolumePlan((claim,), (op,))
 
     async def _reconcile(self, nursery: trio.Nursery, ident: str) -> None:
         attempts: list[_Attempt] = []
