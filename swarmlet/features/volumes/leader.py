@@ -82,11 +82,14 @@ class VolumeController(LeaderTask):
         self._checking: set[tuple[str, str]] = set()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        for node_id in change.nodes if self._lost_since else ():
-            if not is_lost(view, node_id):
-                self._lost_since.pop(node_id, None)
-        if view.format >= formats.V0_2 and (names := grouping.dirty_volumes(view, change)):
-            self._mark_dirty(names)
+        if self._lost_since:
+            for node_id in change.nodes:
+                if not is_lost(view, node_id):
+                    # Else its next outage would count from this one, and fail over at once.
+                    self._lost_since.pop(node_id, None)
+        if view.format >= formats.V0_2:
+            if names := grouping.dirty_volumes(view, change):
+                self._mark_dirty(names)
         if change.nodes and view.volumes and view.format >= formats.V0_4:
             self._has_changed_nodes.set()
 
@@ -314,11 +317,14 @@ def _prefetch_request(view: StoreView, group: VolumeGroup, *, in_use: bool) -> P
     """A request to pull the images of the tasks that mount these volumes (``in_use``: running)."""
     active = [task for task in tasks_of(view, *group.names) if task.is_active]
     if in_use:
-        active = [task for task in active if task.running_at]
-    elif successors := [t for t in active if not (t.node_id and is_lost(view, t.node_id))]:
-        active = successors
-    tasks = {task.spec.container.image: task for task in active}.values()
-    return PrefetchImages(tuple(build_assignment(view, task) for task in tasks))
+        # A task that never ran may have an image that cannot be pulled. It must not block a move.
+        tasks = [task for task in active if task.running_at]
+    else:
+        # A task on a lost node may have an older spec. Its successor has the image that is needed.
+        successors = [t for t in active if not (t.node_id and is_lost(view, t.node_id))]
+        tasks = successors or active
+    by_image = {task.spec.container.image: task for task in tasks}
+    return PrefetchImages(tuple(build_assignment(view, task) for task in by_image.values()))
 
 
 def _verify_request(
