@@ -127,7 +127,7 @@ class VolumeServer(NodePart):
                 async with AsyncExitStack() as locks:
                     for name in sorted(set(names)):
                         await locks.enter_async_context(self._locks[name])
-                    if raised:
+                    if raised:  # else a restart would let a former leader's request through
                         await self._ledger.save()
                     yield
             finally:
@@ -166,12 +166,13 @@ class VolumeServer(NodePart):
             case rpc.SendVolumes() | rpc.BackUpVolumes() | rpc.ProtectVolumes():
                 return await self._on_primary(request)
             case _:
-                return await self._change(request)
+                return await self._install_or_remove(request)
 
     async def _on_primary(
         self, request: rpc.SendVolumes | rpc.BackUpVolumes | rpc.ProtectVolumes
     ) -> VolumeReply:
         """Send, back up or protect volumes, after checking and raising their version stamps."""
+        # An empty or older volume of this name would overwrite good copies, and push out backups.
         await self._storage.require_stamp(request.names, request.stamp)
         stamp = await self._storage.stamp(request.names, request.attempt)
         reply = VolumeReply()
@@ -180,6 +181,7 @@ class VolumeServer(NodePart):
                 reply = await self._backups.back_up(request)
         elif isinstance(request, rpc.SendVolumes):
             self._receiver.forget_incoming(request.names)
+            # A last pass does not queue: the tasks of a move are down until it ends.
             async with nullcontext() if request.final else self._transfers:
                 await self._sender.send(request)
         else:
@@ -189,13 +191,19 @@ class VolumeServer(NodePart):
                 raise FailedPrecondition("the disk does not take the volume's stamp; is it full?")
         return replace(reply, stamp=stamp)
 
-    async def _change(self, request: rpc.FencedRequest) -> VolumeReply:
+    async def _install_or_remove(self, request: rpc.FencedRequest) -> VolumeReply:
+        """Install, clean up or remove volumes."""
+        # A sender that is late must not write into folders that are renamed or removed now.
         self._receiver.forget_incoming(request.names)
+        # A backup has a lock of its own. It would go on, and save half of the files as complete.
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
         self._cancel(_background_fences(replaced, "backup"))
-        asides, stamp, warnings = list[str](), 0, tuple[str, ...]()
+        asides: list[str] = []
+        stamp = 0
+        warnings: tuple[str, ...] = ()
         if isinstance(request, rpc.InstallVolumes):
             asides = await self._storage.install(request.names, request.snapshot, request.labels)
+            # Above the old primary's stamp, so that its data never passes for this.
             at_least = max(request.attempt, request.stamp + 1)
             stamp = await self._storage.stamp(request.names, at_least)
             self._ledger.protected.update(request.names)
@@ -205,15 +213,17 @@ class VolumeServer(NodePart):
                 if not convert.task_id_of(reader)
             )
         elif isinstance(request, rpc.CleanVolumes):
-            now = clock.wall_clock()
+            now = clock.wall_clock()  # one time for all, by which a restore finds them together
             asides = [await self._release(name, request.moved_as, now) for name in request.volumes]
             for name in request.names:
+                # A snapshot with a higher number is of a later operation, unknown to ``keep``.
                 await self._storage.prune(name, request.keep, before=request.attempt)
         elif isinstance(request, rpc.RemoveVolumes):
             for name in request.names:
                 await self._remove(name, snapshots_only=request.snapshots_only)
         await self._ledger.save()
-        if not (asides := list(filter(None, asides))):
+        asides = list(filter(None, asides))
+        if not asides:
             return VolumeReply(stamp=stamp, warnings=warnings)
         log.warning("volume-data-set-aside", volumes=asides)
         message = f"earlier data was set aside as volume {', '.join(asides)}"
@@ -236,9 +246,13 @@ class VolumeServer(NodePart):
             logs = self._agent.log_keeper
             is_free = await self._storage.remove_containers(name, logs, spare_readers=True)
             await trio.Path(folder).mkdir(exist_ok=True)  # a crash may have come after the rename
+            # Files are deleted only if a scan proves that the new primary has got all of them.
             if not await self._sender.has_moved(name, moved_as):
                 aside = await self._storage.set_aside(name, now)
-            await (self._engine.remove_volume(name) if is_free else self._storage.empty(name))
+            if is_free:
+                await self._engine.remove_volume(name)
+            else:
+                await self._storage.empty(name)
         self._ledger.protected.discard(name)
         return aside
 
