@@ -106,17 +106,24 @@ class VolumeQuiescer:
         """
         folders = {name: await self._storage.folder(name) for name in names}
         async with AsyncExitStack() as stack:
-            work = await stack.enter_async_context(self._storage.work_folder()) if clone else None
-            cloners = await _prepare_clones(folders, work) if work else {}
-            async with self._paused(names, seconds, purpose) if seconds else nullcontext() as group:
+            work = None
+            cloners = {}
+            if clone:
+                work = await stack.enter_async_context(self._storage.work_folder())
+                cloners = await _prepare_clones(folders, work)
+            pause = self._paused(names, seconds, purpose) if seconds else nullcontext()
+            async with pause as group:
                 known = signatures or {}
                 scans = {n: await files.scan(f, known.get(n, ())) for n, f in folders.items()}
                 clones = await self._clone(folders, cloners, work) if work else None
-                if clones is None:
+                if clones is None:  # the caller reads the volumes themselves, during the pause
                     yield QuiescedFiles(folders, scans, group)
+                # A process on the host is not paused. If it wrote, the files are of no one instant.
                 for name, folder in folders.items():
                     await files.require_unchanged(folder, scans[name])
             if work and clones:
+                # The tasks run again. Each of their writes now takes new space, and could fill
+                # the disk.
                 async with files.keeping_reserve(work):
                     yield QuiescedFiles(clones, scans)
 
