@@ -37,13 +37,15 @@ _NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph",
 
 
 def _parse_copies(text: str) -> int:
-    if not 1 <= (count := parse_count(text)) <= MAX_COPIES:
+    count = parse_count(text)
+    if not 1 <= count <= MAX_COPIES:
         raise ValueError(f"a number from 1 to {MAX_COPIES} is wanted; the volume itself counts")
     return count
 
 
 def _parse_period(text: str) -> int:
-    if not SECOND <= (period := parse_duration(text)) <= 365 * 86_400 * SECOND:
+    period = parse_duration(text)
+    if not SECOND <= period <= 365 * 86_400 * SECOND:
         raise ValueError("a duration from 1s to 8760h is wanted")
     return period
 
@@ -78,7 +80,10 @@ def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
         elif line.strip() and not line.startswith(b"#"):
             names = ", ".join(_SECRET_KEYS)
             raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
-    for name in _SECRET_KEYS[: 3 if repository.startswith("s3:") else 1]:
+    required = ["RESTIC_PASSWORD"]
+    if repository.startswith("s3:"):
+        required += ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
+    for name in required:
         if not values.get(name):
             raise ValueError(f"the secret needs a line {name}=…")
     return values
@@ -277,22 +282,28 @@ def unmanaged_warnings(spec: ServiceSpec) -> Iterator[str]:
         )
 
 
-def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+def _label_errors(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     labels = spec.labels
     given = [label.name for label in GROUP.labels if label.name in labels]
     if is_opted_out(labels):
-        yield from ((name, f"conflicts with {POLICY.name}=none") for name in given[1:])
+        # The other settings would have no effect, and their owner would rely on them.
+        for name in given:
+            if name != POLICY.name:
+                yield name, f"conflicts with {POLICY.name}=none"
         return
+    first = given[0]  # an error must name a label, and any of them makes the volumes managed
     if spec.is_global:
-        yield given[0], "a global service has a volume on each node; use a replicated service"
+        yield first, "a global service has a volume on each node; use a replicated service"
     for source in _local_sources(spec):
         if not _is_stable(source):
+            # A name that depends on the node or the task would give the next task an empty volume.
             templates = "{{.Service.Name}}, {{.Service.ID}} and {{.Task.Slot}}"
-            yield given[0], f"volume {source} needs a name with no other templates than {templates}"
+            yield first, f"volume {source} needs a name with no other templates than {templates}"
     for label, required in _REQUIRES:
         if label.name in labels and required.name not in labels:
             yield label.name, f"needs {required.name}"
     if max_age(labels) < EVERY.get(labels, DEFAULT_EVERY):
+        # Whether a copy takes over would depend on the moment at which the node is lost.
         yield MAX_AGE.name, f"must not be less than {EVERY.name}, the time between two copies"
     repository = REPOSITORY.get(labels, "")
     if is_archive(repository):
@@ -301,7 +312,7 @@ def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         yield REPOSITORY.name, f"needs {SECRET.name}, a secret with a line RESTIC_PASSWORD=…"
 
 
-def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
+def _label_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     first = next(label.name for label in GROUP.labels if label.name in spec.labels)
     if not is_managed(spec):
         return
@@ -319,7 +330,7 @@ GROUP: Final = LabelGroup(
         *(POLICY, COPIES, EVERY, FAILOVER_AFTER, MAX_AGE, MAX_PAUSE),
         *(REPOSITORY, SCHEDULE, SECRET, COMMAND, PAUSE, KEEP, VERIFY, VERIFY_COMMAND),
     ),
-    _problems,
-    _warnings,
+    _label_errors,
+    _label_warnings,
 )
 _NAMES: Final = frozenset(label.name for label in GROUP.labels)
