@@ -255,11 +255,15 @@ def choose_verifier(
         and not bars(view, service, node)
         and load_of(view, node).has_capacity(spec.reservations)
     ]
+    # A verification competes with production for disk and memory. A copy's node has the image.
     nodes.sort(key=lambda ident: (ident == group.primary, ident not in holders, ident))
     last = group.result(OperationKind.VERIFY)
     if last is None or last.target not in nodes:
         return next(iter(nodes), "")
-    return nodes[(nodes.index(last.target) + bool(last.failures)) % len(nodes)]
+    if not last.failures:
+        return last.target  # it is known to work, and has the image
+    # The node may have been at fault, and a good backup would never pass there.
+    return nodes[(nodes.index(last.target) + 1) % len(nodes)]
 
 
 def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> BackupSpec:
@@ -298,11 +302,10 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     services = sorted(
         services_of(view, group), key=lambda s: s.spec.labels.get(labels.COMMAND.name) != command
     )
-    keep = (
-        Retention()
-        if labels.REPOSITORY.name in overrides
-        else labels.KEEP.get(settings, Retention())
-    )
+    if labels.REPOSITORY.name in overrides:
+        keep = Retention()  # the labels are about another place, and must delete nothing here
+    else:
+        keep = labels.KEEP.get(settings, Retention())
     is_number = keep == Retention(last=keep.last)
     return BackupSpec(
         repository=repository,
