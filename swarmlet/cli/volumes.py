@@ -108,7 +108,8 @@ def _problems(volume: Json) -> list[str]:
 
 
 def _row(volume: Json) -> dict[str, str]:
-    protection, problems = volume.get("Protection"), _problems(volume)
+    protection = volume.get("Protection")
+    problems = _problems(volume)
     return {
         **{field: volume[field] for field in ("Name", "Node", "Role")},
         "Status": volume["Status"] or ("at risk" if problems else ""),
@@ -285,7 +286,8 @@ def _run(
     if detach or not request_id:
         app.out(volume)
         return
-    path, shown = f"{_path(volume)}/requests/{request_id}", ""
+    path = f"{_path(volume)}/requests/{request_id}"
+    shown = ""
     for status in poll(app, lambda: app.client.get(path), limit):
         line = one_line(f"{volume}: {status['Message']}")
         if status["State"] == "failed":

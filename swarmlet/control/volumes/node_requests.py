@@ -61,7 +61,8 @@ def _max_pause(view: StoreView, group: VolumeGroup) -> float:
 
 
 def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> rpc.FencedRequest:
-    names, attempt = op.names, op.attempt
+    names = op.names
+    attempt = op.attempt
     if op.phase is Phase.INSTALL:
         by_name = {name: _volume_labels(view, group, name) for name in names}
         if op.backup and op.backup.repository:
@@ -83,7 +84,8 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
     if op.phase is Phase.TRIAL:
         command = op.backup.command
         return rpc.TryVolumes(names=names, attempt=attempt, snapshot=op.snapshot, command=command)
-    secret, installs = secret_of(view, op.backup), op.kind is Kind.RESTORE
+    secret = secret_of(view, op.backup)
+    installs = op.kind is Kind.RESTORE
     return rpc.FetchVolumes(
         names=names, attempt=attempt, backup=op.backup, secret=secret, installs=installs
     )
@@ -118,7 +120,8 @@ def _backup_request(
 def _volume_labels(view: StoreView, group: VolumeGroup, name: str) -> dict[str, str]:
     """The labels for a restored volume. Backups lack them, so they come from a service's mount."""
     for service in services_of(view, group):
-        spec, slot = service.spec, dict(group.owners).get(service.id, 0)
+        spec = service.spec
+        slot = dict(group.owners).get(service.id, 0)
         mount = slot_volumes(spec.task_template, service.id, spec.name, slot).get(name)
         if mount and mount.volume_options:
             return mount.volume_options.labels

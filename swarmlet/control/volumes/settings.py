@@ -106,7 +106,8 @@ def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
             if is_asleep(s.spec)
         ),
     ]
-    cpus, memory = sum(r.nano_cpus for r in reserved), sum(r.memory_bytes for r in reserved)
+    cpus = sum(r.nano_cpus for r in reserved)
+    memory = sum(r.memory_bytes for r in reserved)
     return load_of(view, node).has_capacity(Resources(nano_cpus=cpus, memory_bytes=memory))
 
 
@@ -245,7 +246,8 @@ def choose_verifier(
 
     The primary comes last. After a failure, the next node is tried.
     """
-    spec, holders = service.stable.spec.task_template, {copy.node_id for copy in group.copies}
+    spec = service.stable.spec.task_template
+    holders = {copy.node_id for copy in group.copies}
     nodes = [
         node.id
         for node in view.nodes()
@@ -281,7 +283,8 @@ def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> Back
 def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:
     """The backup spec from the owners' labels and ``overrides``. Raises InvalidInput, NotFound."""
     settings = {**group_labels(view, group), **overrides}
-    repository, secret = labels.REPOSITORY.get(settings, ""), labels.SECRET.get(settings, "")
+    repository = labels.REPOSITORY.get(settings, "")
+    secret = labels.SECRET.get(settings, "")
     if not repository:
         raise InvalidInput(
             f"{group.title} has no place for backups",

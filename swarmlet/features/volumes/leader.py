@@ -243,7 +243,8 @@ class VolumeController(LeaderTask):
             try:
                 reply = await self._call_nodes(ident, attempt.operation)
             except SwarmletError as exc:
-                error, output = exc.message[:_MAX_MESSAGE], exc.why[:_MAX_MESSAGE]
+                error = exc.message[:_MAX_MESSAGE]
+                output = exc.why[:_MAX_MESSAGE]
                 reply = replace(error_reply(exc), error=error, output=output)
                 log.warning("volume-operation-failed", volume=ident, reason=reply.error)
             warnings = tuple(text[:_MAX_MESSAGE] for text in reply.warnings[:_MAX_WARNINGS])
@@ -251,8 +252,10 @@ class VolumeController(LeaderTask):
             self._mark_dirty([ident])
 
     async def _call_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
-        reply, addrs = VolumeReply(), await self._client.addresses()
-        view, group = self._replica.view, self._group(ident)
+        reply = VolumeReply()
+        addrs = await self._client.addresses()
+        view = self._replica.view
+        group = self._group(ident)
         if group is None or op not in group.operations:
             return reply  # the operation was cancelled
         calls = node_requests.requests(view, group, op, addrs)
@@ -269,7 +272,8 @@ class VolumeController(LeaderTask):
 
     def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
         """Check the standby copies of a volume whose snapshot, images or node status changed."""
-        view, group = self._replica.view, self._group(ident)
+        view = self._replica.view
+        group = self._group(ident)
         if group is None or not group.copies or view.format < formats.V0_3:
             return
         request = _prefetch_request(view, group, in_use=False)

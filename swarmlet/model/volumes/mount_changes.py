@@ -43,9 +43,11 @@ class _Storage(NamedTuple):
 
 def changed_volume_warnings(old: ServiceSpec, new: ServiceSpec) -> Iterator[SpecNotice]:
     """Yield a warning for each path that loses its volume or gets another host path."""
-    old_mounts, new_mounts = _mounts_by_path(old), _mounts_by_path(new)
+    old_mounts = _mounts_by_path(old)
+    new_mounts = _mounts_by_path(new)
     for path in sorted(old_mounts.keys() | new_mounts.keys()):
-        before, after = _storage_at(path, old_mounts), _storage_at(path, new_mounts)
+        before = _storage_at(path, old_mounts)
+        after = _storage_at(path, new_mounts)
         is_replaced_bind = before.type == "bind" and path in old_mounts and path in new_mounts
         if before == after or not (before.type in _VOLUME_TYPES or is_replaced_bind):
             continue

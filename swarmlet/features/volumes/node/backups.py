@@ -161,7 +161,8 @@ class VolumeBackups:
     async def _save(
         self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
     ) -> _Saved:
-        names, seconds = request.names, request.max_pause
+        names = request.names
+        seconds = request.max_pause
         after = earlier[-1].rank if earlier else Instant(0)
         if request.backup.pause and await self._quiescer.can_clone(names):
             async with self._quiescer.quiesce(

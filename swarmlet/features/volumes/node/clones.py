@@ -67,7 +67,9 @@ def _opened(path: Path, flags: int) -> Generator[int]:
 def _extents(descriptor: int) -> Iterator[tuple[int, int, int]]:
     """Start, end and disk address of a file's extents, except special ones such as inline data."""
     ioctl = ctypes.CDLL(None, use_errno=True).ioctl
-    buffer, start, mapped = bytearray(_MAP.size + _BATCH * _EXTENT.size), 0, _BATCH
+    buffer = bytearray(_MAP.size + _BATCH * _EXTENT.size)
+    start = 0
+    mapped = _BATCH
     while mapped == _BATCH:
         _MAP.pack_into(buffer, 0, start, (1 << 62) - start, 0, 0, _BATCH, 0)
         # The call may wait for the file's lock, and fcntl.ioctl holds the GIL with a large buffer.
@@ -86,11 +88,13 @@ def differences(
     source: Iterator[tuple[int, int, int]], clone: Iterator[tuple[int, int, int]], size: int
 ) -> Iterator[tuple[int, int]]:
     """Start and end of the ranges below ``size`` in which two files do not share their blocks."""
-    same_until, other = 0, next(clone, None)
+    same_until = 0
+    other = next(clone, None)
     for start, end, address in source:
         while other is not None and other[0] < end:
             if other[1] > start and other[2] - other[0] == address - start:
-                first, last = min(max(start, other[0]), size), min(end, other[1], size)
+                first = min(max(start, other[0]), size)
+                last = min(end, other[1], size)
                 if first > same_until:
                     yield same_until, first
                 same_until = max(same_until, last)

@@ -175,7 +175,8 @@ class _Watchdog:
         while not self.has_killed:
             await trio.sleep(self._silence)
             assert self._process is not None
-            before, moved = moved, await _bytes_moved(self._process.pid)
+            before = moved
+            moved = await _bytes_moved(self._process.pid)
             self.has_killed = 0 <= moved < before + _LEAST_PROGRESS
         assert self._process is not None
         self._process.kill()

@@ -76,7 +76,8 @@ class VolumeQuiescer:
         if await files.free_space(folders[0]) < 2 * files.RESERVE:
             return False  # while a clone exists, each write takes new space
         scans = [await files.scan(folder) for folder in folders]
-        count, size = sum(len(s.changed) for s in scans), sum(s.changed_size for s in scans)
+        count = sum(len(s.changed) for s in scans)
+        size = sum(s.changed_size for s in scans)
         return count <= max(FEW_FILES, size // LARGE_FILE)
 
     async def refuse_futile_pause(self, names: Sequence[str], seconds: float, purpose: str) -> None:

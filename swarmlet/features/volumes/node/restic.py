@@ -258,7 +258,8 @@ class Repository:
         lines = (await self._run("ls", "--json", "--no-lock", backup.id)).splitlines()
         listed = (msgspec.json.decode(line, type=_File) for line in lines)
         own = [file for file in listed if file.size and file.path.split("/")[1] in names]
-        excess, chosen = sum(file.size for file in own) - room, list[_File]()
+        excess = sum(file.size for file in own) - room
+        chosen = list[_File]()
         for file in sorted(own, key=lambda file: file.size, reverse=True):
             if excess > 0 and file.size >= _LARGE_FILE:
                 chosen.append(file)
@@ -295,7 +296,8 @@ def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
 
 
 def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
-    date, read = parse_instant(snapshot.time), _read_times(snapshot)
+    date = parse_instant(snapshot.time)
+    read = _read_times(snapshot)
     if made := re.fullmatch(r"\d{1,19}", "".join(snapshot.values("made"))):
         return Backup(snapshot.id, Instant(int(made[0])), names, read, postdated_to=date)
     return Backup(snapshot.id, date, names, read)

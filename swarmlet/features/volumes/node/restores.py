@@ -129,7 +129,8 @@ async def _describe_archive(path: str) -> ListedBackup:
 
 async def _folders(request: FetchVolumes, work: Path) -> dict[str, Path]:
     """The unpacked folder of each requested volume. Raises NotFound if the first is missing."""
-    root, folders = await trio.Path(work).resolve(), dict[str, Path]()
+    root = await trio.Path(work).resolve()
+    folders = dict[str, Path]()
     for name in request.names:
         source = request.backup.sources.get(name, name)
         path = root / source / "_data"

@@ -142,7 +142,8 @@ class VolumeStorage:
             return ""
         now = dt.datetime.fromtimestamp(at // SECOND, dt.UTC)
         stem = f"{name}-aside-{now:%Y%m%d-%H%M%S}"
-        aside, numbers = stem, count(2)
+        aside = stem
+        numbers = count(2)
         while await self.find(aside):
             aside = f"{stem}-{next(numbers)}"
         await self._engine.create_volume(aside, {ASIDE_LABEL: name})
@@ -208,7 +209,8 @@ class VolumeStorage:
         self, name: str, keep: Collection[int | str] = (), *, before: float = math.inf
     ) -> None:
         """Remove a volume's snapshots, except ``keep`` and those numbered ``before`` or higher."""
-        folder, kept = await self.root() / name, set(map(str, keep))
+        folder = await self.root() / name
+        kept = set(map(str, keep))
         paths = (path for path in await _entries(folder) if path.name not in kept)
         await files.remove(*(p for p in paths if not p.name.isdecimal() or int(p.name) < before))
         with suppress(OSError):

@@ -107,7 +107,8 @@ class VolumeReceiver:
 
     async def handle(self, step: TransferStep) -> VolumeReply:
         """Serve a sender's request: check the free space, sync, or complete the snapshot."""
-        name, lineage = step.name, self._lineages[step.name]
+        name = step.name
+        lineage = self._lineages[step.name]
         folder = await self._storage.data(name)
         if step.action == "rsync":
             free = await files.free_space(folder)
@@ -173,13 +174,15 @@ class VolumeSender:
         return (await files.scan(await self._storage.folder(name))).fingerprint == fingerprint
 
     async def _send_live(self, request: SendVolumes) -> None:
-        names, limit = request.names, request.max_pause
+        names = request.names
+        limit = request.max_pause
         if not limit:
             await self._storage.require_only_tasks(names)
         is_pause_short = bool(limit) and await self._quiescer.can_clone(names)
         sending = 0.0
         for _ in range(1 if is_pause_short else _LIVE_PASSES):
-            started_at, sending = trio.current_time(), 0.0
+            started_at = trio.current_time()
+            sending = 0.0
             for name in names:
                 sending += await self._live_pass(request, name)
                 await self._send_step(request, TransferStep("flush", name, request.attempt))
@@ -206,7 +209,8 @@ class VolumeSender:
         return trio.current_time() - started_at
 
     async def _send_final(self, request: SendVolumes) -> None:
-        names, seconds = request.names, request.max_pause
+        names = request.names
+        seconds = request.max_pause
         if not seconds:
             await self._storage.require_no_writer(names)
         async with self._quiescer.quiesce(

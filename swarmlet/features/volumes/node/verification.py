@@ -36,7 +36,8 @@ def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
     mounts: list[Mount] = []
     for mount in spec.mounts:
         if mount.type == "volume":
-            source, own = volumes.get(mount.source, ""), mount.volume_options or VolumeOptions()
+            source = volumes.get(mount.source, "")
+            own = mount.volume_options or VolumeOptions()
             options = VolumeOptions(no_copy=own.no_copy, subpath=own.subpath) if source else None
             read_only = mount.read_only and bool(source)
             mounts.append(
@@ -94,7 +95,8 @@ class VerificationRunner:
             )
             passed.append("its health check")
         if command:  # without a health check, only the command tells when the service is up
-            argv, retry_for = ("sh", "-c", command), 0 if check else START_TIME
+            argv = ("sh", "-c", command)
+            retry_for = 0 if check else START_TIME
             await self._require(container_id, "the command", argv, retry_for, COMMAND_TIMEOUT)
             passed.append("the command")
         return f"the service passed {' and '.join(passed)}"
@@ -110,7 +112,9 @@ class VerificationRunner:
         """Retry a command for ``retry_for`` seconds until it passes. Raises FailedPrecondition."""
         deadline = trio.current_time() + retry_for
         while True:
-            status, output, outcome = None, "", f"did not end within {run_limit:g} s"
+            status = None
+            output = ""
+            outcome = f"did not end within {run_limit:g} s"
             try:
                 exec_id = await self._engine.create_exec(container_id, argv)
                 status, output = await run_attached(self._engine, exec_id, run_limit, _LAST_BYTES)

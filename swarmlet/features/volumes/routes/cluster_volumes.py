@@ -52,7 +52,8 @@ async def volume_name(call: ApiCall, *, reaches_data: bool = True) -> str:
     if call.caller.sees_all_stacks:
         return name
     await fresh_view(call)
-    view, is_read = call.unfiltered.view(), call.exchange.request.method == "GET"
+    view = call.unfiltered.view()
+    is_read = call.exchange.request.method == "GET"
     if is_read and not _sees_volume(call, Owners(view), NodeVolume(name=name)):
         raise no_such_volume(name)
     if reaches_data:
@@ -122,7 +123,8 @@ async def inspect_volume(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}``: a volume with its copies on all nodes."""
     name = await volume_name(call, reaches_data=False)
     (survey, view), now = await _survey(call, name, sizes=True), call.backend.now()
-    group, entries = view.volumes.get(name), list(_entries(view, survey, [name], now))
+    group = view.volumes.get(name)
+    entries = list(_entries(view, survey, [name], now))
     if not entries and group is None:
         raise no_such_volume(name)
     return ApiResponse(
@@ -231,7 +233,8 @@ def _status_beside_primary(
     view: StoreView, group: VolumeGroup, node_id: str, volume: NodeVolume
 ) -> str:
     """The status of a volume that has a managed volume's name, but is on another node."""
-    name, node = volume.name, node_name(view, node_id)
+    name = volume.name
+    node = node_name(view, node_id)
     if any(stale.node_id == node_id and name in stale.volumes for stale in group.stale):
         return "replaced by the primary's data; being cleaned up"
     command = f"swarmlet volume restore {name} --from {name} --node {node}"
@@ -306,7 +309,8 @@ async def list_protection(call: ApiCall) -> ApiResponse:
     survey = VolumeSurvey({}, {})
     if (await fresh_view(call)).volumes:
         survey = await VolumeClient(call.backend.nodes()).survey(seconds=_LIST_WITHIN)
-    view, now = call.backend.view(), call.backend.now()
+    view = call.backend.view()
+    now = call.backend.now()
     entries = (
         {"Names": group.names, "Node": node_name(view, group.primary)}
         | _protection(view, group, now, survey)
@@ -438,7 +442,8 @@ async def _remove_group_data(call: ApiCall, group: VolumeGroup, name: str, *, fo
 async def _remove_from(
     call: ApiCall, node_id: str, name: str, *, snapshots_only: bool = False
 ) -> None:
-    client, view = VolumeClient(call.backend.nodes()), call.backend.view()
+    client = VolumeClient(call.backend.nodes())
+    view = call.backend.view()
     request = RemoveVolumes(names=(name,), attempt=view.index, snapshots_only=snapshots_only)
     node = node_name(view, node_id)
     try:

@@ -76,19 +76,23 @@ class _BackupBody(msgspec.Struct, rename="pascal"):
 
 async def inspect_request(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/requests/{id}``: whether a request runs, is done or failed."""
-    view, ident = await fresh_view(call), call.params["id"]
+    view = await fresh_view(call)
+    ident = call.params["id"]
     group = view.volumes.get(name := await volume_name(call, reaches_data=False))
     if group is None:
         raise no_such_volume(name)
     result = next((r for r in group.results if r.request_id == ident), None)
     if op := _open_request(group, ident):
-        state, message = "running", notes.operation_line(view, group, op)
+        state = "running"
+        message = notes.operation_line(view, group, op)
         if result and (op.failed or op not in group.operations):
             message = f"{result.message}; will try again"
     elif result:
-        state, message = "failed" if result.failures else "done", result.message
+        state = "failed" if result.failures else "done"
+        message = result.message
     else:
-        state, message = "failed", "the request was cancelled or replaced"
+        state = "failed"
+        message = "the request was cancelled or replaced"
     return ApiResponse(
         {"State": state, "Message": message, "Output": result.output if result else ""}
     )
@@ -181,7 +185,8 @@ def _require_upgraded(view: StoreView, action: str) -> None:
 
 async def move_volume(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/volumes/{name}/move``: request a volume's move to another node."""
-    body, name = await call.body(_MoveBody), await volume_name(call)
+    body = await call.body(_MoveBody)
+    name = await volume_name(call)
     if body.source:  # the data of other nodes is given up
         require_permission(call.caller, OPERATE)
     listings = (await survey_volumes(call)).listings if body.source else {}
@@ -228,7 +233,8 @@ async def verify_backup(call: ApiCall) -> ApiResponse:
 
 async def cancel_request(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/volumes/{name}/cancel``: cancel the request that is under way."""
-    name, now = await volume_name(call), call.backend.now()
+    name = await volume_name(call)
+    now = call.backend.now()
     return await _submit(call, name, lambda _v, g, _i: user_requests.cancel(g, now))
 
 
@@ -259,7 +265,8 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
 
 async def list_backups(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
-    name, view = await volume_name(call), await fresh_view(call)
+    name = await volume_name(call)
+    view = await fresh_view(call)
     repository, secret, node = (call.query.get(key, "") for key in ("repository", "secret", "node"))
     body = _BackupBody(repository=repository, secret=secret, node=node)
     _require_allowed(call, name, body=body)
@@ -292,8 +299,10 @@ def _reader(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
 async def _read_backups(
     call: ApiCall, node_id: str, name: str, backup: BackupSpec, seconds: float
 ) -> Sequence[ListedBackup]:
-    client, view = VolumeClient(call.backend.nodes()), call.backend.view()
-    request, reason = ListBackups(name, backup, secret_of(view, backup)), "there is no answer"
+    client = VolumeClient(call.backend.nodes())
+    view = call.backend.view()
+    request = ListBackups(name, backup, secret_of(view, backup))
+    reason = "there is no answer"
     with trio.move_on_after(seconds):
         try:
             return (await client.call(node_id, request)).backups
@@ -321,7 +330,9 @@ async def _volumes_in_backup(
 
 async def restore_volume(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/volumes/{name}/restore``: request a restore (``Name``: as a new volume)."""
-    body, name, view = await call.body(_BackupBody), await volume_name(call), await fresh_view(call)
+    body = await call.body(_BackupBody)
+    name = await volume_name(call)
+    view = await fresh_view(call)
     if not body.name:  # it replaces the volume's data
         require_permission(call.caller, OPERATE)
     stored = view.volumes.get(name) or VolumeGroup(names=(name,))
@@ -360,7 +371,8 @@ async def _restore_as(
     call: ApiCall, source: VolumeGroup, body: _BackupBody, node_id: str
 ) -> ApiResponse:
     """Restore under a new name, which also prefixes the names of the backup's other volumes."""
-    view, name = call.backend.view(), call.params["name"]
+    view = call.backend.view()
+    name = call.params["name"]
     _require_upgraded(view, "volume restore --as")
     backup = _backup_spec(view, source, body)
     saved = await _volumes_in_backup(call, source, backup, body, _LIST_TIMEOUT)
@@ -379,7 +391,8 @@ async def _restore_as(
         existing = call.backend.view().volumes.get(new) or await _locate(call, new)
         if not operations.is_vacant(existing):
             raise AlreadyExists(f"volume {new} exists already", advice="choose another name")
-    target, backup = node_id or _reader(call, source, body), replace(backup, sources=sources)
+    target = node_id or _reader(call, source, body)
+    backup = replace(backup, sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         return user_requests.restore(view, group, _restore(target, list(sources), backup, ident))
@@ -391,7 +404,8 @@ async def _restore_from_volume(
     call: ApiCall, stored: VolumeGroup, source: str, node_id: str
 ) -> ApiResponse:
     """Restore from another volume, and from the volumes that were created along with it."""
-    name, survey = call.params["name"], await survey_volumes(call)
+    name = call.params["name"]
+    survey = await survey_volumes(call)
     view = call.backend.view()
     _require_upgraded(view, "a restore from a volume")
     plain = {
