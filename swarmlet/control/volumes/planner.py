@@ -189,16 +189,22 @@ class _Planner:
     def _awaits_start(self) -> bool:
         """Whether volume operations must wait for a starting task, which may have no volume yet.
 
-        Pausing its container would also use up its start period. Overdue copies do not wait.
+        Pausing its container would also use up its start period.
         """
         is_starting = any(
             task.desired is TaskState.RUNNING
             and TaskState.ASSIGNED <= task.status.state < TaskState.RUNNING
+            # A task that hangs in its start must not hold up backups for ever.
             and not self._has_passed(task.status.at, MAX_RETRY)
             for task in self._tasks
         )
-        copies = self._group.copies if self._wanted_copies else ()
-        return is_starting and not (copies and all(map(self._has_missed_round, copies)))
+        if not is_starting:
+            return False
+        if not self._wanted_copies or not self._group.copies:
+            return True
+        # A service that restarts all the time always has a starting task. Its copies would grow too
+        # old to take over.
+        return not all(map(self._has_missed_round, self._group.copies))
 
     def _has_missed_round(self, copy: VolumeCopy) -> bool:
         return self._has_passed(copy.data_at, 2 * self._every)
