@@ -169,8 +169,10 @@ class _Planner:
 
     def _may_retry(self, kind: Kind, request_id: str = "") -> bool:
         last = self._group.result(kind)
-        if last is None or not last.failures or last.request_id != request_id:
+        if last is None or not last.failures:
             return True
+        if last.request_id != request_id:
+            return True  # a user's new request must not wait for the backoff of earlier failures
         is_installing = any(op.kind is kind and op.blocks_tasks for op in self._group.operations)
         longest = INSTALL_RETRY if is_installing else MAX_RETRY
         wait = min(FIRST_RETRY * 3 ** min(last.failures - 1, 10), longest)
@@ -225,10 +227,16 @@ class _Planner:
 
     def _is_old_failure(self, result: OperationResult) -> bool:
         """Whether a failure's record has expired, or a failed verification no longer matters."""
-        if result.failures and result.kind is Kind.VERIFY:
-            is_over = not result.request_id or self._has_backup_after(result)
-            return is_over and not labels.VERIFY.read(self._labels)
-        return bool(result.failures) and self._has_passed(result.at, KEEP_FAILURE)
+        if not result.failures:
+            return False
+        if result.kind is not Kind.VERIFY:
+            return self._has_passed(result.at, KEEP_FAILURE)
+        # A bad backup does not get better with time, so this failure does not expire.
+        if labels.VERIFY.read(self._labels):
+            return False  # the next verification replaces it
+        if result.request_id:
+            return self._has_backup_after(result)  # until then, a restore would take the bad backup
+        return True  # verifications are switched off, so nothing else would end the alarm
 
     def _prune(self) -> ReplaceVolumeGroups | None:
         """Delete a group without data, or its removed nodes, old failures and surplus copies."""
