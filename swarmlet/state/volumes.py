@@ -63,15 +63,19 @@ def repository_user(view: StoreView, repository: str) -> VolumeGroup | None:
 
 def must_stop_first(view: StoreView, service: Service, task: Task) -> bool:
     """Whether a task must stop before its replacement starts: both write a managed volume."""
-    for other in view.sidecar_tasks(task.id) if task.sidecar_volumes else ():
-        if (sidecar := view.service(other.service_id)) and must_stop_first(view, sidecar, other):
-            return True
+    if task.sidecar_volumes:
+        # Sidecars are replaced with their main task, so their volumes would get two writers too.
+        for other in view.sidecar_tasks(task.id):
+            sidecar = view.service(other.service_id)
+            if sidecar and must_stop_first(view, sidecar, other):
+                return True
     spec = service.spec
     if not task.spec.container.mounts or not volume_labels.exclusive_sources(spec):
-        return False
-    names = slot_volumes(spec.task_template, service.id, spec.name, task.number)
+        return False  # volumes that replicas share, or only read, bear one more task
+    next_names = slot_volumes(spec.task_template, service.id, spec.name, task.number)
     managed = {name for group in groups_of(view, task) for name in group.names}
-    return not managed.union(unlocated(view, task)).isdisjoint(names)
+    managed.update(unlocated(view, task))
+    return not managed.isdisjoint(next_names)
 
 
 def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
@@ -157,9 +161,12 @@ def _still_writes(view: StoreView, other: Task, task: Task) -> bool:
         return False  # its main task has waited, and it is held until its predecessor has ended
     if other.spec_version == task.spec_version:
         return True
-    service = view.service(task.service_id)  # it was updated while the node was down
-    is_checked = view.effective_format >= formats.V0_3
-    return is_checked and service is not None and must_stop_first(view, service, other)
+    if view.effective_format < formats.V0_3:
+        return False  # managers of 0.2.0 allow this placement, and all must store the same
+    # The service was updated while the node was down. The old task stays if the node returns, and
+    # would write beside its successor.
+    service = view.service(task.service_id)
+    return service is not None and must_stop_first(view, service, other)
 
 
 def unavailable_reason(view: StoreView, group: VolumeGroup, *, has_subject: bool = True) -> str:
@@ -174,7 +181,8 @@ def unavailable_reason(view: StoreView, group: VolumeGroup, *, has_subject: bool
             f"{subject}exists on several nodes ({nodes}); choose the data that counts: "
             f"swarmlet volume move {group.id} NODE --from NODE"
         )
-    if (operation := group.operation) and operation.blocks_tasks:
+    operation = group.operation
+    if operation and operation.blocks_tasks:
         target = node_name(view, operation.target)
         return f"waiting for the {operation.kind} of {group.title} to node {target}"
     if group.incomplete:
