@@ -78,7 +78,8 @@ async def inspect_request(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/requests/{id}``: whether a request runs, is done or failed."""
     view = await fresh_view(call)
     ident = call.params["id"]
-    group = view.volumes.get(name := await volume_name(call, reaches_data=False))
+    name = await volume_name(call, reaches_data=False)
+    group = view.volumes.get(name)
     if group is None:
         raise no_such_volume(name)
     result = next((r for r in group.results if r.request_id == ident), None)
@@ -389,7 +390,7 @@ async def _restore_as(
                 advice="use 2 to 220 letters, digits, _, . and -, beginning with a letter or digit",
             )
         existing = call.backend.view().volumes.get(new) or await _locate(call, new)
-        if not operations.is_vacant(existing):
+        if not operations.is_vacant(existing):  # nobody has agreed to replace its data
             raise AlreadyExists(f"volume {new} exists already", advice="choose another name")
     target = node_id or _reader(call, source, body)
     backup = replace(backup, sources=sources)
@@ -413,11 +414,10 @@ async def _restore_from_volume(
         for ident, listed in survey.listings.items()
         if node_id in {"", ident}
     }
-    holders = [
-        ident
-        for ident, volumes in plain.items()
-        if source in volumes and (source != name or ident != stored.primary)
-    ]
+    holders = [ident for ident, volumes in plain.items() if source in volumes]
+    if source == name:
+        # The volume of this name on another node is meant. The primary's is what it replaces.
+        holders = [ident for ident in holders if ident != stored.primary]
     if not holders:
         raise InvalidInput(
             f"invalid place for backups: no node has another volume {source}",
