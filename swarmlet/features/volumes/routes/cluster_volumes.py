@@ -100,14 +100,17 @@ async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[Volume
     before = {(name, g.primary): g.stamp for g in groups for name in g.names}
     survey = await survey_volumes(call, name, sizes=sizes)
     view = call.backend.view()
+
+    def with_present_stamp(node_id: str, volume: NodeVolume) -> NodeVolume:
+        # The group's stamp may have risen since the node answered. Good data would then look
+        # outdated, and the advice would be to replace it with a copy.
+        group = view.volumes.get(volume.name)
+        if group and volume.stamp >= before.get((volume.name, node_id), 0):
+            return replace(volume, stamp=group.stamp)
+        return volume
+
     for node_id, listed in survey.listings.items():
-        survey.listings[node_id] = [
-            replace(volume, stamp=group.stamp)
-            if (group := view.volumes.get(volume.name))
-            and volume.stamp >= before.get((volume.name, node_id), 0)
-            else volume
-            for volume in listed
-        ]
+        survey.listings[node_id] = [with_present_stamp(node_id, volume) for volume in listed]
     return survey, view
 
 
@@ -184,12 +187,16 @@ def _entries(
             continue
         copies = ((copy.node_id, True) for copy in group.copies if name in copy.names)
         for node_id, is_snapshot in [(group.primary, False), *copies]:
-            if (name, node_id, is_snapshot) not in seen:
-                stamp = 0 if node_id in survey.listings else UNKNOWN_STAMP
-                volume = NodeVolume(name=name, is_snapshot=is_snapshot, stamp=stamp)
-                entry = _entry(view, survey, node_id, volume, now)
-                status = "not listed by its node" if node_id in survey.listings else "node is away"
-                yield entry | {"Status": status}
+            if (name, node_id, is_snapshot) in seen:
+                continue
+            if node_id in survey.listings:
+                stamp = 0
+                status = "not listed by its node"
+            else:
+                stamp = UNKNOWN_STAMP  # data counts as lost only if its node has said so
+                status = "node is away"
+            volume = NodeVolume(name=name, is_snapshot=is_snapshot, stamp=stamp)
+            yield _entry(view, survey, node_id, volume, now) | {"Status": status}
 
 
 def _snapshot_role(
