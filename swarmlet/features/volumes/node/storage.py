@@ -79,7 +79,9 @@ class VolumeStorage:
             try:
                 actual = await read_stamp(await self.folder(name))
             except NotFound as exc:
-                raise VolumeOutdated(exc.message) if stamp else exc from None
+                if not stamp:
+                    raise  # no data was ever confirmed here, so none is known to be lost
+                raise VolumeOutdated(exc.message) from None
             if actual < stamp:
                 raise VolumeOutdated(wrong_volume(name, actual))
 
@@ -104,8 +106,10 @@ class VolumeStorage:
 
     async def writers(self, names: Collection[str], *, running: bool = True) -> list[Json]:
         """The containers that mount one of the volumes, except those that only read."""
+        if not names:
+            return []
         find = self.running_users if running else self._engine.volume_users
-        return [c for c in await find(names) if not _only_reads(c, names)] if names else []
+        return [c for c in await find(names) if not _only_reads(c, names)]
 
     async def require_no_writer(self, names: Collection[str]) -> None:
         """Raise FailedPrecondition if a running container can write to one of the volumes."""
@@ -148,7 +152,7 @@ class VolumeStorage:
             aside = f"{stem}-{next(numbers)}"
         await self._engine.create_volume(aside, {ASIDE_LABEL: name})
         self._ledger.protected.add(aside)
-        await self._ledger.save()
+        await self._ledger.save()  # before it has the data, so that no prune can take that
         await _rename(folder, await self.folder(aside))
         await trio.Path(folder).mkdir()
         return aside
@@ -227,7 +231,8 @@ class VolumeStorage:
         await trio.Path(await self.root()).mkdir(mode=0o700, exist_ok=True)
         await trio.Path(incoming.parent).mkdir(parents=True, exist_ok=True)
         for snapshot in sorted(basis, reverse=True):
-            if await trio.Path(source := await self.data(name, snapshot)).exists():
+            source = await self.data(name, snapshot)
+            if await trio.Path(source).exists():
                 await files.run("cp", "--archive", "--link", source, incoming)
                 return str(snapshot)
         await trio.Path(incoming).mkdir()
@@ -264,6 +269,8 @@ class VolumeStorage:
         """
         await self.require_no_writer(names)
         sources = {name: await self.data(name, snapshot) for name in names}
+        # All are checked first, so that no volume is replaced if another one cannot be. The file
+        # ``installed`` tells a repeated request from a snapshot that was lost.
         for name, source in sources.items():
             done = trio.Path(source.with_name("installed"))
             if not await trio.Path(source).exists() and not await done.exists():

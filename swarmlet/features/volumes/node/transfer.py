@@ -157,13 +157,16 @@ class VolumeSender:
         files.require_program("rsync")
         await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "copy")
         for name in request.names:
-            token = (
-                await self._send_step(request, TransferStep("token", name, request.attempt))
-            ).token
+            reply = await self._send_step(request, TransferStep("token", name, request.attempt))
+            token = reply.token
             sent = self._sent.setdefault(name, {})
             if request.target not in sent or sent[request.target][0] != token:
+                # The target may no longer have what was sent, so no file may be skipped.
                 sent[request.target] = (token, ())
-        await (self._send_final if request.final else self._send_live)(request)
+        if request.final:
+            await self._send_final(request)
+        else:
+            await self._send_live(request)
 
     async def has_moved(self, name: str, snapshot: int) -> bool:
         """Whether a volume is unchanged since it was moved to another node as ``snapshot``."""
@@ -176,9 +179,10 @@ class VolumeSender:
     async def _send_live(self, request: SendVolumes) -> None:
         names = request.names
         limit = request.max_pause
-        if not limit:
+        if not limit:  # a move: check now, before its tasks are stopped in vain
             await self._storage.require_only_tasks(names)
         is_pause_short = bool(limit) and await self._quiescer.can_clone(names)
+        short_pass = min(_SHORT_PASS, limit / 2) if limit else _SHORT_PASS
         sending = 0.0
         for _ in range(1 if is_pause_short else _LIVE_PASSES):
             started_at = trio.current_time()
@@ -186,8 +190,8 @@ class VolumeSender:
             for name in names:
                 sending += await self._live_pass(request, name)
                 await self._send_step(request, TransferStep("flush", name, request.attempt))
-            if trio.current_time() - started_at < min(_SHORT_PASS, limit / 2 or _SHORT_PASS):
-                break
+            if trio.current_time() - started_at < short_pass:
+                break  # the last pass will be as short, and fit into the pause
         if limit and not is_pause_short and sending > limit:  # the final pass would take as long
             raise FailedPrecondition(
                 f"the files that keep changing take more than the {limit:g} s of a pause to send, "
