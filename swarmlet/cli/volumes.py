@@ -97,8 +97,10 @@ def ls(app: App, wanted: FilterValues) -> None:
     is_managed = any(volume.get("Protection") for volume in volumes)
     columns = [c for c in COLUMNS if is_managed or c.field not in _PROTECTION_TIMES]
     print_table(app, columns, rows, key="Name")
+    if app.quiet:
+        return
     problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problems(v))
-    for line in () if app.quiet else dict.fromkeys(problems):
+    for line in dict.fromkeys(problems):
         app.warn(line)
 
 
@@ -297,7 +299,8 @@ def _run(
             app.out(line)
             return
         if line != shown:
-            app.note(shown := line)
+            app.note(line)
+            shown = line
     raise DidNotConverge(
         f"the {verb} of {volume} has not finished, and continues",
         advice=f"swarmlet volume inspect {volume} shows it; swarmlet volume cancel ends it",

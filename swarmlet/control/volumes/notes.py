@@ -107,9 +107,11 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about a service's volumes: their nodes, copies and warnings."""
     if not service.spec.task_template.container.mounts:
         return
-    yield from (warnings := texts_of(volume_warnings(view, service.spec)))
+    warnings = texts_of(volume_warnings(view, service.spec))
+    yield from warnings
     groups = _groups_of(view, service)
     for group in groups[:MAX_GROUPS]:
+        # A missing secret or a foreign writer is also a problem of each group, in the same words.
         lines = (line for line in group_lines(view, group) if line not in warnings)
         yield from (f"{' + '.join(group.names)}: {line}" for line in lines)
     if len(groups) > MAX_GROUPS:
@@ -118,7 +120,9 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
 
 def service_risks(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     """Lines about the age of the copies and backups of a service's volumes."""
-    for group in _groups_of(view, service)[:MAX_GROUPS] if view.volumes else ():
+    if not view.volumes:
+        return
+    for group in _groups_of(view, service)[:MAX_GROUPS]:
         yield from (f"{' + '.join(group.names)}: {line}" for line in risk_lines(view, group, now))
 
 
@@ -157,10 +161,13 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
     if op in group.operations:
         preparation = _PREPARATIONS.get(op.kind) if op.phase is OperationPhase.PREPARE else None
         return f"{where}: {preparation or _PHASES[op.phase]}"
-    if op.kind is OperationKind.MOVE and (held := _budget_line(view, group)):
-        return f"{where}: {held}"
-    user = volumes.repository_user(view, op.repository) if op.repository else None
-    return f"{where}: waiting" + (f" for {user.title} to leave the repository" if user else "")
+    if op.kind is OperationKind.MOVE:
+        if held := _budget_line(view, group):
+            return f"{where}: {held}"
+    if op.repository:
+        if user := volumes.repository_user(view, op.repository):
+            return f"{where}: waiting for {user.title} to leave the repository"
+    return f"{where}: waiting"
 
 
 def progress(view: StoreView, group: VolumeGroup) -> list[str]:
@@ -196,7 +203,9 @@ def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
 def _budget_line(view: StoreView, group: VolumeGroup) -> str:
     """What a move waits for, if a budget holds its tasks; also after an override."""
     reason = Gate(view, Instant(0)).obstacle(*volumes.tasks_of(view, *group.names))
-    return reason and f"waiting for {reason}; swarmlet service override lets it go on"
+    if not reason:
+        return ""
+    return f"waiting for {reason}; swarmlet service override lets it go on"
 
 
 def drain_waits(view: StoreView, node_id: str) -> Iterator[DrainWait]:

@@ -143,7 +143,8 @@ def colocation_conflict(view: StoreView, needs: list[TaskRequirements], node: No
     """The scheduler's error if these requirements conflict with a node's tasks; otherwise ""."""
     load = load_of(view, node)
     for need in needs:
-        if (reason := need.failed_colocation_filter(load)) is not None:
+        reason = need.failed_colocation_filter(load)
+        if reason is not None:
             return explain([reason], need.affinities)
     return ""
 

@@ -210,13 +210,15 @@ def verify(group: VolumeGroup, backup: BackupSpec, node_id: str, request_id: str
 
 
 def restorable_with(view: StoreView, saved: Iterable[str]) -> list[str]:
-    """The volumes in a backup that are safe to restore too: without data, and not in use."""
-    return [
-        name
-        for name in sorted(saved)
-        if ((group := view.volumes.get(name)) is None or operations.is_vacant(group))
-        and not any(task.is_active and task.is_placed for task in tasks_of(view, name))
-    ]
+    """The volumes in a backup that are safe to restore too. Nobody has asked to replace data."""
+    names = []
+    for name in sorted(saved):
+        group = view.volumes.get(name)
+        has_data = group is not None and not operations.is_vacant(group)
+        # A task may also write to a volume of which the cluster has no record.
+        if not has_data and not any(t.is_active and t.is_placed for t in tasks_of(view, name)):
+            names.append(name)
+    return names
 
 
 def sources_for(

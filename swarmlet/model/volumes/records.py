@@ -142,7 +142,9 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
         """Why no task could start from this copy; "" if one could."""
         if self.writer:
             return f"container {self.writer} writes to a volume of this name on its node; stop it"
-        return self.image_error and f"its node cannot get the image: {self.image_error}"
+        if self.image_error:
+            return f"its node cannot get the image: {self.image_error}"
+        return ""
 
 
 class StaleData(msgspec.Struct, frozen=True):

@@ -66,7 +66,8 @@ async def volume_name(call: ApiCall, *, reaches_data: bool = True) -> str:
 
 def _sees_volume(call: ApiCall, owners: Owners, volume: NodeVolume) -> bool:
     """Whether the caller sees a volume: with its group if it is managed, else by the claims."""
-    if (group := call.unfiltered.view().volumes.get(volume.name)) and not group.shared:
+    group = call.unfiltered.view().volumes.get(volume.name)
+    if group and not group.shared:
         return call.backend.view().volumes.get(volume.name) is not None
     label = volume.labels.get(STACK_LABEL, "")
     return ownership.sees_volume(owners, call.caller, volume.name, label)
@@ -125,7 +126,8 @@ async def list_volumes(call: ApiCall) -> ApiResponse:
 async def inspect_volume(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}``: a volume with its copies on all nodes."""
     name = await volume_name(call, reaches_data=False)
-    (survey, view), now = await _survey(call, name, sizes=True), call.backend.now()
+    survey, view = await _survey(call, name, sizes=True)
+    now = call.backend.now()
     group = view.volumes.get(name)
     entries = list(_entries(view, survey, [name], now))
     if not entries and group is None:

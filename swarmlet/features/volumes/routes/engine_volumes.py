@@ -84,7 +84,8 @@ def _protected(call: ApiCall) -> Collection[str]:
 
 async def remove_volume(call: ApiCall) -> ApiResponse | None:
     """``DELETE /volumes/{name}``: passed to the engine, unless the cluster manages the volume."""
-    if (name := call.params["name"]) in _protected(call):
+    name = call.params["name"]
+    if name in _protected(call):
         raise FailedPrecondition(
             f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
         )
@@ -141,7 +142,8 @@ async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
     async def clear(node: Node) -> None:
         outcomes.extend(await _remove_on_node(call, node, stack))
 
-    await for_each_node(list(view.nodes()) if is_service_name(stack) else (), clear)
+    if is_service_name(stack):
+        await for_each_node(list(view.nodes()), clear)
     outcomes.sort(key=lambda outcome: (outcome.node, outcome.name))
     return ApiResponse(msgspec.to_builtins(outcomes))
 
@@ -168,6 +170,7 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
                 )
                 ownership.require_unshared(call.unfiltered.view(), call.caller, VOLUME, volume.name)
             if group and group.primary == node.id:
+                # Through the cluster: else its copies would stay, and the record would be wrong.
                 await cluster_volumes.remove_managed(call, group, volume.name, force=False)
             else:
                 path = f"/volumes/{quote(volume.name, safe='')}"
