@@ -70,7 +70,7 @@ _PLACE: Final = "A folder or .tar file on the volume's node, or an s3: address."
 _FROM: Final = click.option("--from", "repository", default="", metavar="PLACE", help=_PLACE)
 
 
-def _path(volume: str) -> str:
+def _volume_path(volume: str) -> str:
     return f"/swarmlet/volumes/{quote_segment(volume)}"
 
 
@@ -88,9 +88,9 @@ def _call(app: App, method: str, path: str, body: Json = None, **query: str) -> 
 def ls(app: App, wanted: FilterValues) -> None:
     """List the volumes of all nodes, and their copies."""
     volumes = _call(app, "GET", "/swarmlet/volumes", size=str(not app.quiet))["Volumes"]
-    volumes = [volume for volume in volumes if _matches(volume, wanted)]
+    volumes = [volume for volume in volumes if _passes_filters(volume, wanted)]
     volumes.sort(key=lambda v: (v["Name"], v["Role"] != "primary", v["Node"]))
-    rows = list(map(_row, volumes))
+    rows = list(map(_table_row, volumes))
     if app.quiet:
         rows = list({row["Name"]: row for row in rows}.values())
     # These columns are of use only where the cluster manages volumes.
@@ -99,19 +99,19 @@ def ls(app: App, wanted: FilterValues) -> None:
     print_table(app, columns, rows, key="Name")
     if app.quiet:
         return
-    problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problems(v))
+    problems = (f"volume {v['Name']}: {text}" for v in volumes for text in _problem_lines(v))
     for line in dict.fromkeys(problems):
         app.warn(line)
 
 
-def _problems(volume: Json) -> list[str]:
+def _problem_lines(volume: Json) -> list[str]:
     problems = (volume.get("Protection") or {}).get("Problems", ())
     return ["; ".join(filter(None, (p["Message"], p["Advice"]))) for p in problems]
 
 
-def _row(volume: Json) -> dict[str, str]:
+def _table_row(volume: Json) -> dict[str, str]:
     protection = volume.get("Protection")
-    problems = _problems(volume)
+    problems = _problem_lines(volume)
     return {
         **{field: volume[field] for field in ("Name", "Node", "Role")},
         "Status": volume["Status"] or ("at risk" if problems else ""),
@@ -127,7 +127,7 @@ def _row(volume: Json) -> dict[str, str]:
     }
 
 
-def _matches(volume: Json, wanted: FilterValues) -> bool:
+def _passes_filters(volume: Json, wanted: FilterValues) -> bool:
     """Whether a volume passes the filters. A substring of the name matches, as in Docker."""
     nodes = (volume["Node"], volume["NodeID"])
     fields = {"name": volume["Name"], "node": nodes, "service": volume["Services"]}
@@ -140,7 +140,7 @@ def _matches(volume: Json, wanted: FilterValues) -> bool:
 @pass_app
 def inspect(app: App, volumes: tuple[str, ...]) -> None:
     """Show where the data of volumes is, and what was last done with it."""
-    print_objects(app, [_call(app, "GET", _path(name)) for name in volumes])
+    print_objects(app, [_call(app, "GET", _volume_path(name)) for name in volumes])
 
 
 @click.command(epilog=example("swarmlet volume rm shop_data"))
@@ -154,7 +154,7 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
     app.confirm(f"Remove {', '.join(volumes)} with all data?", assume_yes=yes)
 
     def remove(name: str) -> None:
-        _call(app, "DELETE", _path(name), node=node, force=str(force))
+        _call(app, "DELETE", _volume_path(name), node=node, force=str(force))
         app.out(name)
 
     require_allowed(app, Volumes=volumes)
@@ -177,7 +177,7 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
 @pass_app
 def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
     """Move a volume and its tasks to NODE. They stop only for the last changes."""
-    _run(app, volume, "move", options, timeout, detach=detach)
+    _run_operation(app, volume, "move", options, timeout, detach=detach)
 
 
 @click.command(epilog=example("swarmlet volume backup --to /mnt/backups --secret restic shop_data"))
@@ -192,7 +192,7 @@ def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: obj
 @pass_app
 def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
     """Back up a volume. The labels of its service give the defaults."""
-    _run(app, volume, "backup", options, timeout, detach=detach)
+    _run_operation(app, volume, "backup", options, timeout, detach=detach)
 
 
 @click.command(epilog=example("swarmlet volume backups shop_data"))
@@ -204,7 +204,7 @@ def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @pass_app
 def backups(app: App, /, volume: str, **options: str) -> None:
     """List the complete backups of a volume, the latest last."""
-    entries = _call(app, "GET", f"{_path(volume)}/backups", **options)["Backups"]
+    entries = _call(app, "GET", f"{_volume_path(volume)}/backups", **options)["Backups"]
     rows = [
         {
             "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
@@ -230,7 +230,7 @@ def backups(app: App, /, volume: str, **options: str) -> None:
 @pass_app
 def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
     """Start the service on a restored backup, without a network, and check that it works."""
-    _run(app, volume, "verify", options, timeout, detach=detach)
+    _run_operation(app, volume, "verify", options, timeout, detach=detach)
 
 
 @click.command(
@@ -265,7 +265,7 @@ def restore(
             raise CliError("this manager's release has no --as", advice="upgrade it first")
     else:
         app.confirm(f"Restart the tasks of {volume} with the data of a backup?", assume_yes=yes)
-    _run(app, volume, "restore", options, timeout, detach=detach)
+    _run_operation(app, volume, "restore", options, timeout, detach=detach)
 
 
 @click.command(epilog=example("swarmlet volume cancel shop_data"))
@@ -273,22 +273,22 @@ def restore(
 @pass_app
 def cancel(app: App, volume: str) -> None:
     """Cancel a move, a backup, a verification or a restore. The volume stays as it is."""
-    _call(app, "POST", f"{_path(volume)}/cancel")
+    _call(app, "POST", f"{_volume_path(volume)}/cancel")
     app.out(volume)
 
 
-def _run(
+def _run_operation(
     app: App, volume: str, verb: str, options: Mapping[str, object], timeout: str, *, detach: bool
 ) -> None:
     """Request an operation on a volume, and wait for its end unless ``detach`` is set."""
     limit = parse_timeout(timeout)
     body = {name.title().replace("_", ""): value for name, value in options.items()}
-    request_id = _call(app, "POST", f"{_path(volume)}/{verb}", body)["ID"]
+    request_id = _call(app, "POST", f"{_volume_path(volume)}/{verb}", body)["ID"]
     volume = str(options.get("name") or volume)
     if detach or not request_id:
         app.out(volume)
         return
-    path = f"{_path(volume)}/requests/{request_id}"
+    path = f"{_volume_path(volume)}/requests/{request_id}"
     shown = ""
     for status in poll(app, lambda: app.client.get(path), limit):
         line = one_line(f"{volume}: {status['Message']}")

@@ -226,7 +226,7 @@ def _takes_used_repository(
     return store.effective_format >= formats.V0_3 and any(repository_user(store, r) for r in taken)
 
 
-def _conflicts(store: Store, old: list[VolumeGroup], command: ReplaceVolumeGroups) -> bool:
+def _is_conflicting(store: Store, old: list[VolumeGroup], command: ReplaceVolumeGroups) -> bool:
     """Whether a write of volume groups was decided on an older state, or would break the table."""
     if {group.id: group.version for group in old} != command.expect:
         # It would undo what happened since, such as a placement that ended the group's idle time.
@@ -244,7 +244,7 @@ def _conflicts(store: Store, old: list[VolumeGroup], command: ReplaceVolumeGroup
     return _takes_used_repository(store, old, command.groups)
 
 
-def _announce(store: Store, command: ReplaceVolumeGroups) -> None:
+def _announce_to_services(store: Store, command: ReplaceVolumeGroups) -> None:
     """Give a write's event to the services that own or mount the volumes."""
     names = [name for group in command.groups for name in group.names]
     owners = {service_id for group in command.groups for service_id, _ in group.owners}
@@ -256,9 +256,9 @@ def _announce(store: Store, command: ReplaceVolumeGroups) -> None:
 @applies
 def _replace_groups(store: Store, command: ReplaceVolumeGroups, _now: Instant) -> Outcome:
     old = [group for group in map(store.volumes.get, command.expect) if group]
-    if _conflicts(store, old, command):
+    if _is_conflicting(store, old, command):
         return STALE
     store.replace_volumes(old, [replace(group, version=store.index) for group in command.groups])
     if command.event:
-        _announce(store, command)
+        _announce_to_services(store, command)
     return None

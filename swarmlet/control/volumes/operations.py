@@ -174,7 +174,7 @@ def conclude(
         snapshot = op.snapshot or op.attempt
         return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=snapshot)))
     message = _success_message(view, op, reply)
-    group = _with_result(_completed(group, op, reply, now), op, message, now)
+    group = _with_result(_after_success(group, op, reply, now), op, message, now)
     # A cleanup has a message only if it has set data aside, which may hold writes that are missed.
     is_warning = op.kind is Kind.CLEANUP or bool(reply.warnings)
     return write(group, message, warning=is_warning)
@@ -265,7 +265,7 @@ def _with_restored_record(
     return with_record(group, record)
 
 
-def _completed(
+def _after_success(
     group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> VolumeGroup:
     """The group after a successful operation that leaves its primary where it is."""

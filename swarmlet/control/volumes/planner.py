@@ -427,7 +427,7 @@ class _Planner:
         if awaits_retry:
             # No task starts while an install is pending. It must not keep the service from other
             # data: the intact primary, a backup that a user asks for, or another copy.
-            if self._has_primary() or self._is_requested(Kind.RESTORE) or self._failover():
+            if self._has_primary() or self._is_requested(Kind.RESTORE) or self._due_failover():
                 return write(replace(group, operation=None))
         return None
 
@@ -545,7 +545,7 @@ class _Planner:
             )
         return replace(op, target=target, backup=backup)
 
-    def _operation(self, kind: Kind, target: str) -> VolumeOperation:
+    def _new_operation(self, kind: Kind, target: str) -> VolumeOperation:
         return VolumeOperation(kind=kind, target=target, names=self._group.names)
 
     def _candidates(self) -> Iterator[VolumeOperation | None]:
@@ -555,43 +555,43 @@ class _Planner:
             # The neighbour merges both groups when its operation ends. If they took turns, they
             # would never be merged, and never be copied at one instant.
             return
-        yield self._requested()
+        yield self._due_request()
         # A user has chosen the data and its node. A failover or a move would compete with that.
         is_restoring = group.background is not None and group.background.kind is Kind.RESTORE
         if not is_restoring:
-            yield self._failover()
+            yield self._due_failover()
         if not self._has_primary() or group.empty:
             # All the rest relies on the primary's data. Half a restore would overwrite good copies,
             # and a cleanup might remove the only data that is left.
             return
         if not is_restoring:
-            yield self._move()
+            yield self._due_move()
         if self._awaits_start():
             return
-        yield self._protect()
+        yield self._due_stamping()
         if not group.copies:
             # Before the cleanup: until this copy exists, the old primary has the only other data.
-            yield self._copy()
-        yield self._cleanup()
-        yield self._backup()
-        yield self._verify()
+            yield self._due_copy()
+        yield self._due_cleanup()
+        yield self._due_backup()
+        yield self._due_verification()
         # Last, because a copy can be due all the time, and would starve the others.
-        yield self._copy()
+        yield self._due_copy()
 
     def _is_requested(self, kind: Kind) -> bool:
         return self._group.requested is not None and self._group.requested.kind is kind
 
-    def _is_complete(self) -> bool:
+    def _knows_all_volumes(self) -> bool:
         """Whether every volume that the active tasks mount already belongs to a volume group."""
         return not any(t.is_active and volumes.unlocated(self._view, t) for t in self._tasks)
 
-    def _requested(self) -> VolumeOperation | None:
+    def _due_request(self) -> VolumeOperation | None:
         """The operation that a user has asked for, if it may begin."""
         group = self._group
         op = group.requested
         if op is None:
             return None
-        if not self._is_complete():
+        if not self._knows_all_volumes():
             return None  # a volume that is in no group yet would be left behind
         if any(other.request_id == op.request_id for other in group.operations):
             return None  # it has begun
@@ -607,7 +607,7 @@ class _Planner:
             op = replace(op, names=group.names)
         return op if self._may_retry(op.kind, op.request_id) else None
 
-    def _failover(self) -> VolumeOperation | None:
+    def _due_failover(self) -> VolumeOperation | None:
         """The automatic failover that is due, if any."""
         view = self._view
         group = self._group
@@ -647,7 +647,7 @@ class _Planner:
         )
         if not target:
             self._delays.append(TARGET_RECHECK)
-        return self._operation(kind, target) if target else None
+        return self._new_operation(kind, target) if target else None
 
     def _must_move(self) -> bool:
         """Whether volumes must move: their node is drained, or unsuitable after a failover."""
@@ -660,11 +660,11 @@ class _Planner:
             and not settings.can_start_on(view, group, group.primary)
         )
 
-    def _move(self) -> VolumeOperation | None:
-        is_due = self._must_move() and self._is_complete() and self._may_retry(Kind.MOVE)
+    def _due_move(self) -> VolumeOperation | None:
+        is_due = self._must_move() and self._knows_all_volumes() and self._may_retry(Kind.MOVE)
         return self._to_best_node(Kind.MOVE) if is_due else None
 
-    def _protect(self) -> VolumeOperation | None:
+    def _due_stamping(self) -> VolumeOperation | None:
         """The operation that stamps the primary's volumes, or checks their stamps, if it is due."""
         group = self._group
         if not group.protected:
@@ -681,9 +681,9 @@ class _Planner:
             is_due = (may_be_gone or not group.stamp) and self._has_stamps(group.primary)
         if not is_due or not self._may_retry(Kind.PROTECT):
             return None
-        return self._operation(Kind.PROTECT, group.primary)
+        return self._new_operation(Kind.PROTECT, group.primary)
 
-    def _cleanup(self) -> VolumeOperation | None:
+    def _due_cleanup(self) -> VolumeOperation | None:
         """The next cleanup of a node's stale data, if one may run."""
         last = self._group.result(Kind.CLEANUP)
         last_node = last.target if last else ""
@@ -692,7 +692,7 @@ class _Planner:
             if not is_ready(self._view, stale.node_id) or self._is_still_needed(stale):
                 continue
             if self._may_retry(Kind.CLEANUP):
-                return self._operation(Kind.CLEANUP, stale.node_id)
+                return self._new_operation(Kind.CLEANUP, stale.node_id)
         return None
 
     def _is_still_needed(self, stale: StaleData) -> bool:
@@ -708,7 +708,7 @@ class _Planner:
                 return True
         return False
 
-    def _backup(self) -> VolumeOperation | None:
+    def _due_backup(self) -> VolumeOperation | None:
         group = self._group
         schedule = labels.SCHEDULE.read(self._labels)
         if schedule is None:
@@ -718,9 +718,9 @@ class _Planner:
         remaining = schedule.next_after(group.scheduled_at) - self._now
         if not self._has_passed(self._now, remaining) or not self._may_retry(Kind.BACKUP):
             return None
-        return self._operation(Kind.BACKUP, group.primary)
+        return self._new_operation(Kind.BACKUP, group.primary)
 
-    def _verify(self) -> VolumeOperation | None:
+    def _due_verification(self) -> VolumeOperation | None:
         """A scheduled verification of the latest backup, if one is due."""
         group = self._group
         when = labels.VERIFY.read(self._labels)
@@ -732,7 +732,7 @@ class _Planner:
         if group.refuted_id and group.refuted_id == record.backup_id:
             return None  # a user's check has failed it; a weaker one must not declare it good
         if self._is_verification_due(record, when=when) and self._may_retry(Kind.VERIFY):
-            return self._operation(Kind.VERIFY, "")
+            return self._new_operation(Kind.VERIFY, "")
         return None
 
     def _is_verification_due(self, latest: BackupRecord, *, when: CronSchedule | bool) -> bool:
@@ -766,7 +766,7 @@ class _Planner:
             or self._has_passed(copy.data_at, self._every)
         )
 
-    def _copy(self) -> VolumeOperation | None:
+    def _due_copy(self) -> VolumeOperation | None:
         """The next copy to make or to refresh, if one is due."""
         group = self._group
         if group.operation or not self._wanted_copies or not self._may_retry(Kind.COPY):
@@ -789,7 +789,7 @@ class _Planner:
         # The oldest first: else a copy that is due again and again would starve the others.
         for copy in sorted(to_refresh, key=lambda copy: copy.snapshot):
             if self._is_due(copy):
-                due.append(self._operation(Kind.COPY, copy.node_id))
+                due.append(self._new_operation(Kind.COPY, copy.node_id))
         # A failing node comes last. Its copy stays the oldest, so it would always be the one tried.
         return min(due, key=lambda op: op.target == failing, default=None)
 

@@ -159,7 +159,7 @@ def takeover_note(view: StoreView, group: VolumeGroup) -> str:
 def _would_take_over(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> bool:
     if settings.has_partners(view, group, copy.node_id):
         return not copy.obstacle  # a lack of room does not stop it: preemption may make some
-    return _obstacle(view, group, copy) is None
+    return _failover_obstacle(view, group, copy) is None
 
 
 def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
@@ -371,7 +371,7 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
             f"{len(copies) + 1} of {wanted + 1} copies; each needs a node that suits the service"
         )
     for copy in copies:
-        if obstacle := _obstacle(view, group, copy):
+        if obstacle := _failover_obstacle(view, group, copy):
             yield _cannot_take_over(view, copy, obstacle)
 
 
@@ -381,7 +381,7 @@ def _cannot_take_over(view: StoreView, copy: VolumeCopy, obstacle: _Obstacle) ->
     return Problem(f"the copy on {node} would not {verb}: {obstacle.reason}")
 
 
-def _obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> _Obstacle | None:
+def _failover_obstacle(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> _Obstacle | None:
     """What would hinder a failover to this volume copy, if anything."""
     node = view.node(copy.node_id)
     if node is None:

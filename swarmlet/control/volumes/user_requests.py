@@ -228,7 +228,7 @@ def sources_for(
 
     Volumes that were set aside or restored with ``source`` are included. Raises InvalidInput.
     """
-    origin = _origin(listed[source], name)
+    origin = _origin_of_data(listed[source], name)
     if origin in group.names and origin != name:
         # For example, a database's log would replace its tables.
         advice = f"swarmlet volume restore {origin} --from {source}" if origin != source else ""
@@ -237,14 +237,14 @@ def sources_for(
     if origin == name:
         # The volumes of a group fit together only if they are of one instant. Restored alone, the
         # tables would meet a log from another time.
-        for own, companion in _companions(group, name, source, listed).items():
+        for own, companion in _companion_names(group, name, source, listed).items():
             if own in group.names and companion in listed:
                 sources[own] = companion
     sources[name] = source
     return sources
 
 
-def _origin(source: NodeVolume, name: str) -> str:
+def _origin_of_data(source: NodeVolume, name: str) -> str:
     """The name of the volume whose data ``source`` has, when it is to replace volume ``name``."""
     if set_aside_from := source.labels.get(ASIDE_LABEL):
         return set_aside_from
@@ -253,7 +253,7 @@ def _origin(source: NodeVolume, name: str) -> str:
     return source.labels.get(RESTORED_LABEL) or source.name
 
 
-def _companions(
+def _companion_names(
     group: VolumeGroup, name: str, source: str, listed: Mapping[str, NodeVolume]
 ) -> dict[str, str]:
     """The names that volumes got when they were set aside or restored along with ``source``."""

@@ -76,12 +76,12 @@ def _storage_at(path: PurePosixPath, mounts: Mapping[PurePosixPath, _Storage]) -
 def _mounts_by_path(spec: ServiceSpec) -> dict[PurePosixPath, _Storage]:
     scope = TemplateScope({**_UNEXPANDED, ".Service.Name": spec.name, LABELS: spec.labels})
     return {
-        PurePosixPath(posixpath.normpath(_expand(mount.target, scope))): _storage(mount, scope)
+        PurePosixPath(posixpath.normpath(_expand(mount.target, scope))): _storage_of(mount, scope)
         for mount in spec.task_template.container.mounts
     }
 
 
-def _storage(mount: Mount, scope: TemplateScope) -> _Storage:
+def _storage_of(mount: Mount, scope: TemplateScope) -> _Storage:
     options = mount.volume_options or VolumeOptions()
     driver = options.driver_config or Driver()
     driver_options = {name: _expand(text, scope) for name, text in driver.options.items()}

@@ -55,7 +55,7 @@ class VolumeRestores:
         await self._storage.require_only_tasks(replaced, running=True)
         async with self._storage.work_folder() as work:
             backup, warnings, postdated_to = await self._unpack(request, work)
-            folders = await _folders(request, work)
+            folders = await _unpacked_folders(request, work)
             # Check this now, before tasks are stopped in vain.
             await self._storage.require_only_tasks(replaced, running=True)
             for name, folder in folders.items():
@@ -127,7 +127,7 @@ async def _describe_archive(path: str) -> ListedBackup:
     return ListedBackup("", Instant((await trio.Path(path).stat()).st_mtime_ns), names)
 
 
-async def _folders(request: FetchVolumes, work: Path) -> dict[str, Path]:
+async def _unpacked_folders(request: FetchVolumes, work: Path) -> dict[str, Path]:
     """The unpacked folder of each requested volume. Raises NotFound if the first is missing."""
     root = await trio.Path(work).resolve()
     folders = dict[str, Path]()

@@ -142,7 +142,7 @@ class VolumeStorage:
         Volumes that are set aside together get the same time ``at`` in their names.
         """
         folder = await self.find(name)
-        if folder is None or not await _entries(folder):
+        if folder is None or not await _folder_entries(folder):
             return ""
         now = dt.datetime.fromtimestamp(at // SECOND, dt.UTC)
         stem = f"{name}-aside-{now:%Y%m%d-%H%M%S}"
@@ -161,7 +161,7 @@ class VolumeStorage:
         """Remove a volume's files and its stamp."""
         folder = await self.folder(name)
         await remove_stamp(folder)
-        await files.remove(*await _entries(folder))
+        await files.remove(*await _folder_entries(folder))
 
     async def describe(self, name: str, *, sizes: bool) -> list[NodeVolume]:
         """List the volumes and snapshots with a name, or all for ""."""
@@ -181,9 +181,11 @@ class VolumeStorage:
     async def _find_snapshots(self) -> list[tuple[NodeVolume, Path]]:
         """One entry for each volume that has snapshots here, with their folder."""
         found = []
-        for folder in await _entries(await self.root()):
+        for folder in await _folder_entries(await self.root()):
             # A snapshot that was installed has no ``data`` any more, and is no copy.
-            paths = [p for p in await _entries(folder) if await trio.Path(p, "data").is_dir()]
+            paths = [
+                p for p in await _folder_entries(folder) if await trio.Path(p, "data").is_dir()
+            ]
             is_own_folder = folder.name.startswith(".")  # work folders, and restic's cache
             if paths and not is_own_folder:
                 times = await _completion_times(paths)
@@ -215,7 +217,7 @@ class VolumeStorage:
         """Remove a volume's snapshots, except ``keep`` and those numbered ``before`` or higher."""
         folder = await self.root() / name
         kept = set(map(str, keep))
-        paths = (path for path in await _entries(folder) if path.name not in kept)
+        paths = (path for path in await _folder_entries(folder) if path.name not in kept)
         await files.remove(*(p for p in paths if not p.name.isdecimal() or int(p.name) < before))
         with suppress(OSError):
             await trio.Path(folder).rmdir()
@@ -297,7 +299,7 @@ class VolumeStorage:
             if not self._is_swept:
                 volumes = map(parse_volume, await self._engine.volumes())
                 await self._remove_temporary([v.name for v in volumes if VERIFY_LABEL in v.labels])
-                await files.remove(*await _entries(await self.root() / _WORK))
+                await files.remove(*await _folder_entries(await self.root() / _WORK))
                 self._is_swept = True
 
     @asynccontextmanager
@@ -346,7 +348,7 @@ def _only_reads(container: Json, names: Collection[str]) -> bool:
     return is_listed and not convert.can_write(container, names)
 
 
-def _writers(containers: list[Json], name: str) -> dict[str, bool]:
+def _writing_containers(containers: list[Json], name: str) -> dict[str, bool]:
     return {
         container_name(container): container["State"] not in _STOPPED
         for container in containers
@@ -358,7 +360,7 @@ def _in_use(container: Json) -> FailedPrecondition:
     return FailedPrecondition(f"container {container_name(container)} uses the volume")
 
 
-async def _entries(folder: Path) -> list[Path]:
+async def _folder_entries(folder: Path) -> list[Path]:
     try:
         return await trio.to_thread.run_sync(lambda: list(folder.iterdir()))
     except (FileNotFoundError, NotADirectoryError):
@@ -405,7 +407,7 @@ async def _with_details(
     # Also without ``sizes``: the leader must not take a reader's empty volume for the data.
     if await trio.to_thread.run_sync(_is_empty, folder):
         volume = replace(volume, size=0)
-    return replace(volume, stamp=stamp, writers=_writers(plain_containers, volume.name))
+    return replace(volume, stamp=stamp, writers=_writing_containers(plain_containers, volume.name))
 
 
 async def _measure(volume: NodeVolume, folder: Path) -> NodeVolume:

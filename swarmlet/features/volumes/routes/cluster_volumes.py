@@ -95,7 +95,9 @@ def no_such_volume(name: str) -> NotFound:
 # --- reading ------------------------------------------------------------------------------------
 
 
-async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[VolumeSurvey, StoreView]:
+async def _survey_with_view(
+    call: ApiCall, name: str = "", *, sizes: bool
+) -> tuple[VolumeSurvey, StoreView]:
     """List the volumes of all nodes. One backed up or copied meanwhile is not shown as outdated."""
     groups = (await fresh_view(call)).volumes.ordered()
     before = {(name, g.primary): g.stamp for g in groups for name in g.names}
@@ -117,19 +119,19 @@ async def _survey(call: ApiCall, name: str = "", *, sizes: bool) -> tuple[Volume
 
 async def list_volumes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
-    survey, view = await _survey(call, sizes=call.flag("size"))
+    survey, view = await _survey_with_view(call, sizes=call.flag("size"))
     stored = [name for group in view.volumes.ordered() for name in group.names]
-    entries = await run_steps(_entries(view, survey, stored, call.backend.now()))
-    return ApiResponse({"Volumes": entries, "Warnings": _warnings(view, survey)})
+    entries = await run_steps(_listing_entries(view, survey, stored, call.backend.now()))
+    return ApiResponse({"Volumes": entries, "Warnings": _unasked_nodes(view, survey)})
 
 
 async def inspect_volume(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}``: a volume with its copies on all nodes."""
     name = await volume_name(call, reaches_data=False)
-    survey, view = await _survey(call, name, sizes=True)
+    survey, view = await _survey_with_view(call, name, sizes=True)
     now = call.backend.now()
     group = view.volumes.get(name)
-    entries = list(_entries(view, survey, [name], now))
+    entries = list(_listing_entries(view, survey, [name], now))
     if not entries and group is None:
         raise no_such_volume(name)
     return ApiResponse(
@@ -137,14 +139,14 @@ async def inspect_volume(call: ApiCall) -> ApiResponse:
             "Name": name,
             "Node": node_name(view, group.primary) if group else "",
             "Group": group.names if group else (),
-            "Status": list(_status(view, group, survey, now)) if group else [],
+            "Status": list(_status_lines(view, group, survey, now)) if group else [],
             "Locations": entries,
-            "Warnings": _warnings(view, survey),
+            "Warnings": _unasked_nodes(view, survey),
         }
     )
 
 
-def _status(
+def _status_lines(
     view: StoreView, group: VolumeGroup, survey: VolumeSurvey, now: Instant
 ) -> Iterator[str]:
     yield from notes.group_lines(view, group)
@@ -169,12 +171,12 @@ def _plain_writers(
                     )
 
 
-def _warnings(view: StoreView, survey: VolumeSurvey) -> list[str]:
+def _unasked_nodes(view: StoreView, survey: VolumeSurvey) -> list[str]:
     reasons = dict.fromkeys(view.down_nodes(), "it is down") | survey.errors
     return sorted(f"node {node_name(view, n)} was not asked: {why}" for n, why in reasons.items())
 
 
-def _entries(
+def _listing_entries(
     view: StoreView, survey: VolumeSurvey, stored: list[str], now: Instant
 ) -> Iterator[Json]:
     """The volumes that nodes list, then those that exist only in the cluster's state."""
@@ -182,7 +184,7 @@ def _entries(
     for node_id, volumes in survey.listings.items():
         for volume in volumes:
             seen.add((volume.name, node_id, volume.is_snapshot))
-            yield _entry(view, survey, node_id, volume, now)
+            yield _listing_entry(view, survey, node_id, volume, now)
     for name in stored:
         group = view.volumes.get(name)
         if group is None or not group.primary:
@@ -198,7 +200,7 @@ def _entries(
                 stamp = UNKNOWN_STAMP  # data counts as lost only if its node has said so
                 status = "node is away"
             volume = NodeVolume(name=name, is_snapshot=is_snapshot, stamp=stamp)
-            yield _entry(view, survey, node_id, volume, now) | {"Status": status}
+            yield _listing_entry(view, survey, node_id, volume, now) | {"Status": status}
 
 
 def _snapshot_role(
@@ -250,7 +252,7 @@ def _status_beside_primary(
     return "empty" if volume.size == 0 else f"to use it: {command}"
 
 
-def _entry(
+def _listing_entry(
     view: StoreView, survey: VolumeSurvey, node_id: str, volume: NodeVolume, now: Instant
 ) -> Json:
     """A row of ``volume ls``: one volume, or its snapshots, on one node."""
@@ -270,7 +272,7 @@ def _entry(
     protection_report = None
     # Only on the primary's row. Until a primary is chosen, any row may become that one.
     if group and not volume.is_snapshot and group.primary in {"", node_id}:
-        protection_report = _protection(view, group, now, survey)
+        protection_report = _protection_report(view, group, now, survey)
     return {
         "Name": volume.name,
         "Node": node_name(view, node_id),
@@ -298,7 +300,9 @@ def _mounting_services(view: StoreView, node_id: str, name: str) -> set[str]:
     }
 
 
-def _protection(view: StoreView, group: VolumeGroup, now: Instant, survey: VolumeSurvey) -> Json:
+def _protection_report(
+    view: StoreView, group: VolumeGroup, now: Instant, survey: VolumeSurvey
+) -> Json:
     copies = protection.complete_copies(group)
     times = {
         "CopiedAt": copies[0].data_at if copies else Instant(0),
@@ -322,7 +326,7 @@ async def list_protection(call: ApiCall) -> ApiResponse:
     now = call.backend.now()
     entries = (
         {"Names": group.names, "Node": node_name(view, group.primary)}
-        | _protection(view, group, now, survey)
+        | _protection_report(view, group, now, survey)
         for group in view.volumes.ordered()
     )
     return ApiResponse(await run_steps(entries))
@@ -395,7 +399,7 @@ async def _only_holder(call: ApiCall, name: str, chosen: str) -> str:
     view = call.backend.view()
     holders = [n for n, volumes in survey.listings.items() if volumes and chosen in {"", n}]
     if not holders:
-        message = "; ".join([f"volume {name} was not found", *_warnings(view, survey)])
+        message = "; ".join([f"volume {name} was not found", *_unasked_nodes(view, survey)])
         raise NotFound(message, advice=_LIST_ALL)
     if len(holders) > 1:
         nodes = ", ".join(sorted(node_name(view, ident) for ident in holders))

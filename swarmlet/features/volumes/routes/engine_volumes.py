@@ -76,7 +76,7 @@ async def refuse_csi(_call: ApiCall) -> NoReturn:
     )
 
 
-def _protected(call: ApiCall) -> Collection[str]:
+def _protected_volumes(call: ApiCall) -> Collection[str]:
     with suppress(Unavailable):
         return call.backend.part(VolumeServer).protected
     return ()
@@ -85,7 +85,7 @@ def _protected(call: ApiCall) -> Collection[str]:
 async def remove_volume(call: ApiCall) -> ApiResponse | None:
     """``DELETE /volumes/{name}``: passed to the engine, unless the cluster manages the volume."""
     name = call.params["name"]
-    if name in _protected(call):
+    if name in _protected_volumes(call):
         raise FailedPrecondition(
             f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
         )
@@ -95,7 +95,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse | None:
 async def prune_volumes(call: ApiCall) -> ApiResponse | None:
     """``POST /volumes/prune``: done here if the engine would remove volumes that must stay."""
     engine_spares_named = (await call.engine.versions()).newest >= _SPARES_NAMED
-    protected = _protected(call)
+    protected = _protected_volumes(call)
     client_means_named = call.version < _SPARES_NAMED
     # An older engine would remove named volumes for a client that means only anonymous ones.
     engine_understands = client_means_named or engine_spares_named

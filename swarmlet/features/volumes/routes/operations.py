@@ -273,7 +273,9 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     _require_allowed(call, name, body=body)
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
     backup = _backup_spec(view, group, body)
-    backups = await _read_backups(call, _reader(call, group, body), name, backup, _LIST_TIMEOUT)
+    backups = await _read_backups(
+        call, _reading_node(call, group, body), name, backup, _LIST_TIMEOUT
+    )
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
     entries = [
         {
@@ -287,7 +289,7 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     return ApiResponse({"Repository": backup.repository, "Backups": entries})
 
 
-def _reader(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
+def _reading_node(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
     """The node that reads the backups: the requested one, the volume's node, or else this one."""
     view = call.backend.view()
     if body.node:
@@ -320,7 +322,7 @@ async def _volumes_in_backup(
     call: ApiCall, group: VolumeGroup, backup: BackupSpec, body: _BackupBody, seconds: float
 ) -> tuple[str, ...]:
     """The volumes in the backup that is to be restored; none if there is no such backup."""
-    node_id = _reader(call, group, body)
+    node_id = _reading_node(call, group, body)
     backups = await _read_backups(call, node_id, call.params["name"], backup, seconds)
     chosen = [b.names for b in backups if not b.id or b.id.startswith(backup.backup_id)]
     if not chosen:
@@ -353,12 +355,14 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         names = (name, *user_requests.restorable_with(view, set(saved) - {name}))
         backup = _backup_spec(view, group, body)
-        return user_requests.restore(view, group, _restore(node_id, names, backup, ident))
+        return user_requests.restore(view, group, _restore_operation(node_id, names, backup, ident))
 
     return await _submit(call, name, change, creates=bool(body.repository))
 
 
-def _restore(node_id: str, names: Sequence[str], backup: BackupSpec, ident: str) -> VolumeOperation:
+def _restore_operation(
+    node_id: str, names: Sequence[str], backup: BackupSpec, ident: str
+) -> VolumeOperation:
     return VolumeOperation(
         kind=OperationKind.RESTORE,
         target=node_id,
@@ -392,11 +396,13 @@ async def _restore_as(
         existing = call.backend.view().volumes.get(new) or await _locate(call, new)
         if not operations.is_vacant(existing):  # nobody has agreed to replace its data
             raise AlreadyExists(f"volume {new} exists already", advice="choose another name")
-    target = node_id or _reader(call, source, body)
+    target = node_id or _reading_node(call, source, body)
     backup = replace(backup, sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        return user_requests.restore(view, group, _restore(target, list(sources), backup, ident))
+        return user_requests.restore(
+            view, group, _restore_operation(target, list(sources), backup, ident)
+        )
 
     return await _submit(call, body.name, change, creates=True)
 
@@ -432,6 +438,8 @@ async def _restore_from_volume(
     backup = BackupSpec(repository="", sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        return user_requests.restore(view, group, _restore(holders[0], [name], backup, ident))
+        return user_requests.restore(
+            view, group, _restore_operation(holders[0], [name], backup, ident)
+        )
 
     return await _submit(call, name, change, creates=True)
