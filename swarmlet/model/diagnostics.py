@@ -5,6 +5,7 @@ import enum
 import msgspec
 
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
+from swarmlet.model.paths import ObstacleKind
 from swarmlet.runtime.clock import Instant, Nanos
 
 
@@ -33,6 +34,8 @@ class PeerCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     encrypted: Connectivity = Connectivity.UNTRIED
     tunnelled: bool = False
     obstacle: str = ""
+    #: The fact that ``obstacle`` describes. Nodes up to 0.4 send only the text.
+    obstacle_kind: ObstacleKind | None = None
 
 
 class TrafficKind(enum.StrEnum):

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable
 
+from swarmlet.model.paths import ObstacleKind
+
 
 def service_blamed_by_deployment(message: str, services: Iterable[str]) -> str:
     """The one of these services that a failed deployment's message begins with; "" if none.
@@ -9,3 +11,12 @@ def service_blamed_by_deployment(message: str, services: Iterable[str]) -> str:
     Managers of 0.3 and 0.4 wrote "NAME: reason", and their clients also "NAME did not …".
     """
     return next((name for name in services if message.startswith((f"{name}:", f"{name} "))), "")
+
+
+def peer_obstacle_kind(obstacle: str) -> ObstacleKind:
+    """The kind of the reason that a node of 0.3 or 0.4 gave for having no path to a peer."""
+    if obstacle == "both are behind NAT":
+        return ObstacleKind.BOTH_BEHIND_NAT
+    if obstacle.endswith("packets of networks pass between nodes over IPv4 only"):
+        return ObstacleKind.NO_IPV4
+    return ObstacleKind.NO_TUNNEL

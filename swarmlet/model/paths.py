@@ -46,11 +46,21 @@ class PeerPath(enum.Enum):
     NONE = "none"
 
 
+class ObstacleKind(enum.StrEnum):
+    """Why two nodes have no path."""
+
+    BOTH_BEHIND_NAT = "both-behind-nat"
+    #: They need a tunnel, and one of them has no WireGuard or runs an older release.
+    NO_TUNNEL = "no-tunnel"
+    #: One of them has an IPv6 address (:func:`ipv4_lack`).
+    NO_IPV4 = "no-ipv4"
+
+
 def path_between(first: PeerRecord | None, second: PeerRecord) -> PeerPath:
     """The path between two nodes, in either order. ``first`` is None if its record is missing."""
     if not needs_tunnel(first or second, second):
         return PeerPath.PLAIN
-    return PeerPath.NONE if first is None or obstacle(first, second) else PeerPath.TUNNEL
+    return PeerPath.NONE if first is None or obstacle_kind(first, second) else PeerPath.TUNNEL
 
 
 def needs_tunnel(first: PeerRecord, second: PeerRecord) -> bool:
@@ -58,15 +68,26 @@ def needs_tunnel(first: PeerRecord, second: PeerRecord) -> bool:
     return first.behind_nat or second.behind_nat or first.encryption >= Encryption.SEND
 
 
-def obstacle(first: PeerRecord, second: PeerRecord) -> str:
-    """Why two nodes have no path, or ""."""
+def obstacle_kind(first: PeerRecord, second: PeerRecord) -> ObstacleKind | None:
+    """Why two nodes cannot have the tunnel that they need; None if they have a path."""
     if not needs_tunnel(first, second):
-        return ""
+        return None
     if first.behind_nat and second.behind_nat:
+        return ObstacleKind.BOTH_BEHIND_NAT
+    if tunnel_lack(first) or tunnel_lack(second):
+        return ObstacleKind.NO_TUNNEL
+    return None
+
+
+def obstacle(first: PeerRecord, second: PeerRecord) -> str:
+    """:func:`obstacle_kind` in words, or ""."""
+    kind = obstacle_kind(first, second)
+    if kind is None:
+        return ""
+    if kind is ObstacleKind.BOTH_BEHIND_NAT:
         return BOTH_BEHIND_NAT
     cause = "NAT" if first.behind_nat or second.behind_nat else "encryption"
-    lack = tunnel_lack(first) or tunnel_lack(second)
-    return lack and f"{cause} needs a tunnel, but {lack}"
+    return f"{cause} needs a tunnel, but {tunnel_lack(first) or tunnel_lack(second)}"
 
 
 def ipv4_lack(*peers: PeerRecord) -> str:

@@ -103,6 +103,11 @@ class ReachabilityProbe:
             obstacles={
                 p.hostname or p.id: why for p in peers if (why := paths.obstacle(own_node, p))
             },
+            obstacle_kinds={
+                p.hostname or p.id: kind
+                for p in peers
+                if (kind := paths.obstacle_kind(own_node, p))
+            },
             public=_names(
                 p for p in plain if paths.is_public(own_node.addr) or paths.is_public(p.addr)
             ),

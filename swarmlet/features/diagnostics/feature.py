@@ -84,6 +84,7 @@ def _check_to_json(node_id: str, check: NodeCheck) -> Json:
                 "Heard": peer.heard.value,
                 "Tunnelled": peer.tunnelled,
                 "Obstacle": peer.obstacle,
+                "ObstacleKind": peer.obstacle_kind,
             }
             for peer in check.peers
         ],

@@ -11,9 +11,9 @@ from swarmlet.agent.networks.peer_health import devices_to
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model.diagnostics import Connectivity, NodeCheck, PeerCheck, clock_offset
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.forwarding import ForwardingTables, Reachability
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord, Reachability
 from swarmlet.model.networks import NodeAddressKind, node_address
-from swarmlet.model.paths import ipv4_lack, needs_tunnel, obstacle
+from swarmlet.model.paths import ObstacleKind, ipv4_lack, needs_tunnel, obstacle, obstacle_kind
 from swarmlet.net.kernel.ping import SMALL, TRIES, PingResults, ping_peers
 from swarmlet.net.plan import report
 from swarmlet.net.plan.constants import DEVICE, ENCRYPTED_DEVICE
@@ -110,12 +110,12 @@ class NetworkChecker(NodePart):
                     heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
                     encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
                     tunnelled=bool(own and record and needs_tunnel(own, record)),
-                    obstacle=(ipv4_lack(own, record) or obstacle(own, record))
-                    if own and record
-                    else "",
+                    obstacle=why,
+                    obstacle_kind=kind,
                 )
                 for peer in peers
                 for record in (tables.peers.get(peer.id),)
+                for kind, why in (_obstacle_between(own, record),)
             ),
         )
 
@@ -174,3 +174,14 @@ def known_peers(tables: ForwardingTables, managers: Sequence[Peer]) -> list[Peer
         for peer in sorted(tables.peers.values(), key=lambda p: p.number)
         if peer.number != tables.me and peer.reach is not Reachability.LOST
     ]
+
+
+def _obstacle_between(
+    own: PeerRecord | None, peer: PeerRecord | None
+) -> tuple[ObstacleKind | None, str]:
+    """Why this node has no path to a peer, as a kind and in words; None and "" if it has one."""
+    if own is None or peer is None:
+        return None, ""
+    if lack := ipv4_lack(own, peer):
+        return ObstacleKind.NO_IPV4, lack
+    return obstacle_kind(own, peer), obstacle(own, peer)

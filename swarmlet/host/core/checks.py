@@ -10,6 +10,7 @@ from swarmlet.engine.core.versions import OLDEST_API
 from swarmlet.errors import LET_THROUGH, UNLOCK
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.host.core.network_checks import REOPEN_NETWORKS
+from swarmlet.model import older_texts_problems
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.encryption import Encryption
@@ -25,6 +26,7 @@ from swarmlet.model.paths import (
     GIVE_IPV4,
     GIVE_PUBLIC,
     NEEDS_IPV4,
+    ObstacleKind,
     is_public,
     name_some,
 )
@@ -634,7 +636,13 @@ def _peers(context: CheckContext) -> CheckOutcome:
             fix = f"{GIVE_PUBLIC}; otherwise {fix}"
         detail = f"packets of networks do not pass between this node and {names}"
         return PROBLEM, detail, f"{fix}; swarmlet network doctor, on a manager, says more"
-    if faults := {name: why for name, why in reach.obstacles.items() if why != BOTH_BEHIND_NAT}:
+    faults: dict[str, str] = {}
+    for name, why in reach.obstacles.items():
+        kind = reach.obstacle_kinds.get(name) or older_texts_problems.peer_obstacle_kind(why)
+        # No installation connects two nodes behind NAT, so that is a limit and not a fault.
+        if kind is not ObstacleKind.BOTH_BEHIND_NAT:
+            faults[name] = why
+    if faults:
         detail = f"this node does not reach {name_some(faults)}: {faults[min(faults)]}"
         return PROBLEM, detail, "install WireGuard and the current release of swarmlet there"
     if reach.obstacles:

@@ -5,8 +5,14 @@ from typing import Final, NamedTuple
 
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import LET_THROUGH
+from swarmlet.model import older_texts_problems
 from swarmlet.model.json_types import Json
-from swarmlet.model.paths import BOTH_BEHIND_NAT, GIVE_IPV4, GIVE_PUBLIC, NEEDS_IPV4, is_public
+from swarmlet.model.paths import (
+    GIVE_IPV4,
+    GIVE_PUBLIC,
+    ObstacleKind,
+    is_public,
+)
 from swarmlet.net.plan.constants import ENGINE_TABLE
 
 OK: Final = "ok"
@@ -275,9 +281,10 @@ def _pair_findings(
         if report is not None and peer is not None
     ]
     subject = f"{first.name} <-> {other.name}"
-    if reason := next(filter(None, (peer.get("Obstacle") for *_, peer in views)), ""):
-        yield _obstacle_finding(subject, reason)
-        return
+    for *_, peer in views:
+        if peer.get("Obstacle"):
+            yield _obstacle_finding(subject, peer)
+            return
     probed = [(a, b, p) for a, b, _, p in views if p["Control"] != "untried"]
     if probed:
         yield _control(subject, probed)
@@ -291,11 +298,13 @@ def _pair_findings(
         yield _encryption_finding(subject, encrypted, ENCRYPTED, "Encrypted")
 
 
-def _obstacle_finding(subject: str, reason: str) -> CheckResult:
+def _obstacle_finding(subject: str, peer: Json) -> CheckResult:
+    reason = peer["Obstacle"]
+    kind = peer.get("ObstacleKind") or older_texts_problems.peer_obstacle_kind(reason)
     detail = f"they do not reach each other: {reason}"
-    if reason.endswith(NEEDS_IPV4):
+    if kind == ObstacleKind.NO_IPV4:
         return CheckResult(subject, VXLAN, PROBLEM, detail, GIVE_IPV4)
-    if reason == BOTH_BEHIND_NAT:
+    if kind == ObstacleKind.BOTH_BEHIND_NAT:
         fix = "use constraints to keep tasks that talk to each other off one of them"
         return CheckResult(subject, TUNNEL, WARNING, detail, fix)
     fix = "install WireGuard and the current release of swarmlet there"

@@ -71,6 +71,7 @@ async def test_the_check_route_returns_every_field_of_the_result(api, backend):
                 "Heard": "untried",
                 "Tunnelled": False,
                 "Obstacle": "",
+                "ObstacleKind": None,
             }
         ],
     }

@@ -26,7 +26,7 @@ from swarmlet.host.core.facts import (
 from swarmlet.host.repair import FIXES
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.paths import BOTH_BEHIND_NAT
+from swarmlet.model.paths import ObstacleKind
 from swarmlet.runtime.clock import SECOND, Instant
 
 DAY = 86_400 * SECOND
@@ -254,6 +254,10 @@ def test_every_suggested_doctor_fix_exists():
 REACHED = ReachFacts(tried_at="10.0.0.3:2377", reached=True, peers=2, answering=2)
 
 
+def with_obstacle(text, kind):
+    return replace(REACHED, obstacles={"w1": text}, obstacle_kinds={"w1": kind})
+
+
 @pytest.mark.parametrize(
     ("reach", "suspects", "expected"),
     [
@@ -262,7 +266,10 @@ REACHED = ReachFacts(tried_at="10.0.0.3:2377", reached=True, peers=2, answering=
         (ReachFacts(peers=2), (), {"advertised": WARNING}),
         (replace(REACHED, reached=False), (), {"firewall": WARNING, "advertised": PROBLEM}),
         (replace(REACHED, silent=("w1",)), ("ufw",), {"firewall": WARNING, "peers": PROBLEM}),
-        (replace(REACHED, obstacles={"w1": BOTH_BEHIND_NAT}), (), {"peers": WARNING}),
+        (with_obstacle("other words", ObstacleKind.BOTH_BEHIND_NAT), (), {"peers": WARNING}),
+        (with_obstacle("both are behind NAT", ObstacleKind.NO_TUNNEL), (), {"peers": PROBLEM}),
+        # Nodes of 0.4 send only the text.
+        (replace(REACHED, obstacles={"w1": "both are behind NAT"}), (), {"peers": WARNING}),
         (replace(REACHED, obstacles={"w1": "w1 has no WireGuard"}), (), {"peers": PROBLEM}),
         (replace(REACHED, public=("w1",)), (), {"encryption": WARNING}),
         (replace(REACHED, encryption=Encryption.SEND), (), {"encryption": WARNING}),

@@ -335,3 +335,26 @@ def test_unsaved_forwarding_records_give_a_warning_with_the_node_and_a_fix():
     assert warning[:3] == ("a", "disk", "warning")
     assert warning.detail.endswith(": no space")
     assert warning.fix.startswith("make room on that disk of a")
+
+
+@pytest.mark.parametrize(
+    ("kind", "text_of_0_4", "result", "fix"),
+    [
+        ("both-behind-nat", "both are behind NAT", "warning", "use constraints"),
+        ("no-tunnel", "NAT needs a tunnel, but b has no WireGuard", "problem", "install WireGuard"),
+        (
+            "no-ipv4",
+            "b has the IPv6 address fd00::2, but packets of networks pass between nodes over IPv4 "
+            "only",
+            "problem",
+            "give each node an IPv4 address",
+        ),
+    ],
+)
+def test_the_kind_of_an_obstacle_decides_the_advice_and_only_without_it_the_text(
+    kind, text_of_0_4, result, fix
+):
+    for fields in ({"Obstacle": "other words", "ObstacleKind": kind}, {"Obstacle": text_of_0_4}):
+        finding = evaluate_network_checks([A, B], {A.id: report(peer(B) | fields)}, {})[-1]
+        assert finding.result == result
+        assert finding.fix.startswith(fix)
