@@ -15,7 +15,7 @@ from swarmlet.state import formats
 from swarmlet.state.https.routes import lacks_routes, route_refusal
 from swarmlet.state.store import StoreView
 
-NOBODY_ENTERS: Final = "nobody can enter"
+_NOBODY_ENTERS: Final = "nobody can enter"
 
 
 def inactive_notes(view: StoreView, service: Service) -> Iterator[str]:
@@ -54,7 +54,7 @@ def guard_problems(
     """
     if login := LOGIN.read(labels):
         asked = view.service_by_name(login.service)
-        start = f"{NOBODY_ENTERS}: login service {login.service}"
+        start = f"{_NOBODY_ENTERS}: login service {login.service}"
         if asked is None or not view.routes.of(asked.id):
             yield f"{start} {'has no route' if asked else 'does not exist'}"
         elif is_switched_off(asked.spec):
@@ -62,7 +62,7 @@ def guard_problems(
         elif {(t.id, login.port) in closed for t in view.active_tasks(asked.id)} == {True}:
             yield f"{start} accepts no connections on port {login.port}"
     if (name := PASSWORD.read(labels)) and not passwords_of(view, "", labels):
-        yield f"{NOBODY_ENTERS}: secret {name} is gone, or has no passwords"
+        yield f"{_NOBODY_ENTERS}: secret {name} is gone, or has no passwords"
 
 
 def passwords_of(view: StoreView, salt: str, labels: Mapping[str, str]) -> tuple[str, ...]:

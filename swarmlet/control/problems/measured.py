@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from swarmlet.control import forwarding
 from swarmlet.control.evictions import slot_name
-from swarmlet.control.https.route_notes import NOBODY_ENTERS
 from swarmlet.control.problems.services import CRASH_GAP, absent_nodes, pushed_image
 from swarmlet.control.problems.subjects import fault_id, node_problem, service_problem
 from swarmlet.control.roles import quorum
@@ -236,7 +235,7 @@ def route_problem(
         )
         if not route.serving_nodes:
             return _with_proxies(view, problem)
-        if not has_no_task and NOBODY_ENTERS not in reason:
+        if not has_no_task and not route.admits_nobody:
             headline = f"{route.url} is served only in part"
             problem = replace(problem, headline=headline, severity=Severity.DEGRADED)
         found.append(problem)

@@ -92,6 +92,8 @@ class RouteReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     request_rate: float | None = None
     error_rate: float | None = None
     latency: int | None = None
+    #: Whether a guard cannot be checked, so that the proxies refuse every client.
+    admits_nobody: bool = False
 
 
 class RoutesReport(msgspec.Struct, frozen=True, rename="pascal"):

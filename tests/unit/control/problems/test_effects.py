@@ -342,6 +342,17 @@ def test_each_fault_of_a_route_is_listed(world, ready, faults, title):
     assert (problem and problem.title) == title
 
 
+@pytest.mark.parametrize(
+    ("admits_nobody", "severity"), [(True, Severity.OUTAGE), (False, Severity.DEGRADED)]
+)
+def test_a_route_with_ready_tasks_is_down_only_if_it_admits_nobody(world, admits_nobody, severity):
+    start(world)
+    place = {"url": "u", "host": "h", "path": "/", "service": "name-web", "service_id": "web"}
+    route = RouteReport(**place, port=1, serving_nodes=("a",), ready_tasks=1, problems=("words",))
+    route = replace(route, admits_nobody=admits_nobody)
+    assert measured.route_problem(world.store, world.found("web"), [route]).severity is severity
+
+
 def test_a_running_proxy_is_listed_for_a_problem_but_not_for_a_hint():
     closed = NodeProxyReport(
         "a", ProxyState.RUNNING, problem="443/tcp is refused", advice="open it"

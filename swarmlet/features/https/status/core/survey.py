@@ -90,7 +90,8 @@ class RouteSurvey:
             task_problems = tuple(_task_problems(route, closed, deaf, len(running) - len(tasks)))
             if unready and not running:
                 task_problems = (f"no task serves: {unready[0]}",)
-            task_problems += tuple(guard_problems(view, route.labels, self._closed))
+            broken_guards = tuple(guard_problems(view, route.labels, self._closed))
+            task_problems += broken_guards
             load = loads.of(service.id, route_name(route)) if loads else None
             for host in route.names:
                 is_redirect = host not in route.hosts
@@ -119,6 +120,7 @@ class RouteSurvey:
                     request_rate=load.rate if load and has_load else None,
                     error_rate=load.counts.error_rate if load and has_load else None,
                     latency=load.counts.percentile(0.95) if load and has_load else None,
+                    admits_nobody=bool(broken_guards) and not is_redirect,
                 )
 
     def name_report(self, host: str) -> NameReport:
