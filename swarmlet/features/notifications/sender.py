@@ -48,11 +48,6 @@ async def send_message(
     return await send_request(receiver.url, request)
 
 
-def _without_body(error: str) -> str:
-    """Error pages differ in IDs and times, which are not worth a write for each retry."""
-    return error.partition(":")[0] if error.startswith("HTTP ") else error
-
-
 class ReceiverSender:
     def __init__(
         self, leader: LeaderContext, receiver: NotificationReceiver, is_well: Callable[[], bool]
@@ -62,6 +57,8 @@ class ReceiverSender:
         self._leader = leader
         self._added = receiver
         self._is_well = is_well
+        #: The last result that this sender has found in the state, or has written there.
+        self._recorded = DeliveryResult(ok=True, answer="")
 
     async def run(self) -> None:
         """Work until ``scope`` is cancelled."""
@@ -114,9 +111,12 @@ class ReceiverSender:
 
     async def _record(self, result: DeliveryResult, number: int) -> None:
         """Store a delivery, or a new kind of failure. Retry this write, but not the request."""
-        error, delivered = ("", number) if result.ok else (result.answer, 0)
+        error = "" if result.ok else result.answer
+        delivered = number if result.ok else 0
         while receiver := self._receiver():
-            is_same = _without_body(error) == _without_body(receiver.error)
+            if error == receiver.error:
+                self._recorded = result
+            is_same = error == receiver.error or self._repeats_status(result, receiver)
             if is_same and delivered <= receiver.delivered:
                 return
             if not is_same and error:
@@ -130,8 +130,18 @@ class ReceiverSender:
                         error=error,
                     )
                 )
+                self._recorded = result
                 return
             await trio.sleep(MESSAGE_PAUSE)
+
+    def _repeats_status(self, result: DeliveryResult, receiver: NotificationReceiver) -> bool:
+        """Whether a request has failed with the HTTP status of the receiver's stored error.
+
+        Error pages differ in IDs and times, which are not worth a write for each retry.
+        """
+        # A test message may have replaced or cleared the error since this sender wrote it.
+        is_still_stored = self._recorded.answer == receiver.error
+        return is_still_stored and result.status != 0 and result.status == self._recorded.status
 
 
 # --- webhook --------------------------------------------------------------------------------------
@@ -171,4 +181,6 @@ async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryRes
     if 300 <= status < 400:
         text = "a redirect is not followed; add the receiver with its final URL"
     answer = ": ".join(filter(None, (f"HTTP {status}", text)))
-    return DeliveryResult(ok=200 <= status < 300, answer=answer, retry_after=retry_after)
+    return DeliveryResult(
+        ok=200 <= status < 300, answer=answer, retry_after=retry_after, status=status
+    )

@@ -134,3 +134,5 @@ class DeliveryResult(msgspec.Struct, frozen=True, kw_only=True):
     #: The status and the start of the body, or why there is none; without secrets.
     answer: str
     retry_after: int = 0
+    #: The HTTP status; 0 if there was no answer.
+    status: int = 0

@@ -1,6 +1,7 @@
 """Which failures of applications are listed as problems, and which harmless states are not."""
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.control.problems import measured
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
 from swarmlet.model.https.requests import RequestCounts, RouteLoad

@@ -81,6 +81,16 @@ async def test_a_failing_receiver_delays_no_other_and_gets_its_messages_later_in
     assert not leader.replica.view.receivers["away"].failing_since
 
 
+async def test_a_new_error_page_is_stored_only_if_its_status_is_new(leader, autojump_clock):
+    await leader.add("hook")
+    stored = []
+    for status, answer in [(502, "page 1"), (502, "page 2"), (404, "page 3"), (0, "a"), (0, "b")]:
+        leader.answers["hook"] = DeliveryResult(ok=False, answer=answer, status=status)
+        await leader.report(answer)
+        stored.append(leader.replica.view.receivers["hook"].error)
+    assert stored == ["page 1", "page 1", "page 3", "a", "b"]
+
+
 async def test_retry_after_is_obeyed(leader, autojump_clock):
     leader.answers["hook"] = DeliveryResult(ok=False, answer="HTTP 429", retry_after=600)
     await leader.add("hook")

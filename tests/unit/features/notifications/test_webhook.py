@@ -58,6 +58,7 @@ async def test_the_status_decides_and_the_answer_has_no_secret(
         answer,
         retry_after,
     )
+    assert result.status == (int(response.split()[1]) if response.startswith(b"HTTP") else 0)
     [request] = requests
     assert request.startswith(b"POST /s3cret?k=t0ken HTTP/1.1\r\n")
     assert request.endswith(b"\r\n\r\nhello")

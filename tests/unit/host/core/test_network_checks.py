@@ -344,8 +344,7 @@ def test_unsaved_forwarding_records_give_a_warning_with_the_node_and_a_fix():
         ("no-tunnel", "NAT needs a tunnel, but b has no WireGuard", "problem", "install WireGuard"),
         (
             "no-ipv4",
-            "b has the IPv6 address fd00::2, but packets of networks pass between nodes over IPv4 "
-            "only",
+            "b has fd00::2, but packets of networks pass between nodes over IPv4 only",
             "problem",
             "give each node an IPv4 address",
         ),
