@@ -10,6 +10,8 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
+from swarmlet.model import older_texts_causes
+from swarmlet.model.objects import NodeCause
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -31,6 +33,16 @@ class ApiProblem(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     severity: str = ""
     advice: str = ""
     caused_by: tuple[str, ...] = ()
+    #: The cause in the status of the node that has the problem, or "". Unset from 0.3 and 0.4.
+    node_cause: str | msgspec.UnsetType = msgspec.UNSET
+
+    @property
+    def is_state_differing(self) -> bool:
+        """Whether the problem is a manager whose state differs from that of the others."""
+        cause: str | msgspec.UnsetType | None = self.node_cause
+        if cause is msgspec.UNSET:
+            cause = older_texts_causes.node_cause(self.reason, is_ready=True)
+        return cause == NodeCause.STATE_DIFFERS
 
 
 class ProblemReport(NamedTuple):

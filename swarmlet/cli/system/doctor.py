@@ -54,7 +54,7 @@ from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
 from swarmlet.host.repair import FIXES
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import STATE_DIFFERS
+from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime import systemd
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.runtime.plain_text import one_line
@@ -68,12 +68,14 @@ _NOTIFICATIONS: Final = "notifications"
 #: The check that shows the cluster's problems, and the checks that show some kinds in its place.
 _PROBLEMS: Final = "problems"
 _VOLUMES: Final = "volumes"
-_CHECK_BY_KIND: Final = {
-    "certificate": ROUTES_CHECK,
-    "port": "published-ports",
-    "receiver": _NOTIFICATIONS,
-    "route": ROUTES_CHECK,
-    "volume": _VOLUMES,
+_CHECK_BY_KIND: Final[dict[str, str]] = {
+    ProblemKind.CERTIFICATE_FAILED: ROUTES_CHECK,
+    ProblemKind.PORT_TAKEN: "published-ports",
+    ProblemKind.RECEIVER_FAILING: _NOTIFICATIONS,
+    ProblemKind.ROUTE_FAILING: ROUTES_CHECK,
+    ProblemKind.ROUTE_UNSERVED: ROUTES_CHECK,
+    ProblemKind.VOLUME_DIFFERS: _VOLUMES,
+    ProblemKind.VOLUME_UNPROTECTED: _VOLUMES,
 }
 
 #: The check for a manager whose state differs from the others', which the leader detects.
@@ -288,10 +290,13 @@ def _manager_findings(
 ) -> Iterator[CheckResult]:
     """The cluster's list of problems, and what else a manager knows of its features."""
     for problem in listed.found:
-        check = _CHECK_BY_KIND.get(problem.kind.partition("-")[0], _PROBLEMS)
-        check = _STATE if problem.reason == STATE_DIFFERS else check
+        check = _CHECK_BY_KIND.get(problem.kind, _PROBLEMS)
+        if problem.is_state_differing:
+            check = _STATE
         # A manager of 0.3 sends no severity.
-        is_bad = problem.severity in {"outage", "degraded"} or problem.kind == "route-unserved"
+        is_bad = (
+            problem.severity in {"outage", "degraded"} or problem.kind == ProblemKind.ROUTE_UNSERVED
+        )
         result = PROBLEM if is_bad else WARNING
         yield CheckResult(
             "cluster", check, result, f"{problem.title}; {problem.reason}", problem.advice

@@ -10,12 +10,13 @@ from swarmlet.control.evictions import slot_name
 from swarmlet.control.problems.services import CRASH_GAP, absent_nodes, pushed_image
 from swarmlet.control.problems.subjects import fault_id, node_problem, service_problem
 from swarmlet.control.roles import quorum
+from swarmlet.model import causes
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
 from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.listeners import HostListeners, find_conflicts
 from swarmlet.model.node_faults import Fault, NodeFault
-from swarmlet.model.objects import STATE_DIFFERS, Node, Service
+from swarmlet.model.objects import Node, NodeCause, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.problems import (
     ClusterProblem,
@@ -76,15 +77,15 @@ def fault_problem(node: Node, fault: NodeFault) -> ClusterProblem:
     """The problem for something that a node knows to be broken in itself."""
     kind = kind_of(fault)
     problem = node_problem(kind, node, fault.reason)
-    causes = problem.caused_by
+    caused_by = problem.caused_by
     if fault.name in _WRITES:
-        causes += (ProblemKind.DISK_FULL.id_for(node.id),)
+        caused_by += (ProblemKind.DISK_FULL.id_for(node.id),)
     return replace(
         problem,
         id=fault_id(kind, node.id, fault.name),
         headline=fault.title.replace("{}", problem.object),
         advice=fault.advice.replace("{}", problem.object),
-        caused_by=causes,
+        caused_by=caused_by,
     )
 
 
@@ -172,14 +173,12 @@ def quorum_problems(
         )
         if present < needed:
             reason += "; running tasks continue, but nothing is changed or repaired"
-        causes = (
-            () if present < needed else (ProblemKind.NODE_DOWN, ProblemKind.MANAGER_UNREACHABLE)
-        )
+        kinds = () if present < needed else (ProblemKind.NODE_DOWN, ProblemKind.MANAGER_UNREACHABLE)
         problem = ClusterProblem.of(kind, "cluster", reason)
         yield replace(
             problem,
             node_ids=tuple(node.id for node in missing),
-            caused_by=tuple(cause.id_for(node.id) for node in missing for cause in causes),
+            caused_by=tuple(cause.id_for(node.id) for node in missing for cause in kinds),
             advice=f"start {names}; {problem.advice}",
         )
 
@@ -188,22 +187,24 @@ def manager_problems(
     view: StoreView, voters: Collection[str], voting: Collection[str], now: Instant
 ) -> Iterator[ClusterProblem]:
     """The managers that are not among the ``voting`` ones, or whose state differs."""
+    kind = ProblemKind.MANAGER_UNREACHABLE
     for node in view.nodes():
-        if node.role is Role.MANAGER and node.spec.role is Role.MANAGER:
-            if node.status.message == STATE_DIFFERS:
-                name = node.display_name
-                yield replace(
-                    node_problem(ProblemKind.MANAGER_UNREACHABLE, node, STATE_DIFFERS),
-                    headline=f"manager {name} may give wrong answers",
-                    advice=f"swarmlet node demote {name}, then swarmlet node promote {name}",
-                )
-            elif node.id not in voting and (
-                node.id in voters or abs(now - node.updated_at) > JOIN_TIME
-            ):
-                reason = (
-                    "it does not answer the leader" if node.id in voters else "it has no vote yet"
-                )
-                yield node_problem(ProblemKind.MANAGER_UNREACHABLE, node, reason)
+        # A node whose role is changing has no vote yet, or gives it up on purpose.
+        if node.role is not Role.MANAGER or node.spec.role is not Role.MANAGER:
+            continue
+        if causes.of_node(node.status) is NodeCause.STATE_DIFFERS:
+            name = node.display_name
+            yield replace(
+                node_problem(kind, node, node.status.message),
+                headline=f"manager {name} may give wrong answers",
+                advice=f"swarmlet node demote {name}, then swarmlet node promote {name}",
+            )
+        elif node.id in voting:
+            continue
+        elif node.id in voters:
+            yield node_problem(kind, node, "it does not answer the leader")
+        elif abs(now - node.updated_at) > JOIN_TIME:
+            yield node_problem(kind, node, "it has no vote yet")
 
 
 def proxy_problem(node: Node, report: NodeProxyReport) -> ClusterProblem | None:

@@ -9,9 +9,12 @@ from swarmlet.errors import Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.problems.metrics import ProblemMetrics
 from swarmlet.features.problems.node import ProblemFinder
+from swarmlet.model import causes
 from swarmlet.model.json_types import Json
+from swarmlet.model.objects import NodeCause
 from swarmlet.model.problem_groups import group_problems
-from swarmlet.model.problems import ClusterProblem
+from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.state.store import StoreView
 
 
 def problem_to_json(problem: ClusterProblem) -> Json:
@@ -36,9 +39,23 @@ async def list_problems(call: ApiCall) -> ApiResponse:
     if not call.stale_reasons and not await finder.refresh():
         reason = "the leader has not reported on disks, managers and routes"
         call.stale_reasons.append(Unavailable(reason))
-    groups = group_problems(await finder.find(call.backend.view()))
+    view = call.backend.view()
+    groups = group_problems(await finder.find(view))
     problems = (problem for group in groups for problem in group.members)
-    return ApiResponse([problem_to_json(p) | {"CausedBy": p.caused_by} for p in problems])
+    return ApiResponse([_list_entry(view, problem) for problem in problems])
+
+
+def _list_entry(view: StoreView, problem: ClusterProblem) -> Json:
+    more = {"CausedBy": problem.caused_by, "NodeCause": _node_cause(view, problem) or ""}
+    return problem_to_json(problem) | more
+
+
+def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
+    """The cause in the status of a node that is listed as down, or as an unreachable manager."""
+    if problem.kind not in {ProblemKind.NODE_DOWN, ProblemKind.MANAGER_UNREACHABLE}:
+        return None
+    node = view.node(problem.node_ids[0])
+    return causes.of_node(node.status) if node else None
 
 
 ROUTES: Final = routes(("GET", "/swarmlet/problems", VIEW, list_problems))

@@ -5,12 +5,12 @@ import json
 import pytest
 from msgspec.structs import replace
 from swarmlet.errors import NoQuorum
-from swarmlet.model.objects import STATE_DIFFERS
 
 from tests.fakes import swarm
 from tests.unit.cli.https.test_routes import WORKING, deployed, report, routed
 from tests.unit.cli.system.test_doctor import HERE, shaped
 
+DIFFERS_IN_0_4 = "the state of this manager differs from that of the other managers"
 NO_LEADER = NoQuorum(reachable=1, needed=2).message
 UNREPORTED = "the leader has not reported on disks, managers and routes"
 
@@ -160,7 +160,7 @@ def test_doctor_has_a_line_for_each_problem_and_passes_no_route_that_has_one(api
         ("published-ports", "port-taken", "port 22/tcp is in use by sshd"),
         ("volumes", "volume-differs", "it exists with other options"),
         ("notifications", "receiver-failing", "all requests to it fail"),
-        ("state", "manager-unreachable", STATE_DIFFERS),
+        ("state", "manager-unreachable", DIFFERS_IN_0_4),
     ],
 )
 def test_doctor_shows_a_listed_problem_under_its_check(api, cli, check, kind, reason):
@@ -168,6 +168,18 @@ def test_doctor_shows_a_listed_problem_under_its_check(api, cli, check, kind, re
     listing(api, NODE, entry(kind, "x", "title", Reason=reason, Advice="do this"))
     finding = json.loads(cli("doctor", "--only", check, "--format", "json").out)
     assert (finding["Detail"], finding["Fix"]) == (f"title; {reason}", "do this")
+
+
+@pytest.mark.usefixtures("web")
+@pytest.mark.parametrize(
+    ("cause", "reason", "check"),
+    [("state-differs", "other words", "state"), ("", DIFFERS_IN_0_4, "problems")],
+)
+def test_doctor_knows_a_differing_state_by_the_cause_of_its_node(api, cli, cause, reason, check):
+    api.on("GET /swarmlet/host", shaped(HERE))
+    listing(api, entry("manager-unreachable", "m2", "title", Reason=reason, NodeCause=cause))
+    shown = cli("doctor", "--only", "state", "--only", "problems", "--format", "json")
+    assert json.loads(shown.out)["Check"] == check
 
 
 def test_route_list_does_not_repeat_the_reason_of_a_listed_problem(api, cli):
