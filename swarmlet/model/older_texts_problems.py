@@ -20,3 +20,8 @@ def peer_obstacle_kind(obstacle: str) -> ObstacleKind:
     if obstacle.endswith("packets of networks pass between nodes over IPv4 only"):
         return ObstacleKind.NO_IPV4
     return ObstacleKind.NO_TUNNEL
+
+
+def service_with_inactive_routes(line: str) -> str:
+    """The service's name in a line of 0.3 or 0.4 about route labels that have no effect."""
+    return line.removeprefix("service ").partition(": ")[0]

@@ -12,6 +12,7 @@ from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.model import older_texts_causes
 from swarmlet.model.objects import NodeCause
+from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
@@ -67,8 +68,15 @@ class ProblemReport(NamedTuple):
             details.append(("next:", "" if problem.advice == running else problem.advice))
             yield from (f"  {key:<6}{one_line(text)}" for key, text in details if text)
 
+    def has(self, kind: ProblemKind, name: str) -> bool:
+        """Whether a problem of this kind is listed for the object with this name."""
+        return any(problem.kind == kind and problem.object == name for problem in self.found)
+
     def explains(self, message: str, service: str) -> bool:
-        """Whether the reason of a service's listed problem has this message."""
+        """Whether printing a line about a service would repeat the words of a listed problem.
+
+        Both texts come from one function of the daemon, so no wording is expected here.
+        """
         return any(p.service == service and message in p.reason for p in self.found)
 
 

@@ -1,6 +1,6 @@
 """``route ls``, and what other commands print about HTTP routes."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from typing import Final
 
@@ -15,7 +15,9 @@ from swarmlet.client.api import is_unknown_route
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import NOTE, OK, PROBLEM, WARNING
 from swarmlet.host.core.network_checks import CheckResult
+from swarmlet.model import older_texts_problems
 from swarmlet.model.https.reports import (
+    InactiveLabels,
     NameState,
     NodeProxyReport,
     ProxyState,
@@ -25,6 +27,7 @@ from swarmlet.model.https.reports import (
 )
 from swarmlet.model.https.requests import format_latency
 from swarmlet.model.paths import name_first
+from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime.plain_text import one_line
 
 #: The names of the checks of ``doctor``.
@@ -48,7 +51,7 @@ _COLUMNS: Final = (
     Column("GUARDS", "Guards"),
 )
 
-_CERTIFICATE: Final = "its certificate: "
+_NOTHING_LISTED: Final = ProblemReport()
 _BAD_NAMES: Final = frozenset({NameState.MISSING, NameState.WRONG_NODE})
 _BAD_CERTIFICATES: Final = frozenset({"failed", "warning"})
 
@@ -74,12 +77,14 @@ def ls(app: App, wanted: FilterValues) -> None:
     rows = [_row(route, selected, listed) for route in routes]
     print_table(app, _COLUMNS, rows, key="Name")
     services = {route.service for route in routes}
-    for problem in listed.found:
-        if problem.service in services or problem.kind == "proxy-failed":
-            app.warn(f"{problem.title}; {problem.reason}")
+    shown = [p for p in listed.found if p.service in services or p.kind == ProblemKind.PROXY_FAILED]
+    for problem in shown:
+        app.warn(f"{problem.title}; {problem.reason}")
     if listed.doubt:
         app.warn(f"not everything was checked: {listed.doubt}")
-    for line in dict.fromkeys(line for report in reports for line in _unlisted(report, listed)):
+    # Only a problem that was printed stands for a finding, or the finding would appear nowhere.
+    printed = ProblemReport(shown)
+    for line in dict.fromkeys(line for report in reports for line in _unlisted(report, printed)):
         app.note(one_line(line))
 
 
@@ -125,25 +130,41 @@ def _requests(route: RouteReport) -> str:
     return f"{round(route.request_rate, 1):g}/s{errors}{latency}"
 
 
-def _problems(route: RouteReport) -> Iterator[str]:
-    yield from route.problems
+def _problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED) -> Iterator[str]:
+    """The findings about a route, except those that are among the ``listed`` problems."""
+    yield from (line for line in route.problems if not listed.explains(line, route.service))
     if route.certificate and route.certificate.state in _BAD_CERTIFICATES:
-        yield _CERTIFICATE + route.certificate.message
+        if not listed.has(ProblemKind.CERTIFICATE_FAILED, route.host):
+            yield f"its certificate: {route.certificate.message}"
     if route.dns and route.dns.state in _BAD_NAMES:
         yield f"the name {route.dns.message}"
 
 
 def _unlisted(report: RoutesReport, listed: ProblemReport) -> Iterator[str]:
-    """A line for each finding about routes and proxies that the list of problems lacks."""
+    """A line for each finding about routes and proxies that the ``listed`` problems lack."""
     urls: dict[str, list[str]] = {}
     for route in report.routes:
-        for problem in _problems(route):
-            if not listed.explains(problem.removeprefix(_CERTIFICATE), route.service):
-                urls.setdefault(problem, []).append(route.url)
+        for problem in _problems(route, listed):
+            urls.setdefault(problem, []).append(route.url)
     yield from (f"{name_first(names)}: {problem}" for problem, names in urls.items())
-    reasons = {problem.reason for problem in listed.found}
-    yield from (line for line in report.inactive if line.partition(": ")[2] not in reasons)
-    yield from node_problem_lines(node for node in report.nodes if node.problem not in reasons)
+
+    for labels in _inactive_labels(report):
+        if not listed.has(ProblemKind.ROUTE_UNSERVED, labels.service):
+            yield labels.text
+
+    # The list keeps the last problem of a proxy that does not answer, and does not say so.
+    yield from node_problem_lines(
+        node
+        for node in report.nodes
+        if node.state is ProxyState.UNKNOWN or not listed.has(ProblemKind.PROXY_FAILED, node.node)
+    )
+
+
+def _inactive_labels(report: RoutesReport) -> Sequence[InactiveLabels]:
+    if report.inactive_labels:
+        return report.inactive_labels
+    service_in = older_texts_problems.service_with_inactive_routes
+    return [InactiveLabels(service_in(line), line) for line in report.inactive]
 
 
 def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
@@ -164,7 +185,7 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
     pending = {r.host for r in report.routes if r.certificate and r.certificate.state == "pending"}
     if pending:
         app.note(f"no certificate yet for {name_first(sorted(pending))}; see swarmlet route ls")
-    for line in _unlisted(report, ProblemReport()):
+    for line in _unlisted(report, _NOTHING_LISTED):
         app.warn(line)
 
 

@@ -96,12 +96,21 @@ class RouteReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     admits_nobody: bool = False
 
 
+class InactiveLabels(msgspec.Struct, frozen=True, rename="pascal"):
+    """Route labels without effect: the name of their service, and a line that says why."""
+
+    service: str
+    text: str
+
+
 class RoutesReport(msgspec.Struct, frozen=True, rename="pascal"):
-    """The routes, and the proxies of all nodes. ``inactive`` explains labels without effect."""
+    """The routes, and the proxies of all nodes."""
 
     routes: tuple[RouteReport, ...] = ()
     nodes: tuple[NodeProxyReport, ...] = ()
+    #: The texts of ``inactive_labels``, which are all that 0.3 and 0.4 send and read.
     inactive: tuple[str, ...] = ()
+    inactive_labels: tuple[InactiveLabels, ...] = ()
 
 
 def node_problem_lines(nodes: Iterable[NodeProxyReport]) -> Iterator[str]:

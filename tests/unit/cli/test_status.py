@@ -2,9 +2,17 @@
 
 import json
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 from swarmlet.errors import NoQuorum
+from swarmlet.model.https.reports import (
+    CertificateReport,
+    InactiveLabels,
+    NodeProxyReport,
+    ProxyState,
+    RoutesReport,
+)
 
 from tests.fakes import swarm
 from tests.unit.cli.https.test_routes import WORKING, deployed, report, routed
@@ -189,6 +197,42 @@ def test_route_list_does_not_repeat_the_reason_of_a_listed_problem(api, cli):
         "warning: web is down; reason of web",
         "https://a.test: another fault",
     ]
+
+
+def route_notes(api, cli, answer, *entries):
+    """The lines that ``route ls`` prints besides the listed problems."""
+    api.on("GET /swarmlet/routes", msgspec.to_builtins(answer))
+    listing(api, *entries)
+    return [line for line in cli("route", "ls").err.splitlines() if not line.startswith("warning")]
+
+
+def test_route_list_knows_a_listed_certificate_or_proxy_by_its_object(api, cli):
+    route = replace(WORKING, certificate=CertificateReport("failed", "failed", message="refused"))
+    nodes = (
+        NodeProxyReport("w1", ProxyState.FAILED, problem="no HAProxy"),
+        NodeProxyReport("w2", ProxyState.UNKNOWN, problem="silent"),
+    )
+    answer = RoutesReport((route,), nodes)
+    assert len(route_notes(api, cli, answer)) == 3
+    listed = [entry("proxy-failed", name, "title") for name in ("w1", "w2")]
+    listed.append(entry("certificate-failed", "a.test", "title", Service="web"))
+    assert route_notes(api, cli, answer, *listed) == [
+        "the proxy could not be checked on w2: silent"
+    ]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_route_list_tells_once_of_each_service_with_inactive_labels(api, cli, is_older):
+    """The listed problem of ``api`` is not printed, because that service has no route."""
+    labels = [InactiveLabels(name, f"other words about {name}") for name in ("web", "api")]
+    if is_older:
+        texts = [f"service {name}: its route labels are not in effect" for name in ("web", "api")]
+        answer = RoutesReport((WORKING,), inactive=tuple(texts))
+    else:
+        texts = [each.text for each in labels]
+        answer = RoutesReport((WORKING,), inactive=tuple(texts), inactive_labels=tuple(labels))
+    listed = [entry("route-unserved", name, "title", Service=name) for name in ("web", "api")]
+    assert route_notes(api, cli, answer, *listed) == texts[1:]
 
 
 def test_why_does_not_repeat_the_reason_of_a_problem_as_a_note(api, cli):

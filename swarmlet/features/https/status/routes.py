@@ -2,11 +2,13 @@
 
 from itertools import chain
 
+from msgspec.structs import replace
+
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.https import route_notes
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
-from swarmlet.model.https.reports import RoutesReport
+from swarmlet.model.https.reports import InactiveLabels, RoutesReport
 from swarmlet.model.https.routes import has_routes
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.pacing import run_steps
@@ -20,13 +22,16 @@ async def list_routes(call: ApiCall) -> ApiResponse:
     candidates = [lookup.find_service(view, name)] if name else view.services()
     services = [s for s in candidates if has_routes(s.spec) and stack in {None, stack_of(s.spec)}]
     inactive = tuple(
-        f"service {service.spec.name}: {line}"
+        InactiveLabels(service.spec.name, f"service {service.spec.name}: {line}")
         for service in sorted(services, key=lambda service: service.spec.name)
         for line in route_notes.inactive_notes(view, service)
     )
+    report = RoutesReport(
+        inactive=tuple(entry.text for entry in inactive), inactive_labels=inactive
+    )
     hosts = [host for s in services for route in view.routes.of(s.id) for host in route.names]
     if not hosts:
-        return ApiResponse(RoutesReport(inactive=inactive))
+        return ApiResponse(report)
     survey = await call.backend.part(RouteChecker).survey(view, hosts)
     loads = await call.backend.part(RouteStatistics).fetch()
     # The services are the caller's own; only the unfiltered state has their certificates.
@@ -34,7 +39,7 @@ async def list_routes(call: ApiCall) -> ApiResponse:
         list(survey.routes_of(call.unfiltered.view(), service, loads)) for service in services
     )
     reports = sorted(chain.from_iterable(by_service), key=lambda route: (route.host, route.path))
-    return ApiResponse(RoutesReport(tuple(reports), tuple(survey.nodes), inactive))
+    return ApiResponse(replace(report, routes=tuple(reports), nodes=tuple(survey.nodes)))
 
 
 async def show_proxy(call: ApiCall) -> ApiResponse:

@@ -71,7 +71,7 @@ async def test_viewer_gets_no_route_of_another_stack(api):
     await create(api, spec(**route_labels("git.test"), **{STACK_LABEL: "bank"}))
     viewer = Caller(role=ClientRole.VIEWER, name="v", stacks=("shop",))
     reply = await ask_as(api, viewer, "GET", "/swarmlet/routes")
-    assert reply.json == {"Routes": [], "Nodes": [], "Inactive": []}
+    assert reply.json == {"Routes": [], "Nodes": [], "Inactive": [], "InactiveLabels": []}
     assert (await ask_as(api, viewer, "GET", "/swarmlet/routes?service=git")).status == 404
 
 
