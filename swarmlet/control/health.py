@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from swarmlet.control import lost_nodes, restart, updater
+from swarmlet.control.failure_texts import without_docker_prefix
 from swarmlet.control.filters import FilterReason, TaskRequirements
 from swarmlet.control.nodeset import NodeInfo, load_of
 from swarmlet.control.schedules.timing import is_scheduled_job
@@ -63,6 +64,11 @@ class SlotProblem(msgspec.Struct, frozen=True):
         if self.cause is SlotProblemCause.CHECK_FAILS:
             return self.task.status.failed_check
         return " ".join(self.task.status.reason.split()) or self.task.status.state.api_name
+
+    @property
+    def plain_message(self) -> str:
+        """``message`` without Docker's phrases."""
+        return SlotProblem(self.cause, without_docker_prefix(self.task)).message
 
 
 class TaskCounts(msgspec.Struct, frozen=True):

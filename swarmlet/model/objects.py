@@ -934,3 +934,7 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     before: bytes | None = b""
     #: The replicas that this change left, if the autoscaler has changed them since.
     replicas: int | None = None
+    #: For a rollback: the facts that ``reason`` describes, kept from its :class:`UpdateStatus`.
+    cause: UpdateCause | None = None
+    failed_task: str = ""
+    plain_reason: str = ""

@@ -109,6 +109,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     by_deployer: bool = False
     #: The name of the service that made it fail; "" if no single service did. Since format 9.
     failed_service: str = ""
+    #: ``message`` without Docker's phrases and task IDs, if the cluster wrote it. Since format 9.
+    plain_message: str = ""
 
     @property
     def has_changes(self) -> bool:

@@ -173,9 +173,10 @@ class SetDeploymentState(Command, frozen=True, kw_only=True):
     message: str = ""
     expect: int | None = None
     failed_service: str = ""
+    plain_message: str = ""
 
 
-formats.SINCE[SetDeploymentState] = {"failed_service": formats.V0_5}
+formats.SINCE[SetDeploymentState] = dict.fromkeys(("failed_service", "plain_message"), formats.V0_5)
 
 
 class DeleteDeployments(Command, frozen=True, kw_only=True):

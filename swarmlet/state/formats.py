@@ -56,7 +56,8 @@ V0_3: Final = 7
 V0_4: Final = 8
 #: The format of swarmlet 0.5. The status of a node says whether its host shuts down.
 #: Reported problems may have the kinds network-broken and daemon-fault.
-#: A failed deployment names the service that caused it.
+#: A failed deployment names the service that caused it, and a service's history keeps the cause of
+#: a rollback.
 #: The statuses of tasks, nodes and updates have their cause as a value.
 #: A failed run of a scheduled job says whether its message only repeats the exit code.
 V0_5: Final = 9
@@ -68,9 +69,9 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     Author: {"process": V0_3},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
-    Deployment: {"failed_service": V0_5},
+    Deployment: {"failed_service": V0_5, "plain_message": V0_5},
     JobStatus: {"is_stopped": V0_3},
-    Revision: {"replicas": V0_2},
+    Revision: {"replicas": V0_2} | dict.fromkeys(("cause", "failed_task", "plain_reason"), V0_5),
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4),
     Service: {"scaling": V0_2},
     UpdateStatus: {

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.objects import Author, Revision, Service
+from swarmlet.model.objects import Author, Revision, Service, UpdateState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import decode_spec
 from swarmlet.state.store import Store, StoreView
@@ -34,6 +34,12 @@ def record_revision(
         reason=reason,
         before=b"" if old is None else _encoder.encode(old.spec),
     )
+    status = new.update_status
+    if reason and status and status.state is UpdateState.ROLLBACK_STARTED:
+        # The next update replaces the status. In formats before 9, these fields are empty.
+        revision = replace(
+            revision, cause=status.cause, failed_task=status.failed_task, plain_reason=status.reason
+        )
     store.put(store.histories, new.id, _trim((*store.history(new.id), revision)))
 
 

@@ -109,6 +109,7 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
         state=command.state,
         message=command.message,
         failed_service=command.failed_service,
+        plain_message=command.plain_message,
         ended_at=ended_at,
     )
     earlier = store.deployments[command.stack][:-1]
@@ -273,6 +274,7 @@ def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec 
             state=DeploymentState.CONVERGING,
             message="",
             failed_service="",
+            plain_message="",
             ended_at=Instant(0),
         )
     _replace_latest(store, stack, last)

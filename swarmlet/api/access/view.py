@@ -257,7 +257,8 @@ class ScopedView(StoreView):
         if not deployment.message:
             return deployment
         message = without_foreign_names(self.source, self._caller, deployment.message)
-        return replace(deployment, message=message)
+        plain = without_foreign_names(self.source, self._caller, deployment.plain_message)
+        return replace(deployment, message=message, plain_message=plain)
 
     def _is_granted(self, kind: GrantKind, name: str) -> bool:
         return not self._owners.grantees(kind, name).isdisjoint(self._caller.stacks)

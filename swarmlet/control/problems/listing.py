@@ -1,6 +1,5 @@
 """Lists the present problems of the cluster: the one source for every place that shows them."""
 
-import re
 from collections.abc import Iterable, Iterator
 from ipaddress import ip_network
 from typing import Final
@@ -8,7 +7,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import connectivity, lost_nodes
-from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.problems.clients import client_problems
@@ -19,7 +17,6 @@ from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind
-from swarmlet.model.service_health import update_cause
 from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import is_local_volume
@@ -79,7 +76,8 @@ def find_problems(
         # A reported problem keeps its beginning, which would otherwise move with each new attempt.
         reported = open_problem(view, problem.id)
         since = reported.since if reported else problem.since
-        reason = _readable(view, problem.reason)
+        # A reason may quote a container's output, which must not reach a terminal as it is.
+        reason = one_line(remove_escape_sequences(problem.reason))
         problems.append(replace(problem, reason=reason, caused_by=causes, since=since))
     return sorted(problems, key=worst_first)
 
@@ -89,17 +87,6 @@ def _with_owner(view: StoreView, group: VolumeGroup, problem: ClusterProblem) ->
     for service in services_of(view, group):
         return replace(problem, stack=stack_of(service.spec), service=service.spec.name)
     return replace(problem, stack="", service="")
-
-
-def _readable(view: StoreView, reason: str) -> str:
-    """A reason as one line, without the task IDs and the phrases that Docker's messages have."""
-
-    def name(match: re.Match[str]) -> str:
-        task = view.task(match[1])
-        return slot_name(task) if task else "a task"
-
-    reason = update_cause(one_line(remove_escape_sequences(reason)))
-    return re.sub(r"\btask ([0-9a-z]{25})\b", name, reason)
 
 
 def worst_first(problem: ClusterProblem) -> tuple[int, int, str, str]:

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import host_shutdown, planned_work, updater
+from swarmlet.control import failure_texts, host_shutdown, planned_work, updater
 from swarmlet.control.budgets import BROKEN_AFTER, Gate, budget_of
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import (
@@ -80,7 +80,7 @@ def service_problems(
 ) -> Steps[list[ClusterProblem]]:
     health = yield from evaluate_health(view, service)
     problems = [
-        *_paused_update(service, health),
+        *_paused_update(view, service, health),
         *_rollbacks(view, service, health, now),
         *_waiting_work(view, service, now),
         *_other_volumes(view, service, health),
@@ -209,7 +209,7 @@ def _cause(reason: SlotProblem | None, task: Task | None) -> str:
     if reason and reason.cause is SlotProblemCause.ENDED:
         return "ended with exit code 0, and its restart policy does not start it again"
     if reason or task is None:
-        return reason.message if reason else "its tasks are being replaced"
+        return reason.plain_message if reason else "its tasks are being replaced"
     if task.missing_members:
         return f"its sidecar {task.missing_members[0].name} does not run"
     return f"a task is still {_state_in_words(task)}"
@@ -398,7 +398,8 @@ def _repeated_crashes(
         severity = Severity.OUTAGE if max(uptimes) < BROKEN_AFTER else Severity.DEGRADED
 
         span = format_age(last.ended_at - first.ended_at)
-        reason = f"{CRASHES} times within {span}; {last.status.reason or 'exit code 0'}"
+        error = failure_texts.without_docker_prefix(last).status.reason or "exit code 0"
+        reason = f"{CRASHES} times within {span}; {error}"
         problem = service_problem(ProblemKind.SERVICE_UNHEALTHY, service, reason, first.ended_at)
         return replace(problem, headline=f"{slot_name(last)} keeps crashing", severity=severity)
     return None
@@ -615,7 +616,7 @@ def _job_failure(
         if not is_first_retry:
             task = reason.task
             problem = service_problem(
-                kind, service, reason.message, task.ended_at or task.created_at
+                kind, service, reason.plain_message, task.ended_at or task.created_at
             )
             if not task.ended_at:
                 problem = _with_network_faults(task, _with_absent_nodes(view, service, problem))
@@ -643,17 +644,20 @@ def _waiting_work(view: StoreView, service: Service, now: Instant) -> Iterator[C
             return
 
 
-def _paused_update(service: Service, health: ServiceHealth) -> Iterator[ClusterProblem]:
+def _paused_update(
+    view: StoreView, service: Service, health: ServiceHealth
+) -> Iterator[ClusterProblem]:
     if (status := service.update_status) and service.is_paused:
-        reason = _with_failure(status.message, health)
+        reason = _with_failure(failure_texts.of_update(view, status), health)
         problem = service_problem(ProblemKind.UPDATE_PAUSED, service, reason, service.updated_at)
         undo = f"swarmlet service rollback {problem.object}"
         yield replace(problem, advice=undo) if status.state is UpdateState.PAUSED else problem
 
 
-def _with_failure(message: str, health: ServiceHealth) -> str:
-    failure = health.main_reason.message if health.main_reason else ""
-    return message if failure in message else f"{message}; {failure}"
+def _with_failure(reason: str, health: ServiceHealth) -> str:
+    """Add the present failure of a task to why an update ended, unless that quotes it already."""
+    failure = health.main_reason.plain_message if health.main_reason else ""
+    return reason if failure in reason else f"{reason}; {failure}"
 
 
 def _is_shown(age: int, *, is_latest: bool) -> bool:
@@ -674,8 +678,9 @@ def _rollbacks(
         deployments = view.deployments.get(stack_of(service.spec), ())
         if any(_covers_rollback(deployment, revision.at, now) for deployment in deployments):
             continue
-        # The present failure of a task says nothing about an earlier rollback.
-        reason = _with_failure(revision.reason, health) if is_latest else revision.reason
+        reason = failure_texts.of_rollback(view, revision)
+        if is_latest:  # the present failure of a task says nothing about an earlier rollback
+            reason = _with_failure(reason, health)
         problem = service_problem(ProblemKind.SERVICE_ROLLBACK, service, reason, revision.at)
         yield replace(problem, id=f"{problem.id}/{revision.version}")
 
@@ -693,7 +698,7 @@ def stack_rollbacks(view: StoreView, stack: str, now: Instant) -> Iterator[Clust
     for failed, rollback in pairwise(history):
         is_automatic = rollback.author == THE_CLUSTER and rollback.returns_to is not None
         if is_automatic and _is_shown(now - rollback.started_at, is_latest=rollback is history[-1]):
-            reason = f"version {failed.number} failed: {failed.message}"
+            reason = f"version {failed.number} failed: {failure_texts.of_deployment(view, failed)}"
             event = ClusterProblem.of(
                 ProblemKind.STACK_ROLLBACK, stack, reason, rollback.started_at
             )

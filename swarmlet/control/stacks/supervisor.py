@@ -12,6 +12,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.rollback import Step
+from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
@@ -155,9 +156,9 @@ class _OpenDeployment:
         if self._deployment.atomic:
             failure = verdict.written_failure(self._view, self._deployment)
             if failure:
-                return self._fail(failure.reason, failure.service)
+                return self._fail(failure)
         if self._now - self._timers.written > CLIENT_SILENCE:
-            return self._fail("its client left before it sent all services", service="")
+            return self._fail(_failure("its client left before it sent all services"))
         return []
 
     def _watch_services(self) -> list[AnyCommand]:
@@ -168,23 +169,24 @@ class _OpenDeployment:
         if blocking := list(filter(self._holds_groups_back, self._removals() + self._obsolete())):
             return self._remove(blocking)
 
-        progress, reason, service = verdict.judge(self._view, self._stack, self._deployment)
-        if progress is verdict.Readiness.FAILED:
-            return self._fail(reason, service)
+        worst = verdict.judge(self._view, self._stack, self._deployment)
+        progress = worst.progress
+        if progress is Readiness.FAILED:
+            return self._fail(worst)
 
         # The timeout begins anew while time passes as intended. A release may wait for its
         # promotion for any time. And nobody has chosen the time limit of a rollback or an inferred
         # deployment, so a slow update that meets no obstacle must not fail by it.
         has_default_limit = self._deployment.inferred or self._deployment.returns_to is not None
-        is_only_slow = has_default_limit and progress is verdict.Readiness.STARTING
-        if progress is verdict.Readiness.IN_RELEASE or is_only_slow:
+        is_only_slow = has_default_limit and progress is Readiness.STARTING
+        if progress is Readiness.IN_RELEASE or is_only_slow:
             timers.started = now
 
         # A task that crashes seconds after its start runs for a moment. So success needs an
         # unbroken time of running. Such moments do not break the time without a start, though, or
         # a crash loop would never use up its grace.
-        is_running = progress is verdict.Readiness.RUNNING
-        nothing_starts = progress <= verdict.Readiness.CRASH_LOOP
+        is_running = progress is Readiness.RUNNING
+        nothing_starts = progress <= Readiness.CRASH_LOOP
         timers.running_since = (timers.running_since or now) if is_running else None
         timers.settled_since = (timers.settled_since or now) if nothing_starts else None
         if timers.running_since is not None:
@@ -192,9 +194,9 @@ class _OpenDeployment:
 
         # A service may crash only because another one, such as its database, is not up yet.
         settled_for = now - (timers.settled_since or now)
-        if progress is verdict.Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
-            return self._fail(f"{reason}; its tasks keep ending", service)
-        return self._time_out(reason, service) or self._set(DeploymentState.CONVERGING)
+        if progress is Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
+            return self._fail(worst.with_ending("; its tasks keep ending"))
+        return self._time_out(worst) or self._set(DeploymentState.CONVERGING)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
@@ -228,18 +230,20 @@ class _OpenDeployment:
         if not self._deployment.by_deployer:
             return []
         denials = rollback.denials(self._view, self._stack, steps, self._now)
-        return self._fail(describe(denials[:1]), denials[0].subject) if denials else []
+        if not denials:
+            return []
+        return self._fail(_failure(describe(denials[:1]), denials[0].subject))
 
     def _monitor(self) -> int:
         services = filter(None, map(self._view.service_by_name, self._deployment.changes))
         configs = (service.spec.update_config for service in services)
         return max([MONITOR, *(config.monitor or 0 for config in configs if config)])
 
-    def _time_out(self, reason: str, service: str) -> list[AnyCommand]:
+    def _time_out(self, awaited: Verdict) -> list[AnyCommand]:
         limit = self._deployment.timeout
         if not limit or self._now - self._timers.started <= limit:
             return []
-        return self._fail(f"{reason}, after {format_duration(limit)}", service)
+        return self._fail(awaited.with_ending(f", after {format_duration(limit)}"))
 
     def _roll_back(self) -> list[AnyCommand]:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
@@ -258,13 +262,13 @@ class _OpenDeployment:
         if not has_begun:
             obstacle = next(rollback.obstacles(view, self._stack, steps, self._now), None)
             if obstacle:
-                return self._fail(str(obstacle), obstacle.service)
+                return self._fail(_failure(obstacle.reason).of(obstacle.service))
 
         # A service may need a port that a later write frees, so take the first that fits now.
         for step in writes:
             if not rollback.allocation_problem(view, step, steps, self._now):
                 # Without the timeout, a write that is always refused would be proposed for ever.
-                timed_out = self._time_out(f"{step.name}: not written", step.name)
+                timed_out = self._time_out(_failure("not written").of(step.name))
                 return timed_out or [self._command(step)]
 
         # No write fits. Services are otherwise removed last, but these hold the ports in question.
@@ -273,7 +277,7 @@ class _OpenDeployment:
         if removals:
             return list(map(self._command, removals))
         problem = rollback.allocation_problem(view, writes[0], steps, self._now)
-        return self._fail(f"{writes[0].name}: {problem}", writes[0].name)
+        return self._fail(_failure(problem).of(writes[0].name))
 
     def _steps(self) -> "list[Step]":
         """The steps of a rollback that have not been taken."""
@@ -290,22 +294,25 @@ class _OpenDeployment:
     def _command(self, step: "Step") -> AnyCommand:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)
 
-    def _fail(self, message: str, service: str) -> list[AnyCommand]:
-        return self._set(DeploymentState.FAILED, message, service)
+    def _fail(self, failure: Verdict) -> list[AnyCommand]:
+        last = self._deployment
+        command = SetDeploymentState(
+            stack=self._stack,
+            id=last.id,
+            expect=last.version,
+            state=DeploymentState.FAILED,
+            message=failure.reason,
+            plain_message=failure.plain_reason or failure.reason,
+            failed_service=failure.service,
+        )
+        return [command]
 
-    def _set(
-        self, state: DeploymentState, message: str = "", failed_service: str = ""
-    ) -> list[AnyCommand]:
+    def _set(self, state: DeploymentState) -> list[AnyCommand]:
         last = self._deployment
         if state is last.state:
             return []
-        return [
-            SetDeploymentState(
-                stack=self._stack,
-                id=last.id,
-                expect=last.version,
-                state=state,
-                message=message,
-                failed_service=failed_service,
-            )
-        ]
+        return [SetDeploymentState(stack=self._stack, id=last.id, expect=last.version, state=state)]
+
+
+def _failure(reason: str, service: str = "") -> Verdict:
+    return Verdict(Readiness.FAILED, reason, service=service)

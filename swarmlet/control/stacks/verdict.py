@@ -3,6 +3,7 @@
 import enum
 from typing import Final, NamedTuple
 
+from swarmlet.control import failure_texts
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import older_texts_problems
@@ -37,12 +38,20 @@ class Verdict(NamedTuple):
 
     progress: Readiness
     reason: str = ""
+    #: ``reason`` without Docker's phrases and task IDs; "" if it has none.
+    plain_reason: str = ""
     #: The name of the service that decides the verdict.
     service: str = ""
 
     def of(self, name: str) -> "Verdict":
         """The verdict on the service with this name, as a verdict on its deployment."""
-        return Verdict(self.progress, f"{name}: {self.reason}", name)
+        plain_reason = self.plain_reason or self.reason
+        return Verdict(self.progress, f"{name}: {self.reason}", f"{name}: {plain_reason}", name)
+
+    def with_ending(self, ending: str) -> "Verdict":
+        """The verdict with more words at the end of its reason."""
+        plain_reason = self.plain_reason or self.reason
+        return self._replace(reason=self.reason + ending, plain_reason=plain_reason + ending)
 
 
 def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
@@ -100,15 +109,17 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     written = decode_spec(change.after) if change else None
     if written is not None and not is_same_version(written, service.spec):
         revisions = view.history(service.id)
-        reason = revisions[-1].reason if revisions else ""
-        return Verdict(Readiness.FAILED, reason or "it was changed")
+        if not revisions or not revisions[-1].reason:
+            return Verdict(Readiness.FAILED, "it was changed")
+        rollback = revisions[-1]
+        return Verdict(Readiness.FAILED, rollback.reason, failure_texts.of_rollback(view, rollback))
 
     health = _complete(evaluate_health(view, service))
     status = service.update_status
     if status is not None:
         # A paused update goes on only if a user acts, so waiting would only use up the timeout.
         if service.is_paused:
-            return Verdict(Readiness.FAILED, status.message)
+            return Verdict(Readiness.FAILED, status.message, failure_texts.of_update(view, status))
 
         # The steps of a release take as long as their author chose, and must not time out.
         # A release that waits for tasks is judged like any other update.
@@ -127,7 +138,10 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     # Replicas that lack room whatever is deployed would fail every deployment of the stack.
     if health.converged or is_scheduled or _lacks_room(health, change):
         return Verdict(Readiness.RUNNING)
-    return Verdict(_progress(service, health), _reason(service, health))
+    progress = _progress(service, health)
+    if problem := health.main_reason:
+        return Verdict(progress, problem.message, problem.plain_message)
+    return Verdict(progress, _describe_wait(service, health))
 
 
 def _progress(service: Service, health: ServiceHealth) -> Readiness:
@@ -151,9 +165,7 @@ def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:
     return before is not None and after is not None and after.replicas <= before.replicas
 
 
-def _reason(service: Service, health: ServiceHealth) -> str:
-    if health.main_reason is not None:
-        return health.main_reason.message
+def _describe_wait(service: Service, health: ServiceHealth) -> str:
     if service.update_status is not None and service.is_updating:
         return service.update_status.message
     if service.spec.is_job:

@@ -54,7 +54,7 @@ def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
     """The cause in the status of a node that is listed as down, or as an unreachable manager."""
     if problem.kind not in {ProblemKind.NODE_DOWN, ProblemKind.MANAGER_UNREACHABLE}:
         return None
-    node = view.node(problem.node_ids[0])
+    node = view.node(problem.node_ids[0]) if problem.node_ids else None
     return causes.of_node(node.status) if node else None
 
 

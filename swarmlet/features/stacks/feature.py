@@ -219,16 +219,23 @@ async def report_progress(call: ApiCall) -> ApiResponse:
     if not (call.caller.is_admin or deployment.by_deployer):  # a failure may start a rollback
         raise NotAllowed(f"version {deployment.number} of stack {stack} is an admin's deployment")
     message = body.message
+    plain_message = ""
     culprit = ""
     if state is DeploymentState.FAILED:
         # Prefer the leader's wording of a failure, so that the history is consistent.
         if failure := written_failure(view, deployment):
             message = failure.reason
+            plain_message = failure.plain_reason
             culprit = failure.service
         elif body.failed_service in deployment.services:
             culprit = body.failed_service
     command = SetDeploymentState(
-        stack=stack, id=ident, state=state, message=message[:_MESSAGE_CHARS], failed_service=culprit
+        stack=stack,
+        id=ident,
+        state=state,
+        message=message[:_MESSAGE_CHARS],
+        plain_message=plain_message[:_MESSAGE_CHARS],
+        failed_service=culprit,
     )
     await call.backend.propose(command)
     return ApiResponse()

@@ -120,12 +120,11 @@ def test_an_update_that_has_stopped_the_only_task_is_an_outage(world):
     assert titles(world) == [DOWN]
 
 
-def test_a_reason_names_a_task_by_its_slot_and_has_no_control_characters(world):
+def test_a_reason_has_neither_dockers_prefix_nor_control_characters(world):
     task = start(world)
-    error = f"task: non-zero exit (1): \x1b[31mtask {task.id}, task {'0' * 25}\0"
-    world.report(task.id, TaskState.FAILED, err=error)
+    world.report(task.id, TaskState.FAILED, err="task: non-zero exit (1): \x1b[31mno file\0")
     world.run()
-    assert problems(world)[0].reason.strip() == "non-zero exit (1): name-web.1, a task"
+    assert problems(world)[0].reason.strip() == "non-zero exit (1): no file"
 
 
 def test_an_oom_kill_is_listed_for_a_quarter_of_an_hour(world):

@@ -3,15 +3,18 @@ from msgspec.structs import replace
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import find_problems
+from swarmlet.control.updater import UpdateFailure
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.https.certificates import DAY, HostCertificate
 from swarmlet.model.https.reports import RouteReport
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.problems import DiskSpace
+from swarmlet.model.releases import STEPS
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import Availability, Placement, RestartPolicy, Role, UpdateConfig
 from swarmlet.model.volumes.records import OperationPhase
+from swarmlet.state import formats
 from swarmlet.state.commands import PutCertificate, UpdateSchedule
 
 from tests.fakes.routes import routed, routing_world
@@ -257,6 +260,43 @@ def test_a_failed_atomic_deployment_is_listed_as_a_single_rollback_problem():
     (problem,) = problems(world)
     assert problem.title == "stack shop was rolled back"
     assert problem.reason.startswith("version 2 failed: web: ")
+
+
+class OlderFormat(StackWorld):
+    """A cluster whose managers write the format of 0.4, which stores no causes."""
+
+    def do(self, *commands):
+        return super().do(*formats.downgrade(commands, formats.V0_4))
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("action", ["pause", "rollback"])
+def test_a_failed_update_names_its_task_by_slot_whatever_its_message_says(
+    monkeypatch, action, atomic, is_older
+):
+    world = OlderFormat() if is_older else StackWorld()
+    if not is_older:
+        recorded_in = UpdateFailure.recorded_in
+        monkeypatch.setattr(
+            UpdateFailure,
+            "recorded_in",
+            lambda *args: replace(recorded_in(*args), message="other words"),
+        )
+    update = UpdateConfig(parallelism=1, failure_action=action)
+    world.deploy(member("web", replicas=1, update=update))
+    world.deploy(member("web", "bad", replicas=1, update=update), atomic=atomic)
+    reason = next(problem.reason for problem in problems(world) if not problem.caused_by)
+    start = "version 2 failed: web: " if atomic else ""
+    assert reason.startswith(f"{start}web.1 has failed")
+
+
+def test_a_failed_canary_is_named_by_its_slot():
+    world = StackWorld()
+    world.deploy(member("web", replicas=1, labels={STEPS.name: "50%"}))
+    world.deploy(member("web", "bad", replicas=1, labels={STEPS.name: "50%"}))
+    (problem,) = problems(world)
+    assert ": web.1 failed: " in problem.reason
 
 
 def test_a_failed_scheduled_run_is_a_problem_until_a_run_succeeds(world):
