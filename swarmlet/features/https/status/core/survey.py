@@ -5,6 +5,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.https.route_notes import guard_problems
@@ -20,7 +22,7 @@ from swarmlet.model.https.reports import (
     RouteReport,
     node_problem_lines,
 )
-from swarmlet.model.https.requests import RouteLoads, route_name
+from swarmlet.model.https.requests import RouteLoad, RouteLoads, route_name
 from swarmlet.model.https.routes import PREFIX, RouteRecord, is_near_guard
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_first, name_some
@@ -83,44 +85,53 @@ class RouteSurvey:
         routes = view.routes.of(service.id)
         for position, route in enumerate(routes):
             serving = self._loaded.get(f"{service.id}.{position}", [])
-            closed = {task.id: self._closed.get((task.id, route.port), []) for task in tasks}
-            deaf = sum(len(nodes) >= max(1, len(serving)) for nodes in closed.values())
+            # Nodes before 0.4 know no guards. For such a route they need an upgrade, not time.
             is_guarded = is_near_guard(route, routes, view.routes.guarded_names())
             node_problems = tuple(self._node_problems(serving, self._older if is_guarded else ()))
-            task_problems = tuple(_task_problems(route, closed, deaf, len(running) - len(tasks)))
+
+            # A task is to blame only if all proxies fail to connect. Otherwise the network is.
+            closed = {task.id: self._closed.get((task.id, route.port), []) for task in tasks}
+            deaf = sum(len(nodes) >= max(1, len(serving)) for nodes in closed.values())
             if unready and not running:
-                task_problems = (f"no task serves: {unready[0]}",)
+                task_problems = [f"no task serves: {unready[0]}"]
+            else:
+                task_problems = list(_task_problems(route, closed, deaf, len(running) - len(tasks)))
             broken_guards = tuple(guard_problems(view, route.labels, self._closed))
-            task_problems += broken_guards
             load = loads.of(service.id, route_name(route)) if loads else None
+
             for host in route.names:
-                is_redirect = host not in route.hosts
-                has_load = load is not None and host == route.hosts[0]
-                yield RouteReport(
+                certificate_problems = tuple(self._certificate_problems(host))
+                report = RouteReport(
                     url=route.url(host),
                     host=host,
                     path=route.path,
                     service=service.spec.name,
                     service_id=service.id,
                     port=route.port,
-                    redirect_to=route.url(route.hosts[0]) if is_redirect else "",
-                    guards=()
-                    if is_redirect
-                    else tuple(g.removeprefix(PREFIX) for g in route.guards),
                     ready_tasks=len(tasks) - deaf,
                     asleep=is_asleep(service.spec),
                     serving_nodes=tuple(serving),
-                    problems=(
-                        *node_problems,
-                        *(() if is_redirect else task_problems),
-                        *self._certificate_problems(host),
-                    ),
                     certificate=None if route.plain else _certificate(view, host),
                     dns=self.name_report(host),
-                    request_rate=load.rate if load and has_load else None,
-                    error_rate=load.counts.error_rate if load and has_load else None,
-                    latency=load.counts.percentile(0.95) if load and has_load else None,
-                    admits_nobody=bool(broken_guards) and not is_redirect,
+                )
+                if host not in route.hosts:
+                    # The proxy answers a redirect itself, so neither tasks nor guards concern it.
+                    problems = (*node_problems, *certificate_problems)
+                    yield replace(report, redirect_to=route.url(route.hosts[0]), problems=problems)
+                    continue
+                # Requests are counted by route. With each of its names, they would count twice.
+                if load and host == route.hosts[0]:
+                    report = _with_load(report, load)
+                yield replace(
+                    report,
+                    guards=tuple(guard.removeprefix(PREFIX) for guard in route.guards),
+                    admits_nobody=bool(broken_guards),
+                    problems=(
+                        *node_problems,
+                        *task_problems,
+                        *broken_guards,
+                        *certificate_problems,
+                    ),
                 )
 
     def name_report(self, host: str) -> NameReport:
@@ -141,6 +152,15 @@ class RouteSurvey:
     def _certificate_problems(self, host: str) -> Iterator[str]:
         for reason, nodes in self._refused.get(host, {}).items():
             yield f"the proxy on {name_some(nodes)} refuses its certificate: {reason}"
+
+
+def _with_load(report: RouteReport, load: RouteLoad) -> RouteReport:
+    return replace(
+        report,
+        request_rate=load.rate,
+        error_rate=load.counts.error_rate,
+        latency=load.counts.percentile(0.95),
+    )
 
 
 def _task_problems(
