@@ -31,7 +31,7 @@ def inactive_notes(view: StoreView, service: Service) -> Iterator[str]:
         reason = refusal.message
     else:
         reason = "deploy or update the service again"
-    effect = ", so its routes are open without their guards" * is_open
+    effect = ", so its routes are open without their guards" if is_open else ""
     yield f"its route labels are not in effect{effect}: {reason}"
 
 

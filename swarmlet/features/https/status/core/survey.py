@@ -202,11 +202,15 @@ def service_notes(
     """
     subjects = defaultdict[tuple[str, str], dict[str, None]](dict)
     for route in routes:
-        target = f" goes to port {route.port} of the tasks"
-        target = f" redirects to {route.redirect_to}" if route.redirect_to else target
-        served = f", on {name_some(route.serving_nodes)}" if route.serving_nodes else ""
-        served += f"; guarded by {', '.join(route.guards)}" * bool(route.guards)
-        subjects["route", target + served][route.url] = None
+        if route.redirect_to:
+            summary = f" redirects to {route.redirect_to}"
+        else:
+            summary = f" goes to port {route.port} of the tasks"
+        if route.serving_nodes:
+            summary += f", on {name_some(route.serving_nodes)}"
+        if route.guards:
+            summary += f"; guarded by {', '.join(route.guards)}"
+        subjects["route", summary][route.url] = None
         for problem in route.problems:
             subjects["http", f": {problem}"][route.url] = None
         if route.dns:
