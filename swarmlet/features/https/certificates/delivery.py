@@ -99,33 +99,54 @@ class CertificateCourier:
                 await self.changed.take()
 
     def _follow(self, nursery: trio.Nursery) -> None:
-        view = self._rows.view
-        served = {
-            host: row.served for host, row in view.certificates.items() if row.source and row.served
-        }
+        """Bring what is delivered, and to whom, up to date with the state."""
+        self._update_certificates()
+        self._update_recipients(nursery)
+
+    def _update_certificates(self) -> None:
+        rows = self._rows.view.certificates
+        served = {host: row.served for host, row in rows.items() if row.source and row.served}
         # A secret with the same certificate may have another chain.
         digests = {host: cert.fingerprint + cert.secret_id for host, cert in served.items()}
+        # An order is no longer due once the certificate that it was to replace is gone.
         self._due = {host: old for host, old in self._due.items() if digests.get(host) == old}
         for host, cert in served.items():
-            row = view.certificates[host]
+            row = rows[host]
             has_order = host in self._due or row.order or row.failure or cert.source != row.source
-            digests[host] += "" if has_order else NO_ORDER
-        if digests != self._digests:
-            for recipient in (r for r in self._recipients.values() if r.is_proxy):
-                if recipient.confirmed == self._digests:
-                    recipient.behind_since = trio.current_time()
-                recipient.changed.set()
-            self._digests = digests
-            self._pems = {host: cert.key + cert.chain for host, cert in served.items()}
-        labels = view.cluster_labels
-        live = (node for node in view.nodes() if node.id not in view.down_nodes())
-        roles = {node.id: runs_proxy(labels, node) for node in live} if view.certificates else {}
+            # Otherwise the proxies would answer the challenges of an application that orders
+            # certificates for this name itself.
+            if not has_order:
+                digests[host] += NO_ORDER
+        if digests == self._digests:
+            return
+
+        for recipient in self._recipients.values():
+            if not recipient.is_proxy:
+                continue
+            # A node that is behind already keeps its time. If each change began it anew, orders
+            # could wait for a silent node for ever.
+            if recipient.confirmed == self._digests:
+                recipient.behind_since = trio.current_time()
+            recipient.changed.set()
+        self._digests = digests
+        self._pems = {host: cert.key + cert.chain for host, cert in served.items()}
+
+    def _update_recipients(self, nursery: trio.Nursery) -> None:
+        view = self._rows.view
+        # Nodes without a proxy are recipients too, or one that had a proxy would keep its keys.
+        is_proxy: dict[str, bool] = {}
+        if view.certificates:
+            for node in view.nodes():
+                if node.id not in view.down_nodes():
+                    is_proxy[node.id] = runs_proxy(view.cluster_labels, node)
+
         for node_id, recipient in list(self._recipients.items()):
-            if roles.get(node_id) != recipient.is_proxy:
+            if is_proxy.get(node_id) != recipient.is_proxy:
                 self._recipients.pop(node_id).scope.cancel()
-                self.on_progress()
-        for node_id in sorted(roles.keys() - self._recipients.keys()):
-            recipient = self._recipients[node_id] = _Recipient(is_proxy=roles[node_id])
+                self.on_progress()  # an order may have waited only for this node
+        for node_id in sorted(is_proxy.keys() - self._recipients.keys()):
+            recipient = _Recipient(is_proxy=is_proxy[node_id])
+            self._recipients[node_id] = recipient
             nursery.start_soon(self._supply, node_id, recipient)
 
     async def _supply(self, node_id: str, recipient: _Recipient) -> None:
