@@ -239,32 +239,33 @@ def _cluster(app: App, selected: Sequence[str], listed: ProblemReport) -> list[C
     nodes = list_check_targets(app)
     up = [node for node in nodes if node.up]
     replies, failures = query_nodes(app, up, lambda node: _query_node(app, node))
-    # Not in the threads: msgspec can crash if two of them are the first to use a type.
-    hosts = {ident: host for ident, (host, _) in replies.items() if host is not None}
-    facts = msgspec.convert(hosts, dict[str, HostFacts])
-    networks = {
-        i: report for i, (_, report) in replies.items() if not isinstance(report, QueryFailure)
-    }
-    failures |= {
-        i: report for i, (_, report) in replies.items() if isinstance(report, QueryFailure)
-    }
-    own_facts = facts.get(app.client.node_id())
-    if own_facts and own_facts.member.autolock:
-        nodes = [node._replace(may_be_locked=node.manager) for node in nodes]
-    findings = [
-        *(
-            CheckResult("cluster", *v)
-            for v in (_run_checks(own_facts, _CLUSTER_CHECKS) if own_facts else ())
-        ),
-        *_node_findings(nodes, facts),
-        *(
-            CheckResult(node.name, *_OLDER_VERSION)
-            for node in up
-            if node.id in replies.keys() - facts.keys()
-        ),
-        *network_checks.evaluate_network_checks(nodes, networks, failures),
-        *_manager_findings(app, listed, _OF_MANAGERS, cluster=True),
-    ]
+    facts: dict[str, HostFacts] = {}
+    networks: dict[str, Json] = {}
+    for node_id, (host, network) in replies.items():
+        # Not in the threads: msgspec can crash if two of them are the first to use a type.
+        if host is not None:
+            facts[node_id] = msgspec.convert(host, HostFacts)
+        if isinstance(network, QueryFailure):
+            failures[node_id] = network
+        else:
+            networks[node_id] = network
+
+    findings: list[CheckResult] = []
+    # All managers have the same result for these checks, so only the one that answers runs them.
+    if own_facts := facts.get(app.client.node_id()):
+        findings += (CheckResult("cluster", *v) for v in _run_checks(own_facts, _CLUSTER_CHECKS))
+        # A locked manager looks switched off, and the advice must not be to remove it.
+        if own_facts.member.autolock:
+            nodes = [node._replace(may_be_locked=node.manager) for node in nodes]
+    findings += _node_findings(nodes, facts)
+    for node in up:
+        # Without this line, a node that has no host checks would look as if it had passed them.
+        if node.id in replies and node.id not in facts:
+            findings.append(CheckResult(node.name, *_OLDER_VERSION))
+    findings += network_checks.evaluate_network_checks(nodes, networks, failures)
+    findings += _manager_findings(app, listed, _OF_MANAGERS, cluster=True)
+
+    # The checks of the networks are known only by their findings, so names are validated last.
     found = (finding.check for finding in findings)
     available = dict.fromkeys([*CHECKS, _IDENTITY, *sorted(_OF_MANAGERS), *found])
     check_names = _validate_checks(selected, available) or available
