@@ -139,12 +139,14 @@ def doctor(app: App, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, .
         )
     listed = ProblemReport()
     if cluster:
-        findings = _cluster(app, only, listed := fetch_problems_or_doubt(app))
+        listed = fetch_problems_or_doubt(app)
+        findings = _cluster(app, only, listed)
     else:
         findings = _check_local(app, mend, _validate_checks(only, [*CHECKS, *_OF_MANAGERS]))
         wanted = set() if mend else _OF_MANAGERS.intersection(only or _OF_MANAGERS)
-        with suppress(SwarmletError):  # needs a manager; other checks report a silent daemon
-            listed = fetch_problems(app) if wanted else listed
+        if wanted:
+            with suppress(SwarmletError):  # needs a manager; other checks report a silent daemon
+                listed = fetch_problems(app)
         findings += [f for f in _manager_findings(app, listed, wanted) if f.check in wanted]
     print_findings(app, findings, SHOWN, lambda rows: _draw_table(app, rows, findings))
     if listed.found and not only:
