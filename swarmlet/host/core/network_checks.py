@@ -78,8 +78,13 @@ class QueryFailure(NamedTuple):
     fix: str
 
 
-#: The probing node, the probed node, the former's whole report, and its entry for the latter.
-NodePair = tuple[CheckTarget, CheckTarget, Json, Json]
+class NodePair(NamedTuple):
+    """One direction between two nodes: the prober's whole report, and its entry for the other."""
+
+    prober: CheckTarget
+    probed: CheckTarget
+    report: Json
+    peer: Json
 
 
 def evaluate_network_checks(
@@ -273,29 +278,35 @@ def _pair_findings(
     first: CheckTarget, other: CheckTarget, reports: Mapping[str, Json]
 ) -> Iterator[CheckResult]:
     """The results for the paths between two nodes; none if neither sent a report."""
-    views = [
-        (a, b, report, peer)
-        for a, b in ((first, other), (other, first))
-        for report in (reports.get(a.id),)
-        for peer in (_peer(report, b),)
-        if report is not None and peer is not None
-    ]
+    views: list[NodePair] = []
+    for prober, probed in ((first, other), (other, first)):
+        report = reports.get(prober.id)
+        peer = _peer(report, probed)
+        if peer is not None:
+            views.append(NodePair(prober, probed, report, peer))
     subject = f"{first.name} <-> {other.name}"
-    for *_, peer in views:
-        if peer.get("Obstacle"):
-            yield _obstacle_finding(subject, peer)
+
+    # Without a path the probes fail too, and their advice would send the user to a firewall.
+    for view in views:
+        if view.peer.get("Obstacle"):
+            yield _obstacle_finding(subject, view.peer)
             return
-    probed = [(a, b, p) for a, b, _, p in views if p["Control"] != "untried"]
-    if probed:
-        yield _control(subject, probed)
-    overlay = [view for view in views if view[3]["Overlay"] != "untried"]
-    if any(peer.get("Tunnelled") for *_, peer in overlay):
-        yield _encryption_finding(subject, overlay, TUNNEL, "Overlay")
-    elif overlay:
-        yield _vxlan(subject, overlay)
-    encrypted = [view for view in views if view[3]["Encrypted"] != "untried"]
-    if encrypted:
+
+    if control := _tried(views, "Control"):
+        yield _control(subject, control)
+    if overlay := _tried(views, "Overlay"):
+        # Packets in a tunnel use the tunnel's ports, so opening that of VXLAN would not help.
+        if any(view.peer.get("Tunnelled") for view in overlay):
+            yield _encryption_finding(subject, overlay, TUNNEL, "Overlay")
+        else:
+            yield _vxlan(subject, overlay)
+    if encrypted := _tried(views, "Encrypted"):
         yield _encryption_finding(subject, encrypted, ENCRYPTED, "Encrypted")
+
+
+def _tried(views: Sequence[NodePair], probe: str) -> list[NodePair]:
+    """The directions in which this kind of probe was sent."""
+    return [view for view in views if view.peer[probe] != "untried"]
 
 
 def _obstacle_finding(subject: str, peer: Json) -> CheckResult:
@@ -315,8 +326,8 @@ def _peer(report: Json, node: CheckTarget) -> Json:
     return next((p for p in report["Peers"] if p["NodeID"] == node.id), None) if report else None
 
 
-def _control(subject: str, probed: Sequence[tuple[CheckTarget, CheckTarget, Json]]) -> CheckResult:
-    lost = [(a, b, p) for a, b, p in probed if p["Control"] != "well"]
+def _control(subject: str, views: Sequence[NodePair]) -> CheckResult:
+    lost = [(a, b, p) for a, b, _, p in views if p["Control"] != "well"]
     if not lost:
         return CheckResult(subject, CONTROL)
     detail = "; ".join(f"{a.name} cannot reach {b.name} at {p['Addr']}" for a, b, p in lost)
@@ -329,7 +340,7 @@ def _encryption_finding(
     subject: str, views: Sequence[NodePair], check: str, key: str
 ) -> CheckResult:
     """Judge the pings through the encrypted tunnel between two nodes."""
-    failing = [view for view in views if view[3][key] != "well"]
+    failing = [view for view in views if view.peer[key] != "well"]
     if not failing:
         return CheckResult(subject, check, detail="large packets pass")
     a, b, report, peer = failing[0]
@@ -340,17 +351,17 @@ def _encryption_finding(
         detail = f"{a.name} receives no answer"
         ports = " and ".join(map(str, report["EncryptedPorts"]))
         fix = f"{_address_hint(a, b)}allow udp {ports} in both directions {_describe_pair(a, b)}"
-        if any(view[2]["Suspects"] for view in views):
+        if any(view.report["Suspects"] for view in views):
             fix += f", and udp {report['DataPathPort']} on their devices swlw0 and swlw1"
     return CheckResult(subject, check, PROBLEM, detail, fix)
 
 
 def _vxlan(subject: str, views: Sequence[NodePair]) -> CheckResult:
     """The result of the VXLAN pings between two nodes. A reply proves both directions."""
-    failing = [view for view in views if view[3]["Overlay"] != "well"]
+    failing = [view for view in views if view.peer["Overlay"] != "well"]
     if not failing:
         return CheckResult(
-            subject, VXLAN, detail=f"{min(int(v[2]['MTU']) for v in views)} bytes pass"
+            subject, VXLAN, detail=f"{min(int(v.report['MTU']) for v in views)} bytes pass"
         )
     unknown_pairs = [(a, b) for a, b, _, peer in failing if peer["Overlay"] == "unknown"]
     if unknown_pairs:
@@ -359,7 +370,7 @@ def _vxlan(subject: str, views: Sequence[NodePair]) -> CheckResult:
             *(subject, VXLAN, PROBLEM, f"{a.name} does not know {b.name} yet"),
             f"if this does not change, {_LOG.format(a.name)}",
         )
-    lost = [view for view in failing if view[3]["Overlay"] == "none"]
+    lost = [view for view in failing if view.peer["Overlay"] == "none"]
     return (
         _packet_loss_finding(subject, views, lost)
         if lost
@@ -378,7 +389,7 @@ def _packet_loss_finding(
             f"no packet passes from {sender.name} to {receiver.name}, only in the other direction"
         )
         path = f"from {sender.addr or sender.name} to {receiver.addr or receiver.name}"
-        views = [view for view in views if view[0] == receiver]
+        views = [view for view in views if view.prober == receiver]
     else:
         silent = len(views) > 1 and all(peer["Heard"] == "none" for *_, peer in views)
         detail = "no packet passes in either direction" if silent else "no packet comes back"
@@ -398,7 +409,7 @@ def _mtu_finding(
     subject: str, views: Sequence[NodePair], failing: Sequence[NodePair]
 ) -> CheckResult:
     first, other, _, _ = failing[0]
-    size = max(int(view[2]["MTU"]) for view in failing)
+    size = max(int(view.report["MTU"]) for view in failing)
     direction = _blocked_direction(views, passing={"well"})
     direction_text = f" from {direction[0].name} to {direction[1].name}" if direction else ""
     return CheckResult(
