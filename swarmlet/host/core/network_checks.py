@@ -1,6 +1,7 @@
 """The checks of ``network doctor``: they turn reports of nodes into problems and fixes. Pure."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import combinations
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.networks import NETWORK_LABEL
@@ -97,28 +98,37 @@ def evaluate_network_checks(
     """Turn the nodes' network reports into doctor's results. ``fixed``: after a repair."""
     ordered = sorted(nodes, key=lambda n: (n.name, n.id))
     findings: list[CheckResult] = []
-    for node in filter(lambda n: n.asked, ordered):
+    for node in ordered:
+        if not node.asked:
+            continue
         report = reports.get(node.id)
         if not node.up:
+            # The advice has a command, in which a name that two nodes share would be refused.
             is_unique = [peer.name for peer in nodes].count(node.name) == 1
             findings.append(_down_node_finding(node, node.name if is_unique else node.id))
         elif report is None:
             failure = silent.get(node.id, QueryFailure("it was not asked", ""))
-            fix = failure.fix or f"check that {node.name} is up and that swarmletd runs on it"
-            if node.heard and not failure.fix:
-                fix = f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
             detail = "; ".join([failure.message, *_describe_reachability(node, ordered, reports)])
-            findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, _unlock(node) + fix))
+            fix = _unlock(node) + (failure.fix or _silent_node_advice(node))
+            findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, fix))
         else:
             findings += _node_findings(node, report, fixed=fixed)
+
     if len(reports) > 1:
         offsets = {n: float(reports[n.id]["ClockOffset"]) for n in ordered if n.id in reports}
         findings += _clocks(offsets)
-    for index, first in enumerate(ordered):
-        for other in ordered[index + 1 :]:
-            if first.up and other.up and not silent.keys() & {first.id, other.id}:
-                findings += _pair_findings(first, other, reports)
+
+    # A down or silent node has its finding. Its pairs would repeat that for every other node.
+    answering = [node for node in ordered if node.up and node.id not in silent]
+    for first, other in combinations(answering, 2):
+        findings += _pair_findings(first, other, reports)
     return findings
+
+
+def _silent_node_advice(node: CheckTarget) -> str:
+    if node.heard:
+        return f"{node.name} runs, because the leader receives its heartbeats: {LET_THROUGH}"
+    return f"check that {node.name} is up and that swarmletd runs on it"
 
 
 def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
