@@ -399,31 +399,41 @@ _TRUST_DEVICES: Final = "--zone=trusted --add-interface=swl+ --add-interface=sl-
 def _firewall(context: CheckContext) -> CheckOutcome:
     facts = context.facts
     if facts.refused is None:
-        return None
+        return None  # the kernel could not be examined
     ports = {
         TrafficKind.CONTROL: f"{facts.control_port.number}/tcp",
         TrafficKind.VXLAN: f"{facts.data_port.number}/udp",
     }
     reach = facts.reach
-    passes = reach.reached and reach.answering and not (reach.silent or reach.silent_tunnels)
+    has_silent_peers = bool(reach.silent or reach.silent_tunnels)
+    probes_pass = reach.reached and reach.answering and not has_silent_peers
+    probes_fail = has_silent_peers or (reach.tried_at and not reach.reached)
+
+    # Real packets count for more than a reading of the rules, which may admit only the nodes.
     blocked = {ports[r.traffic]: r.chain for r in facts.refusals if r.traffic in ports}
-    if blocked and not passes:
+    if blocked and not probes_pass:
         chains = ", ".join(sorted(set(blocked.values())))
         detail = (
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
         return PROBLEM, detail, _firewall_fix(chains, list(blocked))
-    if (refused := _tasks_refused(facts)) or passes:
-        return refused or (OK, "packets from other nodes arrive", "")
+
+    # Probes run between nodes. They pass even if the packets of tasks are refused.
+    if refused := _tasks_refused(facts):
+        return refused
+    if probes_pass:
+        return OK, "packets from other nodes arrive", ""
+
     if facts.suspects:
         names = ", ".join(facts.suspects)
         needed = list(ports.values())
         if reach.encryption is Encryption.ON:
+            # All packets of networks then use the tunnels, so the port of VXLAN would not help.
             lanes = (f"{port}/udp" for port in lane_ports(facts.data_port.number))
             needed = [ports[TrafficKind.CONTROL], *lanes]
         detail = f"{names} may refuse packets from other nodes to {' and '.join(needed)}"
         return WARNING, detail, _firewall_fix(names, needed)
-    if reach.silent or reach.silent_tunnels or (reach.tried_at and not reach.reached):
+    if probes_fail:
         detail = "probes of other nodes fail, though no rule in nftables here refuses them"
         fix = "check iptables-legacy, the other nodes, and the provider's firewall"
         return WARNING, detail, fix
