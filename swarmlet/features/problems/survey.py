@@ -161,20 +161,27 @@ class NodeSurvey:
         reports = {report.node: report for report in survey.nodes}
         for node in view.nodes():
             report = reports.get(node.display_name)
+            # A node that is silent or starting keeps its problem, or its end would be announced.
             if report and report.state not in _NO_VERDICT:
                 ident = ProblemKind.PROXY_FAILED.id_for(node.id)
                 self._store(ident, measured.proxy_problem(node, report))
         recent = trio.current_time() - COUNTED_FOR
         self._unserved_at = {i: at for i, at in self._unserved_at.items() if at > recent}
-        is_complete = all(report.state is not ProxyState.UNKNOWN for report in survey.nodes)
+        all_have_answered = all(report.state is not ProxyState.UNKNOWN for report in survey.nodes)
 
         def check(service_id: str) -> None:
             service = view.service(service_id)
-            if service is None or loaded_before < service.updated_at <= self._context.now():
+            if service is None:
+                return
+            # The proxies may not have loaded a change yet, and each deployment would raise an alarm.
+            is_just_changed = loaded_before < service.updated_at <= self._context.now()
+            if is_just_changed:
                 return
             routes = list(survey.routes_of(view, service))
             self._check_requests(view, service, loads)
-            if is_complete or all(route.serving_nodes for route in routes):
+            # A node that did not answer may serve a route that no other node serves.
+            is_certain = all_have_answered or all(route.serving_nodes for route in routes)
+            if is_certain:
                 ident = ProblemKind.ROUTE_UNSERVED.id_for(service.spec.name)
                 self._store(ident, measured.route_problem(view, service, routes))
 
