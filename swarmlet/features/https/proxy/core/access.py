@@ -8,7 +8,6 @@ local tasks.
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv6Network, ip_network
-from itertools import starmap
 from typing import Final, NamedTuple
 
 from swarmlet.features.https.proxy.core.plan import PlannedRoute
@@ -78,29 +77,41 @@ class ProxyAccess(NamedTuple):
 def plan_access(tables: ForwardingTables, routes: Sequence[PlannedRoute]) -> ProxyAccess | None:
     """The rules for these routes; None if no policy forbids a request."""
     services = sorted(tables.services.values(), key=lambda service: service.id)
+    # IDs and names go into HAProxy's files unquoted, where other characters could add a rule.
     clients = [s for s in services if s.policy and s.id.isalnum() and _is_name(s.name)]
-    routed = [(route, tables.services[route.service_id]) for route in routes]
-    guarded = tuple(filter(None, starmap(_clients_of, routed)))
-    closed = tuple(
-        ClosedRoute(route.name, client.name, f"{client.id}/to/{service.id}", check.is_enforced)
-        for route, service in routed
-        for client in clients
-        for verdict in (decide(Party.of(client), Party(PartyKind.CONTAINER, service.name)),)
-        for check in verdict.failed("tcp", route.record.port)
-    )
+    guarded: list[RouteClients] = []
+    closed: list[ClosedRoute] = []
+    for route in routes:
+        service = tables.services[route.service_id]
+        if allowed := _clients_of(route, service):
+            guarded.append(allowed)
+        for client in clients:
+            verdict = decide(Party.of(client), Party(PartyKind.CONTAINER, service.name))
+            for check in verdict.failed("tcp", route.record.port):
+                key = f"{client.id}/to/{service.id}"
+                closed.append(ClosedRoute(route.name, client.name, key, check.is_enforced))
     if not guarded and not closed:
         return None
-    own, redirecting, others = list[str](), list[str](), list[str]()
+
+    own: list[str] = []
+    redirecting: list[str] = []
+    others: list[str] = []
     for peer in sorted(tables.peers.values(), key=lambda peer: peer.number):
-        group = redirecting if peer.network_version and not peer.no_proxy else others
-        (own if peer.number == tables.me else group).extend(
-            (
-                node_address(peer.number),
-                node_address(peer.number, NodeAddressKind.ENCRYPTED),
-                *[peer.addr] * (is_address(peer.addr) and not peer.behind_nat),
-            )
-        )
-    return ProxyAccess(guarded, closed, tuple(own), tuple(redirecting), tuple(others))
+        addresses = [
+            node_address(peer.number),
+            node_address(peer.number, NodeAddressKind.ENCRYPTED),
+        ]
+        # A node behind NAT shares its address with other machines, which must not count as nodes.
+        if is_address(peer.addr) and not peer.behind_nat:
+            addresses.append(peer.addr)
+        if peer.number == tables.me:
+            own += addresses
+        elif peer.network_version and not peer.no_proxy:
+            redirecting += addresses
+        else:
+            # Its containers connect with its address. As a node, they would bypass the policies.
+            others += addresses
+    return ProxyAccess(tuple(guarded), tuple(closed), tuple(own), tuple(redirecting), tuple(others))
 
 
 def _is_name(text: str) -> bool:
