@@ -137,7 +137,9 @@ class CertificateOrderer:
 
     def _start_due(self, nursery: trio.Nursery) -> float:
         """Start the most urgent due orders and checks; return the seconds until the next pass."""
-        directory, digest, now = self._rows.settings.directory, self._digest(), self.now()
+        directory = self._rows.settings.directory
+        digest = self._digest()
+        now = self.now()
         rows = {
             host: row
             for host, row in self._rows.view.certificates.items()
@@ -149,7 +151,9 @@ class CertificateOrderer:
         if trio.current_time() >= self._read_clock_at:
             self._read_clock_at = trio.current_time() + CLOCK_AGE
             nursery.start_soon(self._read_clock)
-        seconds, due = CLOCK_CHECK, []
+
+        seconds = CLOCK_CHECK
+        due: list[tuple[AcmeAction, int, str]] = []
         for host, row in rows.items():
             if host in self._working:
                 continue
@@ -157,11 +161,16 @@ class CertificateOrderer:
             if step.at > now:
                 seconds = min(seconds, (step.at - now) / SECOND, self._start_check(nursery, host))
             else:
-                due.append((step.action, row.failure.at if row.failure else 0, host))
+                # The latest failure goes last, or names that keep failing could take all turns.
+                failed_at = row.failure.at if row.failure else 0
+                due.append((step.action, failed_at, host))
+
         for action, _, host in sorted(due):
             if len(self._working) >= PARALLEL_ORDERS:
                 break
-            if action is AcmeAction.CHECK_WINDOW or self._take_turn(host):
+            # An order whose challenge nobody answers would fail, and count against the CA's limits.
+            needs_challenge = action is not AcmeAction.CHECK_WINDOW
+            if not needs_challenge or self._take_turn(host):
                 self._working.add(host)
                 nursery.start_soon(self._work, host)
             else:
