@@ -71,12 +71,18 @@ def ls(app: App, wanted: FilterValues) -> None:
     ]
     reports = [fetch_report(app, **query) for query in queries]
     routes = [route for report in reports for route in report.routes]
+    # A report without routes has no nodes either.
     nodes = max((report.nodes for report in reports), key=len)
     selected = sum(node.state is not ProxyState.EXCLUDED for node in nodes)
     listed = fetch_problems_or_doubt(app) if routes else ProblemReport()
     rows = [_row(route, selected, listed) for route in routes]
     print_table(app, _COLUMNS, rows, key="Name")
-    services = {route.service for route in routes}
+    _print_findings(app, reports, listed)
+
+
+def _print_findings(app: App, reports: Sequence[RoutesReport], listed: ProblemReport) -> None:
+    """Warn of the listed problems of these routes and of proxies; then add what the list lacks."""
+    services = {route.service for report in reports for route in report.routes}
     shown = [p for p in listed.found if p.service in services or p.kind == ProblemKind.PROXY_FAILED]
     for problem in shown:
         app.warn(f"{problem.title}; {problem.reason}")
