@@ -113,7 +113,7 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "Port": str(route.port),
         "RedirectTo": route.redirect_to,
         "Target": f"-> {route.redirect_to}" if route.redirect_to else target,
-        "Ready": "" if route.redirect_to else "asleep" if route.asleep else str(route.ready_tasks),
+        "Ready": _describe_ready_tasks(route),
         "Nodes": f"{len(route.serving_nodes)}/{selected_nodes}",
         "Requests": _requests(route),
         "Certificate": certificate.summary if certificate else "",
@@ -126,6 +126,12 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "Guards": ", ".join(route.guards),
         "Problems": "; ".join((*titles, *_problems(route))),
     }
+
+
+def _describe_ready_tasks(route: RouteReport) -> str:
+    if route.redirect_to:
+        return ""
+    return "asleep" if route.asleep else str(route.ready_tasks)
 
 
 def _requests(route: RouteReport) -> str:
@@ -213,11 +219,16 @@ def _route_finding(route: RouteReport) -> CheckResult:
     """Doctor's result for a route with no listed problem; it may lack tasks, certificate or DNS."""
     has_tasks = bool(route.ready_tasks or route.asleep or route.redirect_to)
     is_pending = route.certificate is not None and route.certificate.state == "pending"
-    states = [f"it is served on {name_first(route.serving_nodes)}"] if route.serving_nodes else []
+    states: list[str] = []
+    if route.serving_nodes:
+        states.append(f"it is served on {name_first(route.serving_nodes)}")
     states += route.problems
-    states += [] if has_tasks else [f"{route.service} has no ready task"]
-    states += [f"the name {route.dns.message}"] if route.dns else []
-    states += [f"certificate: {route.certificate.summary}"] if route.certificate else []
+    if not has_tasks:
+        states.append(f"{route.service} has no ready task")
+    if route.dns:
+        states.append(f"the name {route.dns.message}")
+    if route.certificate:
+        states.append(f"certificate: {route.certificate.summary}")
     detail = f"{route.url}: {'; '.join(states)}"
     if has_tasks and not (is_pending or any(_problems(route))):
         return CheckResult("cluster", ROUTES_CHECK, OK, detail)
