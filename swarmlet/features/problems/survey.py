@@ -173,7 +173,7 @@ class NodeSurvey:
             service = view.service(service_id)
             if service is None:
                 return
-            # The proxies may not have loaded a change yet, and each deployment would raise an alarm.
+            # The proxies need time to load a change, or each deployment would raise an alarm.
             is_just_changed = loaded_before < service.updated_at <= self._context.now()
             if is_just_changed:
                 return
