@@ -459,9 +459,12 @@ def abort_for_canary(view: StoreView, service: Service, canary: Task, now: Insta
     docker_error, error = _errors_of(canary, now)
     if not error:
         docker_error = error = "it ended with exit code 0"
-    head = f"in {release.step_name(service)}: task {canary.id} failed"
+    step = release.step_name(service)
     failure = UpdateFailure(
-        UpdateCause.STEP_FAILED, f"{head}: {docker_error}", f"{head}: {error}", canary.id
+        UpdateCause.STEP_FAILED,
+        docker_reason=f"in {step}: task {canary.id} failed: {docker_error}",
+        reason=f"in {step}: {canary.id} failed: {error}",
+        task_id=canary.id,
     )
     return _rollback_command(view, service, failure)
 

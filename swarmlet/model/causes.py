@@ -87,9 +87,11 @@ def update_reason(status: UpdateStatus, task_name: str = "") -> str:
     if status.cause is UpdateCause.REQUESTED:
         return status.message
     reason = status.reason
+    name = task_name or f"task {status.failed_task}"
     if status.cause is UpdateCause.TASK_FAILED:
-        name = task_name or f"task {status.failed_task}"
         reason = f"{name} {reason}"
+    elif status.failed_task:
+        reason = reason.replace(status.failed_task, name, 1)
     return with_wait(reason, status.wait.subject) if status.wait else reason
 
 

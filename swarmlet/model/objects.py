@@ -444,7 +444,8 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     cause: UpdateCause | None = None
     #: The ID of the task whose failure paused the update, or rolled it back.
     failed_task: str = ""
-    #: The failure in plain words. For TASK_FAILED, they follow the name of the task.
+    #: The failure in plain words. For TASK_FAILED, they follow the name of the task. For a failed
+    #: canary, its ID stands in the place of that name.
     reason: str = ""
     wait: UpdateWait | None = None
 

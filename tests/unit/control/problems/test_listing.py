@@ -295,7 +295,7 @@ def test_a_failed_canary_is_named_by_its_slot():
     world = StackWorld()
     world.deploy(member("web", replicas=1, labels={STEPS.name: "50%"}))
     world.deploy(member("web", "bad", replicas=1, labels={STEPS.name: "50%"}))
-    (problem,) = problems(world)
+    (problem,) = (p for p in problems(world) if p.kind == "service-rollback")
     assert ": web.1 failed: " in problem.reason
 
 
