@@ -105,7 +105,9 @@ def version_before(history: Sequence[Deployment]) -> int:
     """The stack version from before the newest deployment and any it interrupted; 0 for none."""
     earlier = history[:-1]
     ended = [d.number for d in earlier if not _was_interrupted(d) and not d.needs_rollback]
-    return ended[-1] if ended else earlier[0].number if earlier else 0
+    if ended:
+        return ended[-1]
+    return earlier[0].number if earlier else 0
 
 
 def _was_interrupted(deployment: Deployment) -> bool:

@@ -54,10 +54,6 @@ WIREGUARD: Final = ("wg", "wireguard-go")
 VOLUME_PROGRAMS: Final = {"rsync": "moves and copies", "restic": "backups"}
 
 #: The commands that install further kernel modules, with apt-get and with dnf.
-_KERNEL_PARTS: Final = (
-    "sudo apt-get install linux-image-amd64 (or linux-modules-extra-$(uname -r))",
-    "sudo dnf install kernel-modules",
-)
 
 
 _MIB: Final = 1024 * 1024
@@ -192,11 +188,17 @@ def _device_check(kind: str) -> Callable[[CheckContext], CheckOutcome]:
         if errors is None:
             return None
         if reason := errors.get(kind):
-            fix = _KERNEL_PARTS[context.facts.packager == packages.DNF]
+            fix = _kernel_modules_advice(context.facts)
             return PROBLEM, f"the kernel cannot create {kind} devices: {reason}", fix
         return OK, f"the kernel can create {kind} devices", ""
 
     return check
+
+
+def _kernel_modules_advice(facts: HostFacts) -> str:
+    if facts.packager == packages.DNF:
+        return "sudo dnf install kernel-modules"
+    return "sudo apt-get install linux-image-amd64 (or linux-modules-extra-$(uname -r))"
 
 
 def _nft(context: CheckContext) -> CheckOutcome:
@@ -208,7 +210,7 @@ def _nft(context: CheckContext) -> CheckOutcome:
         return PROBLEM, f"nftables does not accept swarmlet's rules: {reason}", fix
     if reason := errors.get("log"):
         summary = f"this node keeps all services from sleeping: nft log: {reason}"
-        return WARNING, summary, _KERNEL_PARTS[context.facts.packager == packages.DNF]
+        return WARNING, summary, _kernel_modules_advice(context.facts)
     return OK, "nftables accepts swarmlet's rules", ""
 
 

@@ -107,7 +107,8 @@ class RequestReader:
                 return
             # 2 selects the rows of backends, 6 those of their servers too.
             servers = {f"show stat {backend} 6 -1" for backend, _ in before.tasks}
-            table, info = None, ["show info"] * bool(before.logged)
+            info = ["show info"] if before.logged else []
+            table = None
             with suppress(ProxyFailed), trio.move_on_after(READ_TIMEOUT):
                 table = await self._haproxy.ask(*info, "show stat -1 2 -1", *sorted(servers))
             self._names = names = self._current_names()

@@ -92,8 +92,9 @@ def config_files(
 ) -> dict[str, bytes]:
     """All files of a configuration, by their names. Policies need the map of ``clients``."""
     has_logins = any(route.login for route in layout.routes)
+    load_script = f"global\n.if feature(LUA)\n  lua-load-per-thread {LOGIN_SCRIPT}\n.endif"
     lines = [
-        f"global\n.if feature(LUA)\n  lua-load-per-thread {LOGIN_SCRIPT}\n.endif" * has_logins,
+        load_script if has_logins else "",
         _preamble(host),
         *(_login_frontend(layout, host) if has_logins else ()),
         *_frontend("http", layout, host.http_port, host),
@@ -112,7 +113,8 @@ def config_files(
     for name, pem in sorted(layout.certificates.pems.items()):
         file = f"{hashlib.sha256(pem).hexdigest()[:32]}.pem"
         pems[file] = pem
-        files["certificates.list"].append(f"{file} {'[alpn h2,http/1.1] ' * (name in http2)}{name}")
+        protocols = "[alpn h2,http/1.1] " if name in http2 else ""
+        files["certificates.list"].append(f"{file} {protocols}{name}")
     return pems | {name: "\n".join([*text, ""]).encode() for name, text in files.items()}
 
 
@@ -207,10 +209,12 @@ defaults
 
 
 def _frontend(scheme: str, layout: ProxyLayout, port: int, host: ProxyHost) -> Iterator[str]:
-    tls = ' ssl crt-list certificates.list strict-sni alpn "$PROTOCOLS"' * (scheme == "https")
+    tls = (
+        ' ssl crt-list certificates.list strict-sni alpn "$PROTOCOLS"' if scheme == "https" else ""
+    )
     yield f"frontend {scheme}"
     # With one socket for both families, IPv4 clients would have addresses such as ::ffff:192.0.2.1.
-    ipv6 = f",:::{port} v6only" * host.has_ipv6
+    ipv6 = f",:::{port} v6only" if host.has_ipv6 else ""
     yield f"  bind 0.0.0.0:{port}{ipv6}{tls}"
     yield f"  bind unix@{JAIL}/{scheme}.sock uid {host.uid} mode 600 accept-proxy"
     if layout.balancers:
@@ -304,7 +308,7 @@ def _routing_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
             yield f"{action} if {{ {_ROUTE} -m str -f logged.list }}"
         yield from access.access_rules(layout.policies)
     if scheme == "http":
-        was_secure = " || { var(txn.proto) -m str https }" * bool(layout.trusted_proxies)
+        was_secure = " || { var(txn.proto) -m str https }" if layout.trusted_proxies else ""
         yield (
             "redirect location https://%[var(txn.host)]%[pathq] code 308"
             f" unless {plain} || {_IS_REDIRECT}{was_secure}"
@@ -329,7 +333,8 @@ def _backends(route: PlannedRoute, state: RouteState) -> Iterator[str]:
     sample = f" if {{ rand(1000000000),mod(txn.rate) lt {LOGGED_PER_SECOND} }}"
     sample = "" if LOG.read(record.labels) else sample
     # Tasks have certificates that they signed themselves, so these are not checked.
-    tls = " ssl verify none sni var(txn.host)" * (PROTOCOL.read(record.labels) == "https")
+    is_https = PROTOCOL.read(record.labels) == "https"
+    tls = " ssl verify none sni var(txn.host)" if is_https else ""
     protocol = " proto h2" if record.h2c else tls
     yield from options.rate_table(route)
     for name, slots in state.backends.items():

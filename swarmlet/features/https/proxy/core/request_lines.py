@@ -40,5 +40,9 @@ def describe_request(line: str, logged: Collection[str]) -> tuple[str, int, str]
     text = (
         f"{match['request']} {status if status != '-1' else '-'} {match['bytes']}B {match['ms']}ms"
     )
-    note = f" proxy: {reason}" if reason else " the client gave up" * (end[0] in "Cc")
+    note = ""
+    if reason:
+        note = f" proxy: {reason}"
+    elif end[0] in "Cc":
+        note = " the client gave up"
     return match["route"].partition(".")[0], int(match["time"]) * 1000, text + note
