@@ -116,7 +116,8 @@ def require_encryptable(view: StoreView, wanted: Encryption) -> None:
             advice="upgrade all nodes",
         )
     peers = (forwarding.peer_record(node) for node in view.nodes() if node.description)
-    if obstacles := [obstacle for peer in peers if peer and (obstacle := paths.tunnel_lack(peer))]:
+    lacks = (paths.tunnel_lack(peer) for peer in peers if peer)
+    if obstacles := list(filter(None, lacks)):
         raise FailedPrecondition(
             f"the cluster cannot encrypt all traffic: {paths.name_some(obstacles)}",
             advice="sudo swarmlet doctor names what to install there, and a node notices it "
@@ -128,7 +129,8 @@ def service_notes(view: StoreView, service: Service) -> Iterator[str]:
     """Lines that name the nodes from which clients cannot reach a service's tasks."""
     networks = (view.network(attachment.network_id) for attachment in service.attachments)
     encrypted = any(network and network.spec.encrypted for network in networks)
-    if service.attachments and (gaps := find_gaps(view, encrypted=encrypted)):
+    gaps = find_gaps(view, encrypted=encrypted) if service.attachments else {}
+    if gaps:
         lines = list(dict.fromkeys(_service_gaps(view, service, gaps)))
         yield from lines[:_MAX_LINES]
         if len(lines) > _MAX_LINES:

@@ -471,7 +471,8 @@ def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
     reasons = [SlotProblem(SlotProblemCause.NO_PLACE, t) for t in active if is_unschedulable(t)]
     last = status.last(RunState.COMPLETE, RunState.FAILED)
     failed = last if last and last.state is RunState.FAILED else None
-    if failed and (task := view.task(failed.task_id)):
+    task = view.task(failed.task_id) if failed else None
+    if task:
         reasons.append(SlotProblem(SlotProblemCause.FAILED, task))
     newest = status.last(RunState.RUNNING, RunState.COMPLETE, RunState.FAILED)
     completed = sum(

@@ -196,7 +196,8 @@ def failed(row: HostCertificate, problem: AcmeProblem, attempt: OrderFailure) ->
 
 def redirected(row: HostCertificate) -> HostCertificate:
     """The record with a shorter back-off, now that its host name points to the cluster."""
-    if (failure := row.failure) is None or not failure.misdirected:
+    failure = row.failure
+    if failure is None or not failure.misdirected:
         return row
     pause = REFUSAL_PAUSES[min(max(failure.refusals, 1), len(REFUSAL_PAUSES)) - 1]
     retry_at = Instant(min(failure.retry_at, failure.at + min(pause, REDIRECTED_PAUSE)))

@@ -104,5 +104,6 @@ class RequestTable:
 
     def forget(self, node_id: str) -> None:
         """Delete a node's report. What it has added to the totals of tasks stays."""
-        if (report := self._nodes.pop(node_id, None)) and report.is_complete:
+        report = self._nodes.pop(node_id, None)
+        if report and report.is_complete:
             self._last_services[node_id] = frozenset(report.routes)

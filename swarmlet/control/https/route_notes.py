@@ -61,7 +61,8 @@ def guard_problems(
             yield f"{start} is scaled to 0"
         elif {(t.id, login.port) in closed for t in view.active_tasks(asked.id)} == {True}:
             yield f"{start} accepts no connections on port {login.port}"
-    if (name := PASSWORD.read(labels)) and not passwords_of(view, "", labels):
+    name = PASSWORD.read(labels)
+    if name and not passwords_of(view, "", labels):
         yield f"{_NOBODY_ENTERS}: secret {name} is gone, or has no passwords"
 
 

@@ -107,7 +107,8 @@ def log_problems(
     """The logs of a node that will fill its disk. ``listed`` has the IDs of present problems."""
     for log in logs:
         task = view.task(log.task_id)
-        if log.size < BIG_LOG or not task or not (service := view.service(task.service_id)):
+        service = view.service(task.service_id) if task else None
+        if service is None or log.size < BIG_LOG:
             continue
         ident = ProblemKind.LOG_UNLIMITED.id_for(f"{service.spec.name}/{node.id}")
         left = log.free * log.age // log.size
@@ -139,7 +140,8 @@ def memory_problems(
 def image_problems(view: StoreView, node: Node, lost: frozenset[str]) -> Iterator[ClusterProblem]:
     """The services whose pushed image has a ``lost`` blob, which no node could give this one."""
     for service in view.services() if lost else ():
-        if (image := pushed_image(view, service)) and not lost.isdisjoint(image.blobs):
+        image = pushed_image(view, service)
+        if image and not lost.isdisjoint(image.blobs):
             reason = f"a layer is damaged on {node.display_name}, and no node could send a good one"
             problem = service_problem(ProblemKind.IMAGE_LOST, service, reason)
             yield replace(problem, id=f"{problem.id}/{node.id}", node_ids=(node.id,))
@@ -161,9 +163,8 @@ def quorum_problems(
 
     A cluster of one or two managers that all answer is not reported: its size was chosen.
     """
-    missing = [
-        node for ident in sorted(voters) if ident not in voting and (node := view.node(ident))
-    ]
+    silent = (view.node(ident) for ident in sorted(voters) if ident not in voting)
+    missing = [node for node in silent if node]
     present, needed = len(voters) - len(missing), quorum(len(voters))
     if missing and present <= needed:
         kind = ProblemKind.QUORUM_LOST if present < needed else ProblemKind.QUORUM_AT_RISK

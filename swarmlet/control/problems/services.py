@@ -449,7 +449,8 @@ def _other_volumes(
 ) -> Iterator[ClusterProblem]:
     """A node's warning about a task's volume. A managed volume has a problem of its own."""
     for task in health.remarks:
-        if (node := view.node(task.node_id)) and not volumes.groups_of(view, task):
+        node = view.node(task.node_id)
+        if node and not volumes.groups_of(view, task):
             reason = f"on {node.display_name}, {task.status.err}"
             yield service_problem(ProblemKind.VOLUME_DIFFERS, service, reason, task.running_at)
             return
@@ -462,7 +463,8 @@ def pushed_image(view: StoreView, service: Service) -> StoredImage | None:
 
 
 def _lost_image(view: StoreView, service: Service) -> Iterator[ClusterProblem]:
-    if (image := pushed_image(view, service)) and not live_holders(view, image):
+    image = pushed_image(view, service)
+    if image and not live_holders(view, image):
         reason = f"no node that holds {image.repository} is up"
         yield replace(
             service_problem(ProblemKind.IMAGE_LOST, service, reason),
@@ -638,7 +640,9 @@ def _waiting_work(view: StoreView, service: Service, now: Instant) -> Iterator[C
     for task in planned_work.due_tasks(view, service):
         node, moved_at = view.node(task.node_id), task.eviction.since if task.eviction else 0
         since = max(progress_at, service.updated_at, moved_at, node.updated_at if node else 0)
-        if now - since >= LONG_WAIT and (obstacle := Gate(view, now).obstacle(task)):
+        if now - since < LONG_WAIT:
+            continue
+        if obstacle := Gate(view, now).obstacle(task):
             reason = planned_work.waiting_line(task, obstacle)
             yield service_problem(ProblemKind.WORK_WAITING, service, reason, since)
             return
@@ -647,7 +651,8 @@ def _waiting_work(view: StoreView, service: Service, now: Instant) -> Iterator[C
 def _paused_update(
     view: StoreView, service: Service, health: ServiceHealth
 ) -> Iterator[ClusterProblem]:
-    if (status := service.update_status) and service.is_paused:
+    status = service.update_status
+    if status and service.is_paused:
         reason = _with_failure(failure_texts.of_update(view, status), health)
         problem = service_problem(ProblemKind.UPDATE_PAUSED, service, reason, service.updated_at)
         undo = f"swarmlet service rollback {problem.object}"

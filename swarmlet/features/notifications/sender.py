@@ -88,7 +88,9 @@ class ReceiverSender:
         while True:
             while not self._next_message():
                 await self.changed.take()
-            if not await self._has_quorum() or not (due := self._next_message()):
+            # Read again after the quorum: another leader may have delivered the message since.
+            due = self._next_message() if await self._has_quorum() else None
+            if due is None:
                 await trio.sleep(MESSAGE_PAUSE)
                 continue
             result = await send_message(self._leader.replica.view, *due)

@@ -112,11 +112,13 @@ CheckOutcome = tuple[str, str, str] | None
 
 
 def run_checks(context: CheckContext, selected: Collection[str] = ()) -> list[HostCheckResult]:
-    return [
-        HostCheckResult(name, *outcome)
-        for name, check in CHECKS.items()
-        if (not selected or name in selected) and (outcome := check(context)) is not None
-    ]
+    results: list[HostCheckResult] = []
+    for name, check in CHECKS.items():
+        if selected and name not in selected:
+            continue
+        if outcome := check(context):
+            results.append(HostCheckResult(name, *outcome))
+    return results
 
 
 def blocking_problems(facts: HostFacts) -> list[HostCheckResult]:

@@ -261,7 +261,8 @@ def _clocks(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
     skewed = (
         {n for n in offsets if abs(skew[n]) > CLOCK} if len(offsets) > 2 else set[CheckTarget]()
     )
-    if not skewed and (spread := offsets[last] - offsets[first]) > CLOCK:
+    spread = offsets[last] - offsets[first]
+    if not skewed and spread > CLOCK:
         yield CheckResult(
             f"{first.name} <-> {last.name}",
             CLOCKS,

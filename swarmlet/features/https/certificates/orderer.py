@@ -130,7 +130,8 @@ class CertificateOrderer:
         async with trio.open_nursery() as nursery:
             while True:
                 self.changed.clear()
-                if (run := self._dns_run) and run[:2] != self._dns_job():
+                run = self._dns_run
+                if run and run[:2] != self._dns_job():
                     run[2].cancel()
                 seconds = self._start_due(nursery)
                 await self.changed.wait_until(trio.current_time() + seconds)

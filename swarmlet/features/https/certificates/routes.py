@@ -56,7 +56,8 @@ async def retry_order(call: ApiCall) -> ApiResponse:
 
     def edit(view: StoreView, host: str, row: HostCertificate) -> HostCertificate:
         if row.failure is None or row.failure.directory != row.source:
-            summary = (status := certificate_status(view, host)).message or status.state
+            status = certificate_status(view, host)
+            summary = status.message or status.state
             raise FailedPrecondition(f"{host} has no failed order; its certificate: {summary}")
         return orders.retried(row)
 

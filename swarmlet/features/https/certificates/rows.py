@@ -38,7 +38,10 @@ class CertificateRows:
 
         async def write() -> None:
             old = self.view.certificates.get(host)
-            if old is not None and (new := edit(old)) != old:
+            if old is None:
+                return
+            new = edit(old)
+            if new != old:
                 await self.proposer.propose(put_command(self.view, host, new))
 
         await retry_on_conflict(write)

@@ -232,7 +232,8 @@ class ProxyController:
             self._changed.set()
         topology, tables = self._last_records
         # Until it has its records, a daemon leaves the proxy of its predecessor alone.
-        if topology is not None and (own := tables.own_peer) is not None:
+        own = tables.own_peer
+        if topology is not None and own is not None:
             routes = plan_routes(tables)
             policies = self._policies(tables, routes)
             self._clients = access.client_names(topology, tables) if policies else self._clients

@@ -140,7 +140,8 @@ class RequestReader:
     def _note_dropped(self, table: str, names: ProxyNames) -> None:
         """Note in each full request log how many lines HAProxy dropped because of a full pipe."""
         match = re.search(r"^DroppedLogs: (\d+)", table, re.MULTILINE)
-        if match and (count := int(match[1]) - self._dropped):
+        count = int(match[1]) - self._dropped if match else 0
+        if count:
             self._dropped += count
             for service_id in {names.routes[name][0] for name in names.logged}:
                 self._keep(service_id, 0, f"up to {count} requests are missing: too many at once")

@@ -76,7 +76,10 @@ class RouteChecker(NodePart):
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
         """The lines about a service's routes, their nodes and their names."""
         manager = self._context.manager()
-        if manager is None or not (routes := manager.replica.view.routes.of(service.id)):
+        if manager is None:
+            return ()
+        routes = manager.replica.view.routes.of(service.id)
+        if not routes:
             return ()
         hosts = [host for route in routes for host in route.names]
         survey = await self.survey(manager.replica.view, hosts)

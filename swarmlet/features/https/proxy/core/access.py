@@ -120,7 +120,8 @@ def _is_name(text: str) -> bool:
 
 
 def _clients_of(route: PlannedRoute, service: ServiceRecord) -> RouteClients | None:
-    if not (policy := service.policy) or policy.sources is None:
+    policy = service.policy
+    if not policy or policy.sources is None:
         return None
     port = route.record.port
 

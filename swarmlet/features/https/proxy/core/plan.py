@@ -109,7 +109,8 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
     by_service, routes = dict(planned), [route for _, group in planned for route in group]
     logins: dict[str, PlannedRoute] = {}
     for index, route in enumerate(routes):
-        if (login := options.LOGIN.read(route.record.labels)) and by_service.get(login.service):
+        login = options.LOGIN.read(route.record.labels)
+        if login and by_service.get(login.service):
             asked = _login_route(by_service[login.service], login.port)
             logins[asked.name], routes[index] = asked, route._replace(login=asked.name)
     return (*routes, *logins.values())

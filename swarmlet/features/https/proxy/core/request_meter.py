@@ -183,7 +183,9 @@ class RequestMeter:
             yield None
         self._previous_rows, self._rows = self._rows if names.pid == self._pid else None, {}
         for backend, servers in backends.items():
-            if (route := names.routes.get(backend)) and (whole := servers.pop(BACKEND, None)):
+            route = names.routes.get(backend)
+            whole = servers.pop(BACKEND, None) if route else None
+            if route and whole:
                 counted = whole._replace(errors=0) if route in names.closed else whole
                 if counts := _with_lost(*self._advance((backend, BACKEND), counted)):
                     routes[route] = routes.get(route, NO_REQUESTS) + counts
