@@ -148,7 +148,8 @@ def _replicas(view: StoreView, service: Service) -> int:
 
 def _main_tasks(view: StoreView, sidecar: Service) -> dict[SlotKey, Task]:
     """One active task for each slot of a sidecar's main service; a placed one if there is any."""
-    main, down = main_of(view, sidecar), view.down_nodes()
+    main = main_of(view, sidecar)
+    down = view.down_nodes()
     tasks = (t for t in view.active_tasks(main.id) if t.node_id not in down) if main else ()
     return {task.slot_key: task for task in sorted(tasks, key=lambda task: task.status.state)}
 
@@ -215,14 +216,16 @@ def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem
 
 
 def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
-    unhealthy, unready = SlotProblemCause.CHECK_FAILS, SlotProblemCause.UNREADY
+    unhealthy = SlotProblemCause.CHECK_FAILS
+    unready = SlotProblemCause.UNREADY
     failing = (t for t in tasks if (t.status.failed_check or t.status.unready) and t.is_active)
     return [SlotProblem(unhealthy if t.status.failed_check else unready, t) for t in failing]
 
 
 def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
     """Count slots by state, and collect the reasons why they do not run."""
-    state_counts, reasons = Counter[str](), list[SlotProblem]()
+    state_counts = Counter[str]()
+    reasons = list[SlotProblem]()
     for tasks in slots:
         state_counts[_slot_state(service, tasks)] += 1
         reasons += _reasons(service, tasks)
@@ -234,7 +237,9 @@ def _survey(
     template: TaskTemplate, steady: list[Task], slots: _Slots
 ) -> Steps[tuple[int, Instant, list[Task]]]:
     """Returns the count of up-to-date slots, the last start time, and tasks with warnings."""
-    updated, since, warnings = 0, Instant(0), list[Task]()
+    updated = 0
+    since = Instant(0)
+    warnings = list[Task]()
     for batch in task_batches(steady):
         updated += template.count(batch)
         since = max(since, *map(attrgetter("running_at"), batch))
@@ -268,7 +273,8 @@ def _state(
 
 
 def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
-    down, unreachable = view.down_nodes(), list[Task]()
+    down = view.down_nodes()
+    unreachable = list[Task]()
     for batch in task_batches(view.tasks_of_service(service.id) if down else ()):
         unreachable += [t for t in batch if t.node_id in down and lost_nodes.is_unheard(view, t)]
         yield None
@@ -280,7 +286,8 @@ def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]
     steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
     if down := set(view.down_nodes()):
-        batches, steady = task_batches(steady), []
+        batches = task_batches(steady)
+        steady = []
         for batch in batches:
             keys += [task.slot_key for task in batch if task.node_id in down]
             steady += [task for task in batch if task.node_id not in down]
@@ -355,7 +362,8 @@ def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> boo
 
 def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
     """Whether the restart policy starts nothing more in a slot whose last task ended."""
-    policy, version = restart_policy(service.spec.task_template), service.spec_version
+    policy = restart_policy(service.spec.task_template)
+    version = service.spec_version
     start = restart.next_start(policy, tasks, spec_version=version, now=Instant(0))
     return start is None or service.is_stopped
 
@@ -372,7 +380,8 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     """The state of a slot in one word, such as "running" or "waiting"."""
     if any(task.serves for task in tasks):
         return "running"
-    starting, last = _starting_task(tasks), restart.newest_attempt(tasks)
+    starting = _starting_task(tasks)
+    last = restart.newest_attempt(tasks)
     if starting is not None:
         state = starting.status.state
         return "unready" if state is TaskState.RUNNING else state.api_name
@@ -467,7 +476,8 @@ def total_completions(service: Service, counts: TaskCounts) -> int:
 
 def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
     """The health of a scheduled job: converged unless its last run failed or a task has no node."""
-    status, active = view.schedule(service.id) or ScheduleStatus(), view.active_tasks(service.id)
+    status = view.schedule(service.id) or ScheduleStatus()
+    active = view.active_tasks(service.id)
     reasons = [SlotProblem(SlotProblemCause.NO_PLACE, t) for t in active if is_unschedulable(t)]
     last = status.last(RunState.COMPLETE, RunState.FAILED)
     failed = last if last and last.state is RunState.FAILED else None

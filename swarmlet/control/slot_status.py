@@ -182,7 +182,8 @@ class SlotEvaluator:
         version = self._fallback
         if version is None:
             return None
-        tasks, node = self._stable_tasks(key), self._view.node(key[2])
+        tasks = self._stable_tasks(key)
+        node = self._view.node(key[2])
         if node is not None and not is_eligible(version.spec.task_template, node):
             return None
         last = fallback.last_old_task(version, tasks)
@@ -258,7 +259,8 @@ class SlotEvaluator:
         return node is not None and node.schedulable and self._is_node_eligible(node.id)
 
     def _is_node_eligible(self, node_id: str) -> bool:
-        view, node = self._view, self._view.node(node_id)
+        view = self._view
+        node = self._view.node(node_id)
         return node is not None and keeps_tasks(node) and suits_group(view, self._service, node)
 
     def _job_conditions(self, slot: SlotStatus, tasks: list[Task]) -> Iterator[SlotCondition]:
@@ -318,7 +320,8 @@ class SlotEvaluator:
 
     def _is_lost(self, slot: SlotStatus, task: Task) -> bool:
         """Whether an active task gets a successor, because its node is down or shuts down."""
-        view, node = self._view, self._view.node(task.node_id)
+        view = self._view
+        node = self._view.node(task.node_id)
         if node is None:
             return False
         if not node.is_shutting_down:

@@ -22,7 +22,8 @@ def group_problems(problems: Iterable[ClusterProblem]) -> list[ProblemGroup]:
     by_id = {problem.id: problem for problem in problems}
     members = defaultdict[str, list[ClusterProblem]](list)
     for problem in by_id.values():
-        root, seen = problem, {problem.id}
+        root = problem
+        seen = {problem.id}
         while causes := [c for c in root.caused_by if c in by_id and c not in seen]:
             root = by_id[causes[0]]
             seen.add(root.id)

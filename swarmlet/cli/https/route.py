@@ -102,7 +102,8 @@ def fetch_report(app: App, path: str = "/swarmlet/routes", **filters: str) -> Ro
 
 
 def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> TableRow:
-    certificate, dns = route.certificate, route.dns
+    certificate = route.certificate
+    dns = route.dns
     target = f"{route.service}:{route.port}"
     titles = (problem.title for problem in listed.found if problem.service == route.service)
     return {

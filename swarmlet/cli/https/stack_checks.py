@@ -99,9 +99,11 @@ def _needs(spec: ServiceSpec) -> tuple[tuple[RouteRecord, ...], int]:
 
 def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[ApiService]) -> Iterator[_Conflict]:
     owners: dict[str, list[tuple[str, ApiRoute]]] = {}
-    routed, publishers = [], []
+    routed = []
+    publishers = []
     for service in deployed:
-        other, routes = service.spec.name, service.endpoint.routes
+        other = service.spec.name
+        routes = service.endpoint.routes
         routed += [other] if routes else []
         if port := published_proxy_port(service.spec):
             publishers.append((other, port))
@@ -109,7 +111,8 @@ def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[ApiService]) -> 
             for host in (*route.hosts, *route.redirect_from):
                 owners.setdefault(host, []).append((other, route))
     for spec in specs:
-        name, (declared, own_port) = spec.name, _needs(spec)
+        name = spec.name
+        (declared, own_port) = _needs(spec)
         conflicts = [c for route in declared for c in _name_conflicts(name, route, owners)]
         for other, port in publishers if declared else ():
             message = f"port {port}, which the routes of {name} need, is published by {other}"
@@ -143,7 +146,8 @@ def certificate_problems(stack: Stack, data: Sequence[bytes]) -> Iterator[Diagno
 
     Expiry is left to the cluster, which refuses an expired certificate only if it is new.
     """
-    hosts_by_tls, passwords = defaultdict[str, list[str]](list), set[str | None]()
+    hosts_by_tls = defaultdict[str, list[str]](list)
+    passwords = set[str | None]()
     for spec in stack.services:
         for route in declared_routes(ServiceSpec(labels=spec.get("Labels") or {})):
             hosts_by_tls[route.tls] += route.names

@@ -325,7 +325,8 @@ def _fetch_optional(app: App, path: str) -> Json:
 def _notification_findings(app: App) -> Iterator[CheckResult]:
     status = _fetch_optional(app, STATUS_PATH) or {"Receivers": (), "Silences": ()}
     for receiver in status["Receivers"]:
-        name, fault = receiver["Name"], receiver_fault(status, receiver)
+        name = receiver["Name"]
+        fault = receiver_fault(status, receiver)
         fix = f"swarmlet notify test {name} tries it again" if receiver["Error"] else ""
         detail = f"{name}: {fault or 'no failure'}"
         yield CheckResult("cluster", _NOTIFICATIONS, NOTE if fault else OK, detail, fix)
@@ -343,7 +344,8 @@ def _volume_findings(app: App) -> Iterator[CheckResult]:
 
 def _query_node(app: App, node: CheckTarget) -> tuple[Json | None, Json | QueryFailure]:
     """Fetch a node's host facts (None from an older node) and its network report or failure."""
-    client, facts = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT), None
+    client = app.client_with_timeout(timeout=NODE_CHECK_TIMEOUT)
+    facts = None
     try:
         facts = client.get(f"/swarmlet/nodes/{quote_segment(node.id)}/swarmlet/host")
     except RemoteError as error:

@@ -155,7 +155,8 @@ def spend_budget(issuers: CertificateIssuers, directory: str, now: Instant) -> C
 
 def concerns_all_names(problem: AcmeProblem, host: str) -> bool:
     """Whether the CA's limit is one of the account: its message says so, and names no domain."""
-    domain, words = ".".join(host.split(".")[-2:]), problem.message.lower()
+    domain = ".".join(host.split(".")[-2:])
+    words = problem.message.lower()
     is_of_account = re.search(r"this account|new registrations", words) and domain not in words
     return bool(problem.limit and is_of_account)
 
@@ -174,10 +175,13 @@ def failed(row: HostCertificate, problem: AcmeProblem, attempt: OrderFailure) ->
     old = row.failure
     if old is None or (old.directory, old.settings) != (attempt.directory, attempt.settings):
         old = attempt
-    refusals, outages = old.refusals, old.outages + 1
+    refusals = old.refusals
+    outages = old.outages + 1
     if problem.is_refusal:
         pauses = MISDIRECTED_PAUSES if attempt.misdirected else REFUSAL_PAUSES
-        pause, refusals, outages = pauses[min(refusals, len(pauses) - 1)], refusals + 1, 0
+        pause = pauses[min(refusals, len(pauses) - 1)]
+        refusals = refusals + 1
+        outages = 0
     else:
         pause = min(OUTAGE_PAUSES[0] << min(old.outages, 20), OUTAGE_PAUSES[1])
     pause = max(pause, min(problem.retry_after or UNDATED_LIMIT_PAUSE * problem.is_rate_limit, DAY))

@@ -53,7 +53,8 @@ def with_source(row: HostCertificate, source: str, now: Instant) -> HostCertific
 
 def serving(row: HostCertificate, certificate: IssuedCertificate) -> HostCertificate:
     """The record serving a new certificate. A replaced ACME one of another source is the spare."""
-    old, spare = row.served, row.spare
+    old = row.served
+    spare = row.spare
     if old is not None and is_acme(old.source) and old.source != certificate.source:
         spare = old
     elif spare is not None and spare.source == certificate.source:
@@ -66,7 +67,8 @@ def with_renewal_time(certificate: IssuedCertificate, now: Instant) -> IssuedCer
 
     One for less than ten days is renewed after half of it, as Let's Encrypt recommends.
     """
-    end, lifetime = certificate.not_after, certificate.not_after - certificate.not_before
+    end = certificate.not_after
+    lifetime = certificate.not_after - certificate.not_before
     renew_at = end - min(lifetime // (2 if lifetime < 10 * DAY else 3), (end - now) // 2)
     return replace(certificate, renew_at=Instant(renew_at))
 
@@ -76,7 +78,8 @@ def expiry_warning(row: HostCertificate, now: Instant) -> str:
     served = row.served
     if served is None or not row.source:
         return ""
-    subject, advice = "the certificate", ""
+    subject = "the certificate"
+    advice = ""
     if served.secret_id:
         subject = f"the certificate in secret {served.source.removeprefix(TLS_SECRET)}"
         advice = "; give the route a secret with a new one"
@@ -124,7 +127,8 @@ def put_command(view: StoreView, host: str, new: HostCertificate | None) -> PutC
 
 
 def _event(old: HostCertificate, new: HostCertificate) -> tuple[str, bool]:
-    before, after = old.failure, new.failure
+    before = old.failure
+    after = new.failure
     if after and (
         before is None or (before.message, before.refusals) != (after.message, after.refusals)
     ):

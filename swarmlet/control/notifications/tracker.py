@@ -105,14 +105,16 @@ class ProblemTracker:
                 age = (now - problem.since) / SECOND if problem.since and is_new else 0
                 first = seconds - max(0, min(age, INHERITED_AGE))
                 old[problem.id] = _Sighting(first, seconds, problem.since or now)
-        self._sightings, self._decided_at = old, seconds
+        self._sightings = old
+        self._decided_at = seconds
 
     def _beginnings(
         self, view: StoreView, problems: Sequence[ClusterProblem], now: Instant
     ) -> Iterator[_Candidate]:
         room = MAX_OPEN - sum(not record.ended_at for record in view.reported_problems.values())
         for problem in problems:
-            old, is_event = view.reported_problems.get(problem.id), problem.kind.is_event
+            old = view.reported_problems.get(problem.id)
+            is_event = problem.kind.is_event
             is_worse = open_problem(view, problem.id) is not None
             if problem.caused_by or is_silenced(view, problem, now) or (room <= 0 and not is_worse):
                 continue
@@ -148,7 +150,8 @@ def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
 
     Older managers store no severity, and cannot read the newer kinds.
     """
-    old, has_older = view.reported_problems.get(problem.id), view.format < formats.V0_4
+    old = view.reported_problems.get(problem.id)
+    has_older = view.format < formats.V0_4
     if old is None or old.status == "resolved":
         return is_known_in(view.format, problem.kind)
     return not (has_older or old.ended_at) and problem.severity > old.problem.severity

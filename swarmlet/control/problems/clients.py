@@ -22,7 +22,8 @@ def notice_period(certificate: ApiClient) -> int:
 def client_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:
     """The certificates that expire soon or just have, except those issued for a day or less."""
     for client in view.cluster.api_clients if view.cluster else ():
-        end, period = client.expires_at, notice_period(client)
+        end = client.expires_at
+        period = notice_period(client)
         if end - client.created_at > _DAY and abs(end - now) < period:
             reason = f"its validity ends at {format_time(end)}"
             problem = ClusterProblem.of(

@@ -132,7 +132,8 @@ def _receiver_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem
     """The receivers of messages that keep failing. Their answers are only for admins."""
     for name, receiver in view.receivers.items():
         if receiver.form is not ReceiverForm.HEARTBEAT and receiver.keeps_failing(now):
-            reason, since = "all requests to it fail", receiver.failing_since
+            reason = "all requests to it fail"
+            since = receiver.failing_since
             yield ClusterProblem.of(ProblemKind.RECEIVER_FAILING, name, reason, since)
 
 
@@ -164,7 +165,8 @@ def _early_volume_problems(view: StoreView, service: Service) -> Iterator[Cluste
 
 
 def _certificate_problems(view: StoreView, host: str) -> Iterator[ClusterProblem]:
-    status, ident = certificate_status(view, host), ProblemKind.CERTIFICATE_FAILED.id_for(host)
+    status = certificate_status(view, host)
+    ident = ProblemKind.CERTIFICATE_FAILED.id_for(host)
     is_retried = status.state is CertificateState.PENDING and open_problem(view, ident)
     if status.state not in {CertificateState.WARNING, CertificateState.FAILED} and not is_retried:
         return

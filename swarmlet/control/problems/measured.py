@@ -59,14 +59,16 @@ def disk_problem(
     node: Node, disks: Iterable[DiskSpace], *, was_full: bool
 ) -> ClusterProblem | None:
     """The problem of a node whose state or engine is on a nearly full or read-only disk."""
-    factor, reasons = RECOVERY_FACTOR if was_full else 1, []
+    factor = RECOVERY_FACTOR if was_full else 1
+    reasons = []
     for disk in disks:
         if disk.read_only:
             problem = node_problem(ProblemKind.DISK_FULL, node, f"{disk.path} is read-only")
             headline = f"node {problem.object} cannot write to its disk"
             return replace(problem, headline=headline, advice=f"on {problem.object}: sudo dmesg")
         if disk.free < factor * min(LOW_SHARE * disk.size, AMPLE_SPACE):
-            free, size = format_bytes(disk.free), format_bytes(disk.size)
+            free = format_bytes(disk.free)
+            size = format_bytes(disk.size)
             reasons.append(f"{disk.path} has {free} of {size} left")
         elif disk.free_inodes < factor * LOW_SHARE * disk.inodes:
             reasons.append(f"{disk.path} has room for {disk.free_inodes} more files")
@@ -127,7 +129,8 @@ def memory_problems(
 ) -> Iterator[ClusterProblem]:
     """The running tasks that have lately lost a process; ``kills`` says when, by task ID."""
     for task in filter(None, map(view.task, sorted(kills))):
-        service, at = view.service(task.service_id), kills[task.id]
+        service = view.service(task.service_id)
+        at = kills[task.id]
         is_up = task.is_up and task.node_id not in view.down_nodes()
         if service and is_up and abs(now - at) < CRASH_GAP:
             limits = task.spec.resources.limits if task.spec.resources else None
@@ -165,7 +168,8 @@ def quorum_problems(
     """
     silent = (view.node(ident) for ident in sorted(voters) if ident not in voting)
     missing = [node for node in silent if node]
-    present, needed = len(voters) - len(missing), quorum(len(voters))
+    present = len(voters) - len(missing)
+    needed = quorum(len(voters))
     if missing and present <= needed:
         kind = ProblemKind.QUORUM_LOST if present < needed else ProblemKind.QUORUM_AT_RISK
         names = name_some([node.display_name for node in missing])

@@ -638,7 +638,8 @@ def _waiting_work(view: StoreView, service: Service, now: Instant) -> Iterator[C
     members = (task for ident in budget.service_ids for task in view.active_tasks(ident))
     progress_at = max((task.running_at for task in members if task.serves), default=0)
     for task in planned_work.due_tasks(view, service):
-        node, moved_at = view.node(task.node_id), task.eviction.since if task.eviction else 0
+        node = view.node(task.node_id)
+        moved_at = task.eviction.since if task.eviction else 0
         since = max(progress_at, service.updated_at, moved_at, node.updated_at if node else 0)
         if now - since < LONG_WAIT:
             continue

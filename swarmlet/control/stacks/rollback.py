@@ -155,7 +155,8 @@ def _step(
     view: StoreView, stack: str, name: str, first: ServiceChange, last: ServiceChange
 ) -> Step:
     """The step that undoes a service's changes, from the oldest, ``first``, to ``last``."""
-    service, spec = view.service_by_name(name), decode_spec(first.before)
+    service = view.service_by_name(name)
+    spec = decode_spec(first.before)
     if service is not None and spec is None and stack_of(service.spec) != stack:
         return Step(name, Action.KEEP, None)
     if _runs_once(spec or (service.spec if service else None)):
@@ -319,7 +320,8 @@ def obstacles(
 
 
 def denials(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) -> list[Denial]:
-    written, removed = list[Service](), list[Service]()
+    written = list[Service]()
+    removed = list[Service]()
     for step in steps:
         if step.action is Action.REMOVE and step.service:
             removed.append(step.service)
@@ -381,7 +383,8 @@ def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: 
 def command(
     view: StoreView, step: Step, rollback: Deployment, new_id: str, now: Instant
 ) -> AnyCommand:
-    old, spec = step.service, step.spec
+    old = step.service
+    spec = step.spec
     if spec is None:
         assert old is not None
         return DeleteService(id=old.id, author=rollback.author, deployment=rollback.id)

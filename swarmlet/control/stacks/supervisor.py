@@ -100,11 +100,13 @@ class DeploymentSupervisor:
                 if history and history[-1].needs_rollback:
                     commands.append(self._begin_automatic_rollback(view, stack, history))
                 continue
-            last, timers = history[-1], self._timers.get(stack)
+            last = history[-1]
+            timers = self._timers.get(stack)
             if timers is None or timers.id != last.id or not steady_since <= timers.started <= now:
                 timers = self._timers[stack] = _Timers(last.id, started=now, written=now)
             if timers.version != last.version:
-                timers.version, timers.written = last.version, now
+                timers.version = last.version
+                timers.written = now
             commands += _OpenDeployment(view, stack, timers, now, self._new_id).decide()
             wakeups[stack] = Instant(now + CHECK_INTERVAL)
         return build_decision(commands, wakeups)

@@ -161,7 +161,8 @@ def _lacks_room(health: ServiceHealth, change: ServiceChange | None) -> bool:
         return False
     if change is None:
         return True
-    before, after = decode_spec(change.before), decode_spec(change.after)
+    before = decode_spec(change.before)
+    after = decode_spec(change.after)
     return before is not None and after is not None and after.replicas <= before.replicas
 
 

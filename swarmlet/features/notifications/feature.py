@@ -58,7 +58,8 @@ async def _writable_view(call: ApiCall) -> StoreView:
 
 async def show_notifications(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/notifications``: the receivers and the silences."""
-    view, now = await fresh_view(call), call.backend.now()
+    view = await fresh_view(call)
+    now = call.backend.now()
     obstacle = heartbeat.heartbeat_obstacle(view, now) if view.receivers else ""
     silences = (silence for silence in view.silences.ordered().values() if silence.until > now)
     return ApiResponse(
@@ -161,7 +162,8 @@ async def create_silence(call: ApiCall) -> ApiResponse:
 
 async def end_silence(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/silences/end``: end a silence, also that of a removed object."""
-    body, view = await call.body(_SilenceBody), await fresh_view(call)
+    body = await call.body(_SilenceBody)
+    view = await fresh_view(call)
     silences = {
         silence.target: silence
         for silence in view.silences.values()

@@ -95,7 +95,8 @@ def _entry_to_json(entry: ReportedProblem) -> object:
 def _summary(message: Notification) -> str:
     if not message.entries:
         return "test message"
-    first, more = message.entries[0], len(message.entries) - 1
+    first = message.entries[0]
+    more = len(message.entries) - 1
     start = "resolved: " if first.status == "resolved" else ""
     return f"{start}{first.problem.title}{f' (and {more} more)' if more else ''}"
 
@@ -135,7 +136,8 @@ def _text(
 
     escaped = [escape(one_line(line)) for line in lines()]
     room = limit - len(f"… and {len(escaped)} more".encode())
-    share, kept = max(_MIN_LINE, room // len(escaped) - 1), list[str]()
+    share = max(_MIN_LINE, room // len(escaped) - 1)
+    kept = list[str]()
     for line in (shorten(line, share) for line in escaped):
         room -= len(line.encode()) + 1
         if room < 0:

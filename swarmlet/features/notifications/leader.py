@@ -86,11 +86,14 @@ class NotificationLeader(LeaderTask):
         return is_watching and not heartbeat_obstacle(self._leader.replica.view, self._leader.now())
 
     async def _watch(self) -> None:
-        tracker, leader, finder = ProblemTracker(), self._leader, self._node.part(ProblemFinder)
+        tracker = ProblemTracker()
+        leader = self._leader
+        finder = self._node.part(ProblemFinder)
         while True:
             if await finder.refresh():
                 problems = await finder.find(leader.replica.view)
-                view, seconds = leader.replica.view, trio.current_time()
+                view = leader.replica.view
+                seconds = trio.current_time()
                 with suppress(SwarmletError):  # the next check decides again
                     if command := tracker.decide(view, problems, leader.now(), seconds):
                         await leader.proposer.propose(command)

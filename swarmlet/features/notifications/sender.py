@@ -102,9 +102,11 @@ class ReceiverSender:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            started_at, pause = trio.current_time(), HEARTBEAT_RETRY
+            started_at = trio.current_time()
+            pause = HEARTBEAT_RETRY
             if await self._has_quorum() and self._is_well():
-                view, empty = self._leader.replica.view, Notification(at=self._leader.now())
+                view = self._leader.replica.view
+                empty = Notification(at=self._leader.now())
                 result = await send_message(view, self._added, empty)
                 await self._record(result, 0)
                 if result.ok or result.retry_after:
@@ -163,7 +165,8 @@ async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryRes
     address = f"{url.parts.scheme}://{url.authority}{url.target}"
     headers = dict(request.headers)
     headers |= {"Authorization": url.authorization} if url.authorization else {}
-    response, failure = None, f"the receiver did not answer within {TIMEOUT:g} s"
+    response = None
+    failure = f"the receiver did not answer within {TIMEOUT:g} s"
     try:
         with trio.move_on_after(TIMEOUT) as timeout:
             async with http_client.request(
@@ -175,7 +178,8 @@ async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryRes
         failure = exc.message
     if response is None:
         return DeliveryResult(ok=False, answer=one_line(url.hide_in(failure)))
-    status, retry_after = response.status, 0
+    status = response.status
+    retry_after = 0
     with suppress(KeyError, ValueError):
         retry_after = max(0, int(response.headers["retry-after"][:9]))
     text = url.hide_in(response.body.decode(errors="replace"))

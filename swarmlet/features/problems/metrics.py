@@ -23,7 +23,8 @@ class ProblemMetrics(NodePart):
 
     async def metrics(self) -> Iterable[MetricSample]:
         """A sample for each kind and severity, also at 0; none if not everything was checked."""
-        manager, finder = self._context.manager(), self._context.part(ProblemFinder)
+        manager = self._context.manager()
+        finder = self._context.part(ProblemFinder)
         if manager is None or manager.leader is None or not await finder.refresh():
             return ()
         counts = Counter((p.kind, p.severity) for p in await finder.find(manager.replica.view))

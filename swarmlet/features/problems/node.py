@@ -106,7 +106,8 @@ class ProblemFinder(NodePart):
 
     def _known(self, view: StoreView) -> list[ClusterProblem]:
         """The last fetched problems. Without a leader, the quorum is checked locally."""
-        known, manager = self._measured or [], self._context.manager()
+        known = self._measured or []
+        manager = self._context.manager()
         if manager is None or manager.member.leadership.leader is not None:
             return known
         voters = {m.id: m.reachable for m in manager.member.members() if m.voter}
@@ -116,15 +117,19 @@ class ProblemFinder(NodePart):
 
     async def _findings(self, _request: None, _caller: str) -> NodeFindings:
         faults = present_faults(await self._faults())
-        usage, now = self._context.agent.usage_collector, self._context.now()
-        running, kills = list(usage.running()), dict(usage.memory_kills)
+        usage = self._context.agent.usage_collector
+        now = self._context.now()
+        running = list(usage.running())
+        kills = dict(usage.memory_kills)
         policy_problem = self._context.agent.forwarder.policy_problem
 
         def unlimited_logs() -> Iterator[UnlimitedLog]:
             for task, container in (pair for pair in running if pair[1].log_path):
                 with suppress(OSError):  # it was removed, or the engine is remote
-                    path, age = Path(container.log_path), max(0, now - container.started_at)
-                    size, free = path.stat().st_size, shutil.disk_usage(path).free
+                    path = Path(container.log_path)
+                    age = max(0, now - container.started_at)
+                    size = path.stat().st_size
+                    free = shutil.disk_usage(path).free
                     if not 0 < container.log_limit < size + free:
                         yield UnlimitedLog(task_id=task.task_id, size=size, age=age, free=free)
 

@@ -127,7 +127,8 @@ class NodeSurvey:
             self._store(ident, problem)
 
     async def _check_nodes(self, view: StoreView) -> None:
-        call, down = self._context.nodes.call, view.down_nodes()
+        call = self._context.nodes.call
+        down = view.down_nodes()
         nodes = [node for node in view.nodes() if node.id not in down]
         has_ports = any(service.ports for service in view.services())
 

@@ -371,7 +371,8 @@ def _swarm_mode(context: CheckContext) -> CheckOutcome:
 
 
 def _control_port(context: CheckContext) -> CheckOutcome:
-    port, missed_at = context.facts.control_port, context.facts.member.missed_at
+    port = context.facts.control_port
+    missed_at = context.facts.member.missed_at
     if missed_at:
         return (
             PROBLEM,
@@ -749,7 +750,8 @@ def _autolock(context: CheckContext) -> CheckOutcome:
 
 
 def _managers(context: CheckContext) -> CheckOutcome:
-    count, nodes = context.facts.member.managers, context.facts.member.nodes
+    count = context.facts.member.managers
+    nodes = context.facts.member.nodes
     if not count:
         return None
     promote_hint = "make another node a manager: swarmlet node promote NODE"

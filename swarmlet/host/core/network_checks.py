@@ -256,7 +256,9 @@ def _clocks(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
     If no single clock stands out, the two that differ most are named.
     """
     ordered = sorted(offsets, key=lambda n: offsets[n])
-    first, middle, last = ordered[0], ordered[len(ordered) // 2], ordered[-1]
+    first = ordered[0]
+    middle = ordered[len(ordered) // 2]
+    last = ordered[-1]
     skew = {node: offsets[node] - offsets[middle] for node in offsets}
     skewed = (
         {n for n in offsets if abs(skew[n]) > CLOCK} if len(offsets) > 2 else set[CheckTarget]()

@@ -148,7 +148,8 @@ class AcmeSession:
 
     def log_in(self) -> None:
         """Find or create the account, and bring its contact address up to date."""
-        account, binding = self._account, None
+        account = self._account
+        binding = None
         with self._errors():
             if account.binding is not None:
                 binding = messages.ExternalAccountBinding.from_data(
@@ -160,7 +161,8 @@ class AcmeSession:
                 external_account_binding=binding,
             )
             response = self._post(self._directory["newAccount"], request)
-            url, stored = response.headers["Location"], _decode(response, _Account)
+            url = response.headers["Location"]
+            stored = _decode(response, _Account)
             self._network.account = messages.RegistrationResource(
                 uri=url, body=messages.Registration()
             )
@@ -335,7 +337,8 @@ class AcmeSession:
         text = headers.get("Retry-After", "").strip()
         if text.isascii() and text.isdigit():
             return int(text[:9]) * SECOND
-        until, now = _http_time(text), _http_time(headers.get("Date", ""))
+        until = _http_time(text)
+        now = _http_time(headers.get("Date", ""))
         return max(until - now, 0) if until and now else 0
 
 

@@ -177,7 +177,8 @@ class CertificateCourier:
             if digests:
                 raise Unavailable("the node runs a version of swarmlet without routes")
             return
-        pems, confirmed = self._pems, recipient.confirmed
+        pems = self._pems
+        confirmed = recipient.confirmed
         thumbprint = self._rows.issuers.thumbprint
         missing = (
             [] if confirmed is None else [h for h in digests if confirmed.get(h) != digests[h]]
@@ -193,7 +194,8 @@ class CertificateCourier:
 
 
 def _first_part(pems: dict[str, str]) -> dict[str, str]:
-    part, size = {}, 0
+    part = {}
+    size = 0
     for host, pem in pems.items():
         if (size := size + len(pem)) > MAX_REQUEST:
             break

@@ -194,7 +194,8 @@ class CertificateOrderer:
         return hashlib.sha256(repr((*settings, binding)).encode()).hexdigest()[:16]
 
     def _due_step(self, host: str, directory: str) -> AcmeStep | None:
-        row, now = self._rows.view.certificates.get(host), self.now()
+        row = self._rows.view.certificates.get(host)
+        now = self.now()
         if row is None or row.source != directory:
             return None
         step = orders.next_step(row, self._rows.issuers, self._digest(), now)
@@ -203,7 +204,8 @@ class CertificateOrderer:
     # --- one name -------------------------------------------------------------------------------
 
     async def _work(self, host: str) -> None:
-        settings, digest = self._rows.settings, self._digest()
+        settings = self._rows.settings
+        digest = self._digest()
         try:
             try:
                 await self._attempt(host, settings)
@@ -216,7 +218,8 @@ class CertificateOrderer:
         finally:
             self._working.discard(host)
             if self._dns_host == host:
-                self._dns_host, self._dns_run = "", None
+                self._dns_host = ""
+                self._dns_run = None
             self.changed.set()
 
     async def _attempt(self, host: str, settings: AcmeSettings) -> None:
@@ -302,7 +305,8 @@ class CertificateOrderer:
 
     async def _finish_order(self, session: "AcmeSession", host: str, order: AcmeOrder) -> None:
         advance = partial(session.advance, order.url, host, order.key)
-        backoff, deadline = Backoff(0.1, 5.0), trio.current_time() + POLL_FOR
+        backoff = Backoff(0.1, 5.0)
+        deadline = trio.current_time() + POLL_FOR
         while not (remote := await _call(advance)).chain:
             pause = max(backoff.delay(), remote.retry_after / SECOND)
             if trio.current_time() + pause > deadline:
@@ -365,7 +369,8 @@ class CertificateOrderer:
     async def _check_window(self, host: str, settings: AcmeSettings) -> None:
         served = self._rows.view.certificates[host].served
         assert served is not None
-        suggested, retry_after = None, 0
+        suggested = None
+        retry_after = 0
         with suppress(AcmeFailed):  # the certificate keeps its renewal time
             session = await self._connect(settings)
             suggested, retry_after = await _call(partial(session.renewal_window, served.chain))

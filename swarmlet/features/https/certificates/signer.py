@@ -50,7 +50,9 @@ class CertificateSigner:
 
     async def _update_all(self) -> float:
         """Update all certificate records, and return the seconds until the next pass."""
-        view, now, settings = self._rows.view, self._now(), self._rows.settings
+        view = self._rows.view
+        now = self._now()
+        settings = self._rows.settings
         hosts = sorted({*view.routes.hosts(), *view.certificates})
         sources = {host: settings.source_of(host, view.routes.tls_of(host)) for host in hosts}
         self._bundles = {k: v for k, v in self._bundles.items() if view.secrets.get(k)}

@@ -48,7 +48,8 @@ class CertificateFile:
 
     def save(self, certificates: ProxyCertificates) -> None:
         """Check and store new certificates. Raises DiskFailed; they are usable all the same."""
-        known, pems = set(self.usable.pems.values()), dict[str, bytes]()
+        known = set(self.usable.pems.values())
+        pems = dict[str, bytes]()
         refused: dict[str, str] = {}
         for name, pem in certificates.pems.items():
             problem = "" if pem in known else _load_problem(pem)
@@ -59,7 +60,8 @@ class CertificateFile:
                 pems[name] = working
         is_token = re.fullmatch(r"[\w-]*", certificates.thumbprint, re.ASCII)
         thumbprint = certificates.thumbprint if is_token else ""
-        self.usable, self.refused = replace(certificates, thumbprint=thumbprint, pems=pems), refused
+        self.usable = replace(certificates, thumbprint=thumbprint, pems=pems)
+        self.refused = refused
         if self.usable != self._saved:
             data = bytes([VERSION]) + msgspec.msgpack.encode(self.usable)
             self._saved = None

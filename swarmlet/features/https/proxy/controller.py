@@ -114,7 +114,8 @@ class ProxyController:
         self._changed = Wakeup()
         self._progress = Wakeup()
         #: Counts the changes of the records, and those of them that HAProxy's slots have.
-        self._version, self._applied = 1, 0
+        self._version = 1
+        self._applied = 0
         self._wanted = ProxyLayout()
         self._problem = ""
         self._backoff = Backoff(FIRST_PAUSE, LONGEST_PAUSE)
@@ -169,7 +170,8 @@ class ProxyController:
                 self._has_read_certificates = True
 
     def status(self) -> ProxyStatus:
-        running, layout = self.haproxy.running, self.loaded.layout if self.loaded else ProxyLayout()
+        running = self.haproxy.running
+        layout = self.loaded.layout if self.loaded else ProxyLayout()
         ports = defaultdict[str, list[int]](list)
         for address, port in sorted(self._probes.closed() if self._probes else ()):
             ports[address].append(port)
@@ -185,7 +187,8 @@ class ProxyController:
         )
 
     def _names(self) -> ProxyNames | None:
-        running, loaded = self.haproxy.running, self.loaded
+        running = self.haproxy.running
+        loaded = self.loaded
         if running is None or loaded is None:
             return None
         return proxy_names(running.pid, loaded.layout.routes, loaded.states, self._releasing())
@@ -227,7 +230,8 @@ class ProxyController:
         version = self._applied
         with trio.move_on_after(KERNEL_TIMEOUT) as scope:
             awaited = self._version
-            self._last_records, version = await self._records(), awaited
+            self._last_records = await self._records()
+            version = awaited
         if scope.cancelled_caught:
             self._changed.set()
         topology, tables = self._last_records
@@ -338,7 +342,8 @@ class ProxyController:
         return trio.current_time()
 
     def _is_current(self) -> bool:
-        loaded, wanted = self.loaded, self._wanted
+        loaded = self.loaded
+        wanted = self._wanted
         if loaded is None:
             return not wanted.routes and self._is_retired
         # The backend of a finished release does no harm.
@@ -352,7 +357,8 @@ class ProxyController:
         )
 
     async def _load(self, probes: PortProbes) -> None:
-        layout, is_reload = self._wanted, self.haproxy.running is not None
+        layout = self._wanted
+        is_reload = self.haproxy.running is not None
         if self._next_load == -math.inf:
             with trio.move_on_after(FIRST_PROBES):
                 while probes.is_probing():  # noqa: ASYNC110 - a short wait, once
@@ -378,7 +384,8 @@ class ProxyController:
                 if route.name in routes
                 for task in self._targets[route.service_id].tasks
             } | {(address, 0) for address, name in self._clients.items() if name in services}
-        self.loaded, self._enforced = LoadedProxy(layout, states), layout.policies
+        self.loaded = LoadedProxy(layout, states)
+        self._enforced = layout.policies
         self._loaded_clients = self._clients
         self.requests.on_loaded()
         self._reloads += is_reload
@@ -388,4 +395,5 @@ class ProxyController:
 
     async def _retire(self) -> None:
         await self.haproxy.retire()
-        self.loaded, self._is_retired = None, True
+        self.loaded = None
+        self._is_retired = True

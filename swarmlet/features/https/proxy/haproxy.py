@@ -171,7 +171,8 @@ class HaProxy:
         """Replace the files. They are not synced, since each daemon writes all of them anew."""
         durable.make_directory(self.directory)
         with durable.write_errors(self.directory):
-            written, self._written = self._written, {}
+            written = self._written
+            self._written = {}
             present = {path.name for path in self.directory.iterdir() if path.is_file()}
             for name in present - files.keys():
                 (self.directory / name).unlink()
@@ -263,7 +264,8 @@ async def _read_answer(stream: trio.SocketStream) -> bytes:
     A proxy that seems to hang is killed, with all its connections. So a stall of the daemon counts
     as one step, and time in which the machine is short of memory does not count.
     """
-    answer, silent_steps = bytearray(), 0
+    answer = bytearray()
+    silent_steps = 0
     while silent_steps < _STEPS:
         with trio.move_on_after(ANSWER_TIMEOUT / _STEPS) as step:
             async for data in stream:

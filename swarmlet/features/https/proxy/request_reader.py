@@ -83,7 +83,8 @@ class RequestReader:
 
     def on_loaded(self) -> None:
         self.meter.process_started_at = trio.current_time()
-        self._names, self._dropped = self._current_names(), 0
+        self._names = self._current_names()
+        self._dropped = 0
         self._loaded.set()
         self._serving.set()
 
@@ -118,7 +119,8 @@ class RequestReader:
 
     async def _read_log(self) -> None:
         await self._loaded.wait()
-        pipe, rest = self._haproxy.log, b""
+        pipe = self._haproxy.log
+        rest = b""
         try:
             while True:
                 await trio.lowlevel.wait_readable(pipe)

@@ -18,7 +18,8 @@ from swarmlet.state import lookup
 async def list_routes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/routes``: the HTTP routes: all, or those of a ``service`` or ``stack``."""
     view = await fresh_view(call)
-    name, stack = call.query.get("service"), call.query.get("stack")
+    name = call.query.get("service")
+    stack = call.query.get("stack")
     candidates = [lookup.find_service(view, name)] if name else view.services()
     services = [s for s in candidates if has_routes(s.spec) and stack in {None, stack_of(s.spec)}]
     inactive = tuple(

@@ -284,7 +284,8 @@ def _client_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
 
 def _routing_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
     """Rules that find a request's route, or answer it. The longest prefix of a map wins."""
-    found, prefix = f"{{ {_ROUTE} -m found }}", "concat(,txn.path,/),map_beg"
+    found = f"{{ {_ROUTE} -m found }}"
+    prefix = "concat(,txn.path,/),map_beg"
     plain = f"{{ {_ROUTE} -m str -f plain.list }}"
     yield "set-var(txn.host) req.fhdr(host),field(1,:),rtrim(.),lower"
     yield "set-var(txn.path) path"
@@ -329,7 +330,8 @@ def _canary_rules(route: PlannedRoute) -> Iterator[str]:
 
 
 def _backends(route: PlannedRoute, state: RouteState) -> Iterator[str]:
-    record, rules = route.record, [f"  {rule}" for rule in options.backend_rules(route)]
+    record = route.record
+    rules = [f"  {rule}" for rule in options.backend_rules(route)]
     sample = f" if {{ rand(1000000000),mod(txn.rate) lt {LOGGED_PER_SECOND} }}"
     sample = "" if LOG.read(record.labels) else sample
     # Tasks have certificates that they signed themselves, so these are not checked.

@@ -98,7 +98,8 @@ def _login_rules(route: PlannedRoute, login: options.Login) -> Iterator[str]:
 
 def _spelling_rules(route: PlannedRoute) -> Iterator[str]:
     """Refuse a request that an application could read as one for another, guarded route."""
-    path, odd = "var(txn.plain)", "-m reg '[[:cntrl:]]'"
+    path = "var(txn.plain)"
+    odd = "-m reg '[[:cntrl:]]'"
     steps = (f"regsub(\"'{old}'\",\"'{new}'\",g)" for old, new in _SIMPLIFICATIONS)
     simplify = ",".join(steps).replace("\\", "\\\\")
     yield "http-request set-var(txn.once) path,url_dec"
@@ -138,7 +139,8 @@ def _size_rules(limit: int) -> Iterator[str]:
 
 
 def _message_rules(route: PlannedRoute) -> Iterator[str]:
-    record, labels = route.record, route.record.labels
+    record = route.record
+    labels = route.record.labels
     if options.HSTS.read(labels) and not record.plain:
         yield "http-after-response set-header strict-transport-security max-age=31536000"
     for label, side in (

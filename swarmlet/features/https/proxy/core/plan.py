@@ -106,7 +106,8 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
     routed = sorted((s for s in tables.services.values() if s.routes), key=lambda s: s.id)
     names = guarded_names(record for service in routed for record in service.routes)
     planned = [(service.name, list(_routes_of(tables, service, names))) for service in routed]
-    by_service, routes = dict(planned), [route for _, group in planned for route in group]
+    by_service = dict(planned)
+    routes = [route for _, group in planned for route in group]
     logins: dict[str, PlannedRoute] = {}
     for index, route in enumerate(routes):
         login = options.LOGIN.read(route.record.labels)

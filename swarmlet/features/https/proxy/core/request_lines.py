@@ -32,7 +32,8 @@ def describe_request(line: str, logged: Collection[str]) -> tuple[str, int, str]
     """Parse a log line to service, time and text; None unless ``logged`` or a proxy error."""
     if (match := _LINE.match(line)) is None:
         return None
-    status, end = match["status"], match["end"]
+    status = match["status"]
+    end = match["end"]
     keys = (match["why"], end, status if end in {"LR", "PR"} else "")
     reason = next(filter(None, map(_REASONS.get, keys)), "")
     if not reason and match["route"] not in logged:

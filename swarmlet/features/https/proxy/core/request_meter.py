@@ -86,7 +86,8 @@ class _Row:
     """
 
     def __init__(self, counters: _Counters, task_id: str) -> None:
-        self.counters, self.task_id = counters, task_id
+        self.counters = counters
+        self.task_id = task_id
         # Negative while requests that have an answer are still active, such as WebSockets.
         self._remainder = -counters.active
         #: The failures of the last reading that no row of the same backend had as well.
@@ -101,7 +102,8 @@ class _Row:
         remainder = max(self._remainder + ended, -counters.active)
         # HAProxy's threads go on counting while it writes a row, so two readings must agree.
         lost = max(0, min(remainder, self._remainder))
-        self.counters, self._remainder = counters, remainder - lost
+        self.counters = counters
+        self._remainder = remainder - lost
         answered = new.answers - max(0, min(new.abandoned, new.rejected))
         started, finished, errors = (
             max(0, count) for count in (new.started - new.retries, answered, new.errors)
@@ -176,12 +178,14 @@ class RequestMeter:
 
     def add_reading(self, table: str, names: ProxyNames, now: float) -> Iterator[None]:
         """Add the answer to ``show stat``, in short steps."""
-        routes, tasks = _take_latency(self._route_latency), _take_latency(self._task_latency)
+        routes = _take_latency(self._route_latency)
+        tasks = _take_latency(self._task_latency)
         backends = defaultdict[str, dict[str, _Counters]](dict)
         for (backend, server), counters in filter(None, map(_parse_row, table.splitlines())):
             backends[backend][server] = counters
             yield None
-        self._previous_rows, self._rows = self._rows if names.pid == self._pid else None, {}
+        self._previous_rows = self._rows if names.pid == self._pid else None
+        self._rows = {}
         for backend, servers in backends.items():
             route = names.routes.get(backend)
             whole = servers.pop(BACKEND, None) if route else None
@@ -198,7 +202,8 @@ class RequestMeter:
             if (total := self._task_totals.get(ident, NO_REQUESTS) + tasks.get(ident, NO_REQUESTS))
         }
         self._readings.append((now, now - max(self._read_at, self.process_started_at), routes))
-        self._pid, self._read_at = names.pid, now
+        self._pid = names.pid
+        self._read_at = now
         yield from self._add_to_routes(routes, set(names.routes.values()))
 
     def _task_requests(
@@ -235,7 +240,8 @@ class RequestMeter:
         )
         if row is None or row.task_id not in {"", task_id}:
             row = _Row(counters, task_id)
-        self._rows[key], row.task_id = row, task_id
+        self._rows[key] = row
+        row.task_id = task_id
         return row.advance(counters)
 
     def _add_to_routes(
@@ -263,7 +269,8 @@ class RequestMeter:
 
     def report(self, now: float) -> RequestReport:
         """The node's report. Rates leave out the time in which nothing was measured."""
-        started, seconds = Counter[RouteKey](), 0.0
+        started = Counter[RouteKey]()
+        seconds = 0.0
         for read_at, covered, routes in self._readings:
             if read_at > now - RATE_WINDOW:
                 seconds += covered

@@ -103,7 +103,8 @@ def _assign(
     serving = {task.task_id: task for task in tasks if task.weight and task.canary == canary}
     heaviest = max((task.weight for task in serving.values()), default=0)
     scale = min(1.0, MAX_SERVER_WEIGHT / (heaviest or 1))
-    alive, placed = {task.task_id for task in tasks}, {slot.task_id for slot in old}
+    alive = {task.task_id for task in tasks}
+    placed = {slot.task_id for slot in old}
     newcomers = (task for task in serving.values() if task.task_id not in placed)
     slots: list[ServerSlot] = []
     for slot in old:

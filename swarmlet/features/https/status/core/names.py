@@ -42,5 +42,6 @@ def name_report(
             "if a router, a load balancer or a CDN forwards it to the nodes"
         )
     else:
-        state, message = NameState.NODES, f"points to {summary}"
+        state = NameState.NODES
+        message = f"points to {summary}"
     return NameReport(state, summary, message, tuple(addresses))

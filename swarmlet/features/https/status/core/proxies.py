@@ -24,7 +24,8 @@ def node_report(
     if node.status.state is NodeState.DOWN:
         return NodeProxyReport(name, ProxyState.DOWN)
     if node.is_older:
-        problem, advice = "it runs an older swarmlet", "upgrade swarmlet there"
+        problem = "it runs an older swarmlet"
+        advice = "upgrade swarmlet there"
         return NodeProxyReport(name, ProxyState.FAILED, problem=problem, advice=advice)
     if isinstance(check, str):
         return NodeProxyReport(name, ProxyState.UNKNOWN, problem=check)
@@ -32,7 +33,8 @@ def node_report(
 
 
 def check_report(name: str, check: ProxyCheck) -> NodeProxyReport:
-    version, problem = check.status.version, check.status.problem
+    version = check.status.version
+    problem = check.status.problem
     if not version:
         if _TOO_OLD.match(check.installed):
             problem = f"its HAProxy is version {check.installed}; routes need 2.4 or later"
@@ -46,7 +48,8 @@ def check_report(name: str, check: ProxyCheck) -> NodeProxyReport:
         state = ProxyState.FAILED if len(ports) == len(PROXY_PORTS) else ProxyState.RUNNING
         return NodeProxyReport(name, state, version, problem, advice)
     if check.suspects and not problem:
-        names, ports = ", ".join(check.suspects), [f"{port}/tcp" for port in PROXY_PORTS]
+        names = ", ".join(check.suspects)
+        ports = [f"{port}/tcp" for port in PROXY_PORTS]
         hint = f"{names} may refuse clients of {' and '.join(ports)}"
         advice = opening_advice(names, ports)
         return NodeProxyReport(name, ProxyState.RUNNING, version, advice=advice, hint=hint)
