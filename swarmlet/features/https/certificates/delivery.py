@@ -161,7 +161,8 @@ class CertificateCourier:
                         log.warning(
                             "certificates-not-delivered", node=node_id, reason=error.message
                         )
-                    recipient.error, seconds = error.message, float(backoff.delay())
+                    recipient.error = error.message
+                    seconds = float(backoff.delay())
                     recipient.deliveries.failed(error.message)
                 else:
                     recipient.error = ""

@@ -334,7 +334,8 @@ class ProxyController:
             problem = "; ".join(filter(None, (exc.message, exc.advice)))
             if problem != self._problem:
                 log.warning("proxy-not-loaded", reason=problem)
-            self._problem, self._next_load = problem, trio.current_time() + self._backoff.delay()
+            self._problem = problem
+            self._next_load = trio.current_time() + self._backoff.delay()
             self.requests.set_serving(is_serving=await self.haproxy.find() is not None)
             return self._next_load
         self._backoff.reset()

@@ -113,7 +113,8 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
         login = options.LOGIN.read(route.record.labels)
         if login and by_service.get(login.service):
             asked = _login_route(by_service[login.service], login.port)
-            logins[asked.name], routes[index] = asked, route._replace(login=asked.name)
+            logins[asked.name] = asked
+            routes[index] = route._replace(login=asked.name)
     return (*routes, *logins.values())
 
 
