@@ -61,16 +61,16 @@ def find_gaps(view: StoreView, *, encrypted: bool = True) -> Gaps:
         gaps.setdefault(second.id, {})[first.id] = reason
 
     # These come first, so that the reason of a pair that fails in all networks replaces theirs.
-    for first, second in _among(peers, silent_tunnels):
-        add(first, second, f"in encrypted networks, {_unanswered(lane_ports(port))}")
+    for first, second in _peer_pairs(peers, silent_tunnels):
+        add(first, second, f"in encrypted networks, {_describe_silent_ports(lane_ports(port))}")
     without_path = _without_path(list(peers.values()), encryption)
-    for first, second in (*_among(peers, silent_paths), *without_path):
+    for first, second in (*_peer_pairs(peers, silent_paths), *without_path):
         # A known obstacle explains the silence. Naming ports would send the user to a firewall.
-        add(first, second, paths.obstacle(first, second) or _silence(first, second, port))
+        add(first, second, paths.obstacle(first, second) or _describe_silence(first, second, port))
     return gaps
 
 
-def _among(
+def _peer_pairs(
     peers: Mapping[str, PeerRecord], pairs: Iterable[tuple[str, str]]
 ) -> Iterator[tuple[PeerRecord, PeerRecord]]:
     """The records of these pairs of node IDs. A report may name a node that has gone since."""
@@ -98,11 +98,13 @@ def _without_path(
             yield from ((peer, other) for other in islice(others, _MAX_PEERS))
 
 
-def _silence(first: PeerRecord, second: PeerRecord, data_port: int) -> str:
-    return _unanswered(lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,))
+def _describe_silence(first: PeerRecord, second: PeerRecord, data_port: int) -> str:
+    return _describe_silent_ports(
+        lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,)
+    )
 
 
-def _unanswered(ports: tuple[int, ...]) -> str:
+def _describe_silent_ports(ports: tuple[int, ...]) -> str:
     return f"probes through {' and '.join(f'{port}/udp' for port in ports)} get no answer"
 
 

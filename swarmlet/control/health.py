@@ -118,16 +118,18 @@ def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
     if is_scheduled_job(view, service):
         return _schedule_health(view, service).counts
     if service.job_status is not None:
-        counts, _ = yield from _execution(view, service)
+        counts, _ = yield from _count_execution(view, service)
         return counts
-    steady, slots = yield from _slots(view, service)
-    return (yield from _count(view, service, len(steady), slots))
+    steady, slots = yield from _split_slots(view, service)
+    return (yield from _count_slots(view, service, len(steady), slots))
 
 
-def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Steps[TaskCounts]:
+def _count_slots(
+    view: StoreView, service: Service, steady: int, slots: _Slots
+) -> Steps[TaskCounts]:
     is_global = service.spec.is_global and not is_sidecar(service.spec)
     running = steady
-    desired = steady if is_global else _replicas(view, service)
+    desired = steady if is_global else _wanted_replicas(view, service)
     # A canary is an extra task. It stands for its slot only when canaries get all connections.
     counts_canaries = service.release is None or service.release.share == 100
     for tasks in slots:
@@ -139,7 +141,7 @@ def _count(view: StoreView, service: Service, steady: int, slots: _Slots) -> Ste
     return TaskCounts(running, desired)
 
 
-def _replicas(view: StoreView, service: Service) -> int:
+def _wanted_replicas(view: StoreView, service: Service) -> int:
     """The desired number of tasks; for a sidecar, the slots in which a main task needs one."""
     if not is_sidecar(service.spec):
         return service.spec.replicas
@@ -161,10 +163,10 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     if service.job_status is not None:
         return (yield from _job_health(view, service))
 
-    steady, slots = yield from _slots(view, service)
-    counts = yield from _count(view, service, len(steady), slots)
+    steady, slots = yield from _split_slots(view, service)
+    counts = yield from _count_slots(view, service, len(steady), slots)
     slots = yield from _counted_slots(view, service, slots, counts.wanted - len(steady))
-    others, reasons = yield from _explain(service, slots)
+    others, reasons = yield from _explain_slots(service, slots)
     del others["running"]
 
     if is_sidecar(service.spec):
@@ -183,11 +185,13 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         tasks = view.tasks_of_service(service.id)
         reasons = list(_last_failure(t for t in tasks if t.spec_version == service.spec_version))
 
-    updated, since, warnings = yield from _survey(TaskTemplate(view, service), steady, slots)
+    updated, since, warnings = yield from _survey_serving_tasks(
+        TaskTemplate(view, service), steady, slots
+    )
     unreachable = yield from _unreachable_tasks(view, service)
     failing_checks = yield from _failing_checks([*task_batches(steady), *slots])
     completed = others["complete"]
-    state = _state(service, counts, completed, [reason.cause for reason in reasons])
+    state = _service_state(service, counts, completed, [reason.cause for reason in reasons])
     has_all_tasks = state in {ServiceState.RUNNING, ServiceState.ENDED}
     # Without this, a command that scales down would return before any task has gone.
     has_surplus = counts.running > counts.wanted
@@ -222,18 +226,20 @@ def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
     return [SlotProblem(unhealthy if t.status.failed_check else unready, t) for t in failing]
 
 
-def _explain(service: Service, slots: _Slots) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
+def _explain_slots(
+    service: Service, slots: _Slots
+) -> Steps[tuple[Counter[str], list[SlotProblem]]]:
     """Count slots by state, and collect the reasons why they do not run."""
     state_counts = Counter[str]()
     reasons = list[SlotProblem]()
     for tasks in slots:
         state_counts[_slot_state(service, tasks)] += 1
-        reasons += _reasons(service, tasks)
+        reasons += _slot_problems(service, tasks)
         yield None
     return state_counts, reasons
 
 
-def _survey(
+def _survey_serving_tasks(
     template: TaskTemplate, steady: list[Task], slots: _Slots
 ) -> Steps[tuple[int, Instant, list[Task]]]:
     """Returns the count of up-to-date slots, the last start time, and tasks with warnings."""
@@ -253,7 +259,7 @@ def _survey(
     return updated, since, warnings
 
 
-def _state(
+def _service_state(
     service: Service, counts: TaskCounts, ended: int, causes: Sequence[SlotProblemCause]
 ) -> ServiceState:
     missing = counts.wanted - counts.running - ended
@@ -281,7 +287,7 @@ def _unreachable_tasks(view: StoreView, service: Service) -> Steps[list[Task]]:
     return unreachable
 
 
-def _slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]]:
+def _split_slots(view: StoreView, service: Service) -> Steps[tuple[list[Task], _Slots]]:
     """A service's tasks in two parts: those that simply run, and the other slots' task lists."""
     steady = list(view.steady_slots(service.id).values())
     keys = list(view.unsteady_slots(service.id))
@@ -390,7 +396,7 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     return "complete" if last.status.state is TaskState.COMPLETE else "failed"
 
 
-def _reasons(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
+def _slot_problems(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
     """The reason why a slot's task, or its replacement, does not run."""
     is_job = service.spec.is_job
     starting = _starting_task(tasks)
@@ -446,7 +452,7 @@ def _last_failure(tasks: Iterable[Task]) -> Iterator[SlotProblem]:
 # --- jobs ---------------------------------------------------------------------------------------
 
 
-def _execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Slots]]:
+def _count_execution(view: StoreView, service: Service) -> Steps[tuple[TaskCounts, _Slots]]:
     """The counts of a job's present execution, and its slots that have not completed.
 
     ``wanted`` is the concurrency; for a global job, the nodes that have not completed a task.
@@ -501,8 +507,8 @@ def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
 
 def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """The health of a job: converged when a task of each slot has completed."""
-    counts, open_slots = yield from _execution(view, service)
-    others, reasons = yield from _explain(service, open_slots)
+    counts, open_slots = yield from _count_execution(view, service)
+    others, reasons = yield from _explain_slots(service, open_slots)
     others["waiting"] += max(
         0, total_completions(service, counts) - counts.completed - len(open_slots)
     )
@@ -556,7 +562,7 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
         if rules and matching:
             names = name_some(sorted(node.display_name for node in matching))
             return (f"each node that meets {rules} is down, drained or paused: {names}",)
-        return tuple(_unmet(needs.constraints, available))
+        return tuple(_unmet_constraints(needs.constraints, available))
 
     lines: list[str] = []
     if len(usable) < len(available):
@@ -574,7 +580,7 @@ def unmet_requirements(view: StoreView, task: Task) -> Steps[tuple[str, ...]]:
     return tuple(lines)
 
 
-def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:
+def _unmet_constraints(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]:
     """Describe the constraints that no node meets, or else how many nodes meet each one."""
     match_counts = {
         constraint: sum(node_matches((constraint,), load.node) for load in loads)
@@ -591,34 +597,38 @@ def _unmet(constraints: tuple[str, ...], loads: list[NodeInfo]) -> Iterator[str]
 
 def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterator[str]:
     """Name the resources that no node has enough of, or say that no node has all at once."""
-    required = {kind: quantity for kind, quantity in _amounts(reservations).items() if quantity}
-    free = {load.node.hostname: _free(load) for load in loads}
+    required = {
+        kind: quantity for kind, quantity in _amounts_by_kind(reservations).items() if quantity
+    }
+    free = {load.node.hostname: _free_resources(load) for load in loads}
     any_shortage = False
     for kind, quantity in required.items():
         max_free, host = max((rest.get(kind, 0), host) for host, rest in free.items())
         if quantity > max_free:
             any_shortage = True
-            largest = _amount(kind, max_free)
-            yield f"it reserves {_quantity(kind, quantity)}; at most {largest} is free, on {host}"
+            largest = _format_amount(kind, max_free)
+            yield f"it reserves {_format_resource(kind, quantity)}; at most {largest} is free, on {host}"
     if not any_shortage:
-        summary = " and ".join(_quantity(kind, quantity) for kind, quantity in required.items())
+        summary = " and ".join(
+            _format_resource(kind, quantity) for kind, quantity in required.items()
+        )
         yield f"no node has {summary} free together"
 
 
-def _free(load: NodeInfo) -> dict[str, float]:
-    owned = _amounts(load.node.description.resources) if load.node.description else {}
+def _free_resources(load: NodeInfo) -> dict[str, float]:
+    owned = _amounts_by_kind(load.node.description.resources) if load.node.description else {}
     reserved = {_MEMORY: load.memory, _PROCESSORS: load.cpus / 1e9, **load.generic}
     return {kind: max(0, quantity - reserved.get(kind, 0)) for kind, quantity in owned.items()}
 
 
-def _amounts(resources: Resources) -> dict[str, float]:
+def _amounts_by_kind(resources: Resources) -> dict[str, float]:
     generic = count_by_kind(resources.generic_resources)
     return {_MEMORY: resources.memory_bytes, _PROCESSORS: resources.nano_cpus / 1e9, **generic}
 
 
-def _quantity(kind: str, quantity: float) -> str:
-    return f"{_amount(kind, quantity)} {'of memory' if kind == _MEMORY else kind}"
+def _format_resource(kind: str, quantity: float) -> str:
+    return f"{_format_amount(kind, quantity)} {'of memory' if kind == _MEMORY else kind}"
 
 
-def _amount(kind: str, quantity: float) -> str:
+def _format_amount(kind: str, quantity: float) -> str:
     return format_bytes(quantity) if kind == _MEMORY else f"{round(quantity, 2):g}"

@@ -71,7 +71,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
     result.staying = {task.service_name for task in down_until_return if task.slot}
     result.waiting = list(_budget_waits(Gate(view, now), down_until_return, down_while_moving))
     _hold_sleepers(view, node, result)
-    for service, line in _lacking(view, node):
+    for service, line in _unrecovered_services(view, node):
         result.lacking.append(line)
         if _is_starting(view.active_tasks(service.id)):
             result.moving.append(line)
@@ -140,7 +140,7 @@ def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
     return any(needs.failed_filter(load) is None for load in others)
 
 
-def _lacking(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
+def _unrecovered_services(view: StoreView, node: Node) -> Iterator[tuple[Service, str]]:
     """The services that have not recovered from the node's drain, each with a description."""
     turn = turn_of(node) or Reboot()
     for service in filter(None, map(view.service, {**turn.serving, **turn.held})):

@@ -302,7 +302,7 @@ class SlotEvaluator:
             # it would drive out its healthy successor. The enforcer stops it.
             on_live_nodes = [task for task in wanted_tasks if task.node_id not in self._down]
             wanted_tasks = on_live_nodes or wanted_tasks
-        self._choose(slot, wanted_tasks)
+        self._choose_task(slot, wanted_tasks)
 
         attempts = [task for task in tasks if task.spec_version == self._service.spec_version]
         if slot.task is None:
@@ -335,7 +335,7 @@ class SlotEvaluator:
     def _makes_way(self, task: Task) -> bool:
         return host_shutdown.makes_way(self._view, self._service, task)
 
-    def _choose(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
+    def _choose_task(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
         """Keep the best task, and its replacement while that starts; stop the others.
 
         A slot has several tasks in a start-first update or a move, when a lost node returns after
@@ -437,7 +437,7 @@ class SlotEvaluator:
         version = None if self._updating else self.fallback_for(slot.key)
         if version is not None:
             last = fallback.last_old_task(version, self._stable_tasks(slot.key)) or last
-        slot.rank = self._rank(slot.key, last)
+        slot.rank = self._empty_slot_rank(slot.key, last)
         # The successor of a rejected task would be rejected while it waits.
         rejected = last is not None and restart.was_rejected(last)
         start = self.next_start(slot.key, from_end=rejected, version=version)
@@ -446,9 +446,11 @@ class SlotEvaluator:
         restarts = start is not None and slot.rank < SlotRank.FREE
         if restarts and (not rejected or self._is_due(slot, start)):
             yield SlotCondition.STARTABLE
-        yield from self._progress(slot, attempts, required=True, down=True, skipped=False)
+        yield from self._progress_conditions(
+            slot, attempts, required=True, down=True, skipped=False
+        )
 
-    def _rank(self, key: SlotKey, last: Task | None) -> SlotRank:
+    def _empty_slot_rank(self, key: SlotKey, last: Task | None) -> SlotRank:
         if not self._takes_tasks(key):
             return SlotRank.UNUSED
         if self._global or last is None:
@@ -503,7 +505,9 @@ class SlotEvaluator:
             # An attempt that was stopped before it ran proves nothing, and no other will follow.
             # If it counted, the slot would stay unfinished for ever.
             attempts = [t for t in attempts if t.is_active or updater.decided_at(t, self._now)]
-        yield from self._progress(slot, attempts, required=outdated, down=down, skipped=skipped)
+        yield from self._progress_conditions(
+            slot, attempts, required=outdated, down=down, skipped=skipped
+        )
         if outdated:
             yield from self._update_conditions(slot, task)
 
@@ -564,7 +568,7 @@ class SlotEvaluator:
             slot.stops += (TaskChange(id=starting.id, late_at=late_at),)
             slot.expires_at = earlier(slot.expires_at, late_at)
 
-    def _progress(
+    def _progress_conditions(
         self, slot: SlotStatus, attempts: list[Task], *, required: bool, down: bool, skipped: bool
     ) -> Iterator[SlotCondition]:
         """Classify a slot's progress in a rolling update: in scope, unfinished, failed or busy.

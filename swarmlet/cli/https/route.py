@@ -90,7 +90,9 @@ def _print_findings(app: App, reports: Sequence[RoutesReport], listed: ProblemRe
         app.warn(f"not everything was checked: {listed.doubt}")
     # Only a problem that was printed stands for a finding, or the finding would appear nowhere.
     printed = ProblemReport(shown)
-    for line in dict.fromkeys(line for report in reports for line in _unlisted(report, printed)):
+    for line in dict.fromkeys(
+        line for report in reports for line in _unlisted_findings(report, printed)
+    ):
         app.note(one_line(line))
 
 
@@ -116,7 +118,7 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "Target": f"-> {route.redirect_to}" if route.redirect_to else target,
         "Ready": _describe_ready_tasks(route),
         "Nodes": f"{len(route.serving_nodes)}/{selected_nodes}",
-        "Requests": _requests(route),
+        "Requests": _describe_requests(route),
         "Certificate": certificate.summary if certificate else "",
         "CertificateState": certificate.state if certificate else "",
         "CertificateMessage": certificate.message if certificate else "",
@@ -125,7 +127,7 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "PointsTo": dns.summary if dns else "",
         "Addresses": ", ".join(dns.addresses) if dns else "",
         "Guards": ", ".join(route.guards),
-        "Problems": "; ".join((*titles, *_problems(route))),
+        "Problems": "; ".join((*titles, *_route_problems(route))),
     }
 
 
@@ -135,7 +137,7 @@ def _describe_ready_tasks(route: RouteReport) -> str:
     return "asleep" if route.asleep else str(route.ready_tasks)
 
 
-def _requests(route: RouteReport) -> str:
+def _describe_requests(route: RouteReport) -> str:
     if not route.request_rate:
         return ""
     errors = f", {route.error_rate:.1%} 5xx" if route.error_rate else ""
@@ -143,7 +145,7 @@ def _requests(route: RouteReport) -> str:
     return f"{round(route.request_rate, 1):g}/s{errors}{latency}"
 
 
-def _problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED) -> Iterator[str]:
+def _route_problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED) -> Iterator[str]:
     """The findings about a route, except those that are among the ``listed`` problems."""
     yield from (line for line in route.problems if not listed.explains(line, route.service))
     if route.certificate and route.certificate.state in _BAD_CERTIFICATES:
@@ -153,11 +155,11 @@ def _problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED) -> It
         yield f"the name {route.dns.message}"
 
 
-def _unlisted(report: RoutesReport, listed: ProblemReport) -> Iterator[str]:
+def _unlisted_findings(report: RoutesReport, listed: ProblemReport) -> Iterator[str]:
     """A line for each finding about routes and proxies that the ``listed`` problems lack."""
     urls: dict[str, list[str]] = {}
     for route in report.routes:
-        for problem in _problems(route, listed):
+        for problem in _route_problems(route, listed):
             urls.setdefault(problem, []).append(route.url)
     yield from (f"{name_first(names)}: {problem}" for problem, names in urls.items())
 
@@ -198,7 +200,7 @@ def print_urls(app: App, *, service: str = "", stack: str = "") -> None:
     pending = {r.host for r in report.routes if r.certificate and r.certificate.state == "pending"}
     if pending:
         app.note(f"no certificate yet for {name_first(sorted(pending))}; see swarmlet route ls")
-    for line in _unlisted(report, _NOTHING_LISTED):
+    for line in _unlisted_findings(report, _NOTHING_LISTED):
         app.warn(line)
 
 
@@ -231,7 +233,7 @@ def _route_finding(route: RouteReport) -> CheckResult:
     if route.certificate:
         states.append(f"certificate: {route.certificate.summary}")
     detail = f"{route.url}: {'; '.join(states)}"
-    if has_tasks and not (is_pending or any(_problems(route))):
+    if has_tasks and not (is_pending or any(_route_problems(route))):
         return CheckResult("cluster", ROUTES_CHECK, OK, detail)
     advice = f"see swarmlet service why {route.service}"
     return CheckResult("cluster", ROUTES_CHECK, NOTE, detail, advice)

@@ -64,7 +64,11 @@ def plan_routes(
     changed = [
         spec
         for name, spec in desired.items()
-        if any(_needs(spec)) and (name not in current or _needs(spec) != _needs(current[name]))
+        if any(_routes_and_proxy_port(spec))
+        and (
+            name not in current
+            or _routes_and_proxy_port(spec) != _routes_and_proxy_port(current[name])
+        )
     ]
     moves = RouteMoves({}, set())
     if not changed:
@@ -93,7 +97,7 @@ def plan_routes(
     return moves
 
 
-def _needs(spec: ServiceSpec) -> tuple[tuple[RouteRecord, ...], int]:
+def _routes_and_proxy_port(spec: ServiceSpec) -> tuple[tuple[RouteRecord, ...], int]:
     return declared_routes(spec), published_proxy_port(spec)
 
 
@@ -112,7 +116,7 @@ def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[ApiService]) -> 
                 owners.setdefault(host, []).append((other, route))
     for spec in specs:
         name = spec.name
-        (declared, own_port) = _needs(spec)
+        (declared, own_port) = _routes_and_proxy_port(spec)
         conflicts = [c for route in declared for c in _name_conflicts(name, route, owners)]
         for other, port in publishers if declared else ():
             message = f"port {port}, which the routes of {name} need, is published by {other}"

@@ -140,7 +140,7 @@ def doctor(app: App, *, cluster: bool, mend: tuple[str, ...], only: tuple[str, .
     listed = ProblemReport()
     if cluster:
         listed = fetch_problems_or_doubt(app)
-        findings = _cluster(app, only, listed)
+        findings = _check_cluster(app, only, listed)
     else:
         findings = _check_local(app, mend, _validate_checks(only, [*CHECKS, *_OF_MANAGERS]))
         wanted = set() if mend else _OF_MANAGERS.intersection(only or _OF_MANAGERS)
@@ -172,7 +172,7 @@ def _validate_checks(names: Sequence[str], available: Collection[str] = CHECKS) 
 def check_hosts(app: App) -> Sequence[CheckResult]:
     """Run all checks: of all nodes on a manager, and otherwise of this node."""
     if app.swarm_info().get("ControlAvailable"):
-        return _cluster(app, (), fetch_problems_or_doubt(app))
+        return _check_cluster(app, (), fetch_problems_or_doubt(app))
     return [*_check_local(app, (), ()), *check_all_networks(app)]
 
 
@@ -180,16 +180,16 @@ def check_hosts(app: App) -> Sequence[CheckResult]:
 
 
 def _check_local(app: App, to_fix: Sequence[str], selected: Sequence[str]) -> list[CheckResult]:
-    facts = _facts(app)
+    facts = _fetch_facts(app)
     if to_fix:
         _apply_fixes(app, to_fix, _run_checks(facts))
-        facts = _facts(app)
+        facts = _fetch_facts(app)
     return [CheckResult(facts.hostname, *verdict) for verdict in _run_checks(facts, selected)]
 
 
 def check_this_machine(app: App) -> tuple[HostFacts, list[HostCheckResult]]:
     """Return the facts about this machine, and the results of its checks."""
-    facts = _facts(app)
+    facts = _fetch_facts(app)
     return facts, _run_checks(facts)
 
 
@@ -198,7 +198,7 @@ def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCh
     return checks.run_checks(CheckContext(facts, wall_clock(), __version__, program), selected)
 
 
-def _facts(app: App) -> HostFacts:
+def _fetch_facts(app: App) -> HostFacts:
     """Fetch the facts about the host from the daemon, or collect them here if it cannot answer."""
     try:
         app.client_with_timeout(timeout=ALIVE_WITHIN).node_id()
@@ -236,7 +236,7 @@ def _apply_fixes(app: App, names: Sequence[str], results: Sequence[HostCheckResu
 # --- all nodes -----------------------------------------------------------------------------------
 
 
-def _cluster(app: App, selected: Sequence[str], listed: ProblemReport) -> list[CheckResult]:
+def _check_cluster(app: App, selected: Sequence[str], listed: ProblemReport) -> list[CheckResult]:
     """Run the checks of the cluster, of each node, of the networks and of the volumes."""
     nodes = list_check_targets(app)
     up = [node for node in nodes if node.up]

@@ -63,7 +63,7 @@ def _state(view: StoreView, host: str, row: HostCertificate) -> tuple[Certificat
         return CertificateState.UNUSED, f"no route since {format_time(row.unused_since)}"
     needs_dns = is_wildcard_host(host) and is_acme(row.source)
     lacks_dns = needs_dns and not AcmeSettings.of(view.cluster_labels, "").dns_of(host)
-    failure = f"{DNS.flag} lacks its domain" if lacks_dns else _failure(view, row)
+    failure = f"{DNS.flag} lacks its domain" if lacks_dns else _describe_failure(view, row)
     problem = "; ".join(filter(None, (row.warning, failure)))
     if row.is_expired:
         return CertificateState.FAILED, problem
@@ -72,10 +72,10 @@ def _state(view: StoreView, host: str, row: HostCertificate) -> tuple[Certificat
     meanwhile = f"; meanwhile a certificate from {row.served.issuer} serves" if row.served else ""
     if problem:
         return CertificateState.FAILED, problem + meanwhile
-    return CertificateState.PENDING, _progress(view, row) + meanwhile
+    return CertificateState.PENDING, _describe_progress(view, row) + meanwhile
 
 
-def _failure(view: StoreView, row: HostCertificate) -> str:
+def _describe_failure(view: StoreView, row: HostCertificate) -> str:
     failure = row.failure
     if failure is None or failure.directory != row.source:
         return ""
@@ -90,7 +90,7 @@ def _failure(view: StoreView, row: HostCertificate) -> str:
     return f"{failure.message}; next attempt at {retry_at}"
 
 
-def _progress(view: StoreView, row: HostCertificate) -> str:
+def _describe_progress(view: StoreView, row: HostCertificate) -> str:
     issuers = view.certificate_issuers.get(THE_ISSUERS)
     if not is_acme(row.source):
         return "the leader has not made it yet"

@@ -81,7 +81,7 @@ def service_problems(
     health = yield from evaluate_health(view, service)
     problems = [
         *_paused_update(view, service, health),
-        *_rollbacks(view, service, health, now),
+        *_service_rollbacks(view, service, health, now),
         *_waiting_work(view, service, now),
         *_other_volumes(view, service, health),
         *_lost_image(view, service),
@@ -173,7 +173,7 @@ def _why_missing(
 ) -> Steps[str]:
     """Why a task does not serve, what no node offers it, and when a volume's copy takes over."""
     wait = host_shutdown.waiting_reason(view, service, task) if task else ""
-    details = [wait or _cause(reason, task)]
+    details = [wait or _describe_cause(reason, task)]
     if reason and reason.cause is SlotProblemCause.NO_PLACE:
         details += yield from unmet_requirements(view, reason.task)
     groups = volumes.groups_of(view, task) if task else ()
@@ -205,7 +205,7 @@ def _with_causes(
     return _with_network_faults(task, _with_absent_nodes(view, service, problem))
 
 
-def _cause(reason: SlotProblem | None, task: Task | None) -> str:
+def _describe_cause(reason: SlotProblem | None, task: Task | None) -> str:
     if reason and reason.cause is SlotProblemCause.ENDED:
         return "ended with exit code 0, and its restart policy does not start it again"
     if reason or task is None:
@@ -499,7 +499,11 @@ def _hanging_task(
     for key in view.unsteady_slots(service.id):
         for task in view.tasks_in_slot(key):
             node = view.node(task.node_id)
-            if node is None or node.id in view.down_nodes() or not _hangs(view, service, task, now):
+            if (
+                node is None
+                or node.id in view.down_nodes()
+                or not _is_hanging(view, service, task, now)
+            ):
                 continue
             reason = f"it is still {_state_in_words(task)} on {node.display_name}"
             if task.status.reason:
@@ -513,7 +517,7 @@ def _hanging_task(
     return None
 
 
-def _hangs(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
+def _is_hanging(view: StoreView, service: Service, task: Task, now: Instant) -> bool:
     state = task.status.state
     if not task.is_placed or _awaits_volume(view, task):
         return False
@@ -670,7 +674,7 @@ def _is_shown(age: int, *, is_latest: bool) -> bool:
     return abs(age) < (EVENT_SHOWN if is_latest else ROLLBACK_SHOWN_AT_LEAST)
 
 
-def _rollbacks(
+def _service_rollbacks(
     view: StoreView, service: Service, health: ServiceHealth, now: Instant
 ) -> Iterator[ClusterProblem]:
     """The recent rollbacks of a service that no user requested."""

@@ -139,7 +139,7 @@ def plan(
         is_named = not automatic and first and writes[first - 1][0].number == target
         while not is_named and first and _never_worked(*writes[first - 1], writes[first][1]):
             first -= 1
-        step = _step(view, stack, name, writes[first][1], writes[-1][1])
+        step = _undoing_step(view, stack, name, writes[first][1], writes[-1][1])
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
@@ -151,7 +151,7 @@ def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceC
     return failed and later.was_updating and bool(change.before)
 
 
-def _step(
+def _undoing_step(
     view: StoreView, stack: str, name: str, first: ServiceChange, last: ServiceChange
 ) -> Step:
     """The step that undoes a service's changes, from the oldest, ``first``, to ``last``."""

@@ -168,7 +168,9 @@ class _OpenDeployment:
         timers = self._timers
         now = self._now
         # Other removals come last. But the deployment would wait for these in vain.
-        if blocking := list(filter(self._holds_groups_back, self._removals() + self._obsolete())):
+        if blocking := list(
+            filter(self._holds_groups_back, self._rollback_removals() + self._obsolete_removals())
+        ):
             return self._remove(blocking)
 
         worst = verdict.judge(self._view, self._stack, self._deployment)
@@ -192,26 +194,26 @@ class _OpenDeployment:
         timers.running_since = (timers.running_since or now) if is_running else None
         timers.settled_since = (timers.settled_since or now) if nothing_starts else None
         if timers.running_since is not None:
-            return self._finish(is_monitored=now - timers.running_since >= self._monitor())
+            return self._finish(is_monitored=now - timers.running_since >= self._monitor_period())
 
         # A service may crash only because another one, such as its database, is not up yet.
         settled_for = now - (timers.settled_since or now)
         if progress is Readiness.CRASH_LOOP and settled_for >= CRASH_LOOP_GRACE:
             return self._fail(worst.with_ending("; its tasks keep ending"))
-        return self._time_out(worst) or self._set(DeploymentState.CONVERGING)
+        return self._time_out(worst) or self._set_state(DeploymentState.CONVERGING)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
-        if removals := self._removals():
+        if removals := self._rollback_removals():
             return self._remove(removals)
         if not is_monitored:
-            return self._set(DeploymentState.MONITORING)
-        return self._remove(self._obsolete()) or self._set(DeploymentState.SUCCEEDED)
+            return self._set_state(DeploymentState.MONITORING)
+        return self._remove(self._obsolete_removals()) or self._set_state(DeploymentState.SUCCEEDED)
 
-    def _removals(self) -> "list[Step]":
-        return [step for step in self._steps() if step.action is Action.REMOVE]
+    def _rollback_removals(self) -> "list[Step]":
+        return [step for step in self._remaining_steps() if step.action is Action.REMOVE]
 
-    def _obsolete(self) -> "list[Step]":
+    def _obsolete_removals(self) -> "list[Step]":
         last = self._deployment
         return [
             rollback.Step(service.spec.name, Action.REMOVE, service)
@@ -225,9 +227,9 @@ class _OpenDeployment:
         return service is not None and is_sidecar(service.spec) and is_broken(self._view, service)
 
     def _remove(self, steps: "Sequence[Step]") -> list[AnyCommand]:
-        return self._refuse(steps) or list(map(self._command, steps))
+        return self._fail_if_denied(steps) or list(map(self._command, steps))
 
-    def _refuse(self, steps: "Sequence[Step]") -> list[AnyCommand]:
+    def _fail_if_denied(self, steps: "Sequence[Step]") -> list[AnyCommand]:
         """Fail a deployer's deployment if the stack's present grants do not allow these steps."""
         if not self._deployment.by_deployer:
             return []
@@ -236,7 +238,7 @@ class _OpenDeployment:
             return []
         return self._fail(_failure(describe(denials[:1]), denials[0].subject))
 
-    def _monitor(self) -> int:
+    def _monitor_period(self) -> int:
         services = filter(None, map(self._view.service_by_name, self._deployment.changes))
         configs = (service.spec.update_config for service in services)
         return max([MONITOR, *(config.monitor or 0 for config in configs if config)])
@@ -250,13 +252,13 @@ class _OpenDeployment:
     def _roll_back(self) -> list[AnyCommand]:
         """Roll back the next service; one at a time, for small log entries and to free ports."""
         view = self._view
-        steps = self._steps()
+        steps = self._remaining_steps()
         writes = [step for step in steps if step.action in rollback.WRITES]
         # Sidecars go first, or new main tasks would start beside the version that is undone.
         writes.sort(key=rollback.stays_sidecar, reverse=True)
         if not writes:
-            return self._set(DeploymentState.CONVERGING)
-        if failure := self._refuse(steps):
+            return self._set_state(DeploymentState.CONVERGING)
+        if failure := self._fail_if_denied(steps):
             return failure
 
         # A rollback that cannot be completed must not begin: it would leave a mix of versions.
@@ -281,7 +283,7 @@ class _OpenDeployment:
         problem = rollback.allocation_problem(view, writes[0], steps, self._now)
         return self._fail(_failure(problem).of(writes[0].name))
 
-    def _steps(self) -> "list[Step]":
+    def _remaining_steps(self) -> "list[Step]":
         """The steps of a rollback that have not been taken."""
         *earlier, last = self._view.deployments[self._stack]
         if last.returns_to is None:
@@ -309,7 +311,7 @@ class _OpenDeployment:
         )
         return [command]
 
-    def _set(self, state: DeploymentState) -> list[AnyCommand]:
+    def _set_state(self, state: DeploymentState) -> list[AnyCommand]:
         last = self._deployment
         if state is last.state:
             return []

@@ -114,7 +114,7 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
         rollback = revisions[-1]
         return Verdict(Readiness.FAILED, rollback.reason, failure_texts.of_rollback(view, rollback))
 
-    health = _complete(evaluate_health(view, service))
+    health = _run_to_end(evaluate_health(view, service))
     status = service.update_status
     if status is not None:
         # A paused update goes on only if a user acts, so waiting would only use up the timeout.
@@ -138,13 +138,13 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
     # Replicas that lack room whatever is deployed would fail every deployment of the stack.
     if health.converged or is_scheduled or _lacks_room(health, change):
         return Verdict(Readiness.RUNNING)
-    progress = _progress(service, health)
+    progress = _unconverged_readiness(service, health)
     if problem := health.main_reason:
         return Verdict(progress, problem.message, problem.plain_message)
     return Verdict(progress, _describe_wait(service, health))
 
 
-def _progress(service: Service, health: ServiceHealth) -> Readiness:
+def _unconverged_readiness(service: Service, health: ServiceHealth) -> Readiness:
     """Classify a service that has not converged: failed, crash loop, hindered or starting."""
     if health.state is ServiceState.FAILED:
         return Readiness.FAILED
@@ -174,7 +174,7 @@ def _describe_wait(service: Service, health: ServiceHealth) -> str:
     return f"{health.counts.running} of {health.counts.wanted} tasks run"
 
 
-def _complete(steps: Steps[ServiceHealth]) -> ServiceHealth:
+def _run_to_end(steps: Steps[ServiceHealth]) -> ServiceHealth:
     try:
         while True:
             next(steps)

@@ -66,7 +66,7 @@ class ReceiverSender:
         with self.scope:
             await (self._send_heartbeats() if is_heartbeat else self._send_messages())
 
-    def _receiver(self) -> NotificationReceiver | None:
+    def _stored_receiver(self) -> NotificationReceiver | None:
         receiver = self._leader.replica.view.receivers.get(self._added.name)
         return receiver if receiver and receiver.version == self._added.version else None
 
@@ -79,7 +79,7 @@ class ReceiverSender:
         return True
 
     def _next_message(self) -> tuple[NotificationReceiver, Notification] | None:
-        receiver = self._receiver()
+        receiver = self._stored_receiver()
         messages = waiting_messages(self._leader.replica.view, receiver) if receiver else []
         return (receiver, messages[0]) if receiver and messages else None
 
@@ -94,7 +94,7 @@ class ReceiverSender:
                 await trio.sleep(MESSAGE_PAUSE)
                 continue
             result = await send_message(self._leader.replica.view, *due)
-            await self._record(result, due[1].number)
+            await self._record_result(result, due[1].number)
             if result.ok:
                 backoff.reset()
             pause = MESSAGE_PAUSE if result.ok else backoff.delay()
@@ -108,16 +108,16 @@ class ReceiverSender:
                 view = self._leader.replica.view
                 empty = Notification(at=self._leader.now())
                 result = await send_message(view, self._added, empty)
-                await self._record(result, 0)
+                await self._record_result(result, 0)
                 if result.ok or result.retry_after:
                     pause = HEARTBEAT_EVERY
             await trio.sleep_until(started_at + pause)
 
-    async def _record(self, result: DeliveryResult, number: int) -> None:
+    async def _record_result(self, result: DeliveryResult, number: int) -> None:
         """Store a delivery, or a new kind of failure. Retry this write, but not the request."""
         error = "" if result.ok else result.answer
         delivered = number if result.ok else 0
-        while receiver := self._receiver():
+        while receiver := self._stored_receiver():
             if error == receiver.error:
                 self._recorded = result
             is_same = error == receiver.error or self._repeats_status(result, receiver)

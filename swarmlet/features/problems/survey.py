@@ -101,7 +101,7 @@ class NodeSurvey:
             *measured.quorum_problems(view, voters, voting),
         ]
 
-    def _store(self, ident: str, problem: ClusterProblem | None) -> None:
+    def _set_problem(self, ident: str, problem: ClusterProblem | None) -> None:
         old = self._found.pop(ident, None)
         if problem is not None:
             self._found[ident] = replace(problem, since=old.since if old else self._context.now())
@@ -124,7 +124,7 @@ class NodeSurvey:
             i for i, p in self._found.items() if p.kind in _OF_FINDINGS and node.id in p.node_ids
         )
         for ident, problem in (dict.fromkeys(old) | {p.id: p for p in found}).items():
-            self._store(ident, problem)
+            self._set_problem(ident, problem)
 
     async def _check_nodes(self, view: StoreView) -> None:
         call = self._context.nodes.call
@@ -137,7 +137,7 @@ class NodeSurvey:
                 disks = await call(node.id, DISK_SPACE, None)
                 ident = ProblemKind.DISK_FULL.id_for(node.id)
                 was_full = ident in self._found
-                self._store(ident, measured.disk_problem(node, disks, was_full=was_full))
+                self._set_problem(ident, measured.disk_problem(node, disks, was_full=was_full))
                 self._store_findings(view, node, await call(node.id, NODE_FINDINGS, None))
                 if has_ports:
                     ports = await call(node.id, LISTENERS, None)
@@ -145,7 +145,7 @@ class NodeSurvey:
 
         def check_ports(service: Service) -> None:
             ident = ProblemKind.PORT_TAKEN.id_for(service.spec.name)
-            self._store(ident, measured.port_problem(service, self._hosts.values()))
+            self._set_problem(ident, measured.port_problem(service, self._hosts.values()))
 
         with trio.move_on_after(TIMEOUT):
             await for_each_node(nodes, check)
@@ -165,7 +165,7 @@ class NodeSurvey:
             # A node that is silent or starting keeps its problem, or its end would be announced.
             if report and report.state not in _NO_VERDICT:
                 ident = ProblemKind.PROXY_FAILED.id_for(node.id)
-                self._store(ident, measured.proxy_problem(node, report))
+                self._set_problem(ident, measured.proxy_problem(node, report))
         recent = trio.current_time() - COUNTED_FOR
         self._unserved_at = {i: at for i, at in self._unserved_at.items() if at > recent}
         all_have_answered = all(report.state is not ProxyState.UNKNOWN for report in survey.nodes)
@@ -184,7 +184,7 @@ class NodeSurvey:
             is_certain = all_have_answered or all(route.serving_nodes for route in routes)
             if is_certain:
                 ident = ProblemKind.ROUTE_UNSERVED.id_for(service.spec.name)
-                self._store(ident, measured.route_problem(view, service, routes))
+                self._set_problem(ident, measured.route_problem(view, service, routes))
 
         await run_steps(map(check, [service.id for service in view.services()]))
 
@@ -195,7 +195,7 @@ class NodeSurvey:
         if not is_open or not any(task.serves for task in view.active_tasks(service.id)):
             self._unserved_at[ident] = trio.current_time()
         if ident in self._unserved_at:
-            self._store(ident, None)
+            self._set_problem(ident, None)
         elif loads is not None:
             own = loads.services.get(service.id, {})
-            self._store(ident, measured.request_problem(service, own, self._found.get(ident)))
+            self._set_problem(ident, measured.request_problem(service, own, self._found.get(ident)))

@@ -109,14 +109,14 @@ def evaluate_network_checks(
         elif report is None:
             failure = silent.get(node.id, QueryFailure("it was not asked", ""))
             detail = "; ".join([failure.message, *_describe_reachability(node, ordered, reports)])
-            fix = _unlock(node) + (failure.fix or _silent_node_advice(node))
+            fix = _unlock_advice(node) + (failure.fix or _silent_node_advice(node))
             findings.append(CheckResult(node.name, CONTROL, PROBLEM, detail, fix))
         else:
             findings += _node_findings(node, report, fixed=fixed)
 
     if len(reports) > 1:
         offsets = {n: float(reports[n.id]["ClockOffset"]) for n in ordered if n.id in reports}
-        findings += _clocks(offsets)
+        findings += _clock_findings(offsets)
 
     # A down or silent node has its finding. Its pairs would repeat that for every other node.
     answering = [node for node in ordered if node.up and node.id not in silent]
@@ -138,10 +138,10 @@ def _down_node_finding(node: CheckTarget, reference: str) -> CheckResult:
         return CheckResult(node.name, CONTROL, PROBLEM, detail, fix)
     lost = f"swarmlet node rm {reference}"
     fix = f"run sudo swarmlet doctor on {node.name}; if the node is permanently lost: {lost}"
-    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", _unlock(node) + fix)
+    return CheckResult(node.name, CONTROL, PROBLEM, "the node is down", _unlock_advice(node) + fix)
 
 
-def _unlock(node: CheckTarget) -> str:
+def _unlock_advice(node: CheckTarget) -> str:
     """Advice to unlock a silent node that may be a locked manager, which looks switched off."""
     advice = f"if {node.name} was restarted, run sudo swarmlet unlock there; otherwise "
     return advice if node.may_be_locked else ""
@@ -152,7 +152,7 @@ def _describe_reachability(
 ) -> Iterator[str]:
     by_reachability: dict[bool, list[str]] = {}
     for other in nodes:
-        peer = _peer(reports.get(other.id), node)
+        peer = _entry_for(reports.get(other.id), node)
         if peer is not None and peer["Control"] != "untried":
             by_reachability.setdefault(peer["Control"] == "well", []).append(other.name)
     for reachable, names in by_reachability.items():
@@ -238,7 +238,7 @@ def _firewall_advice(traffic: str, chain: str, report: Json) -> tuple[str, str]:
     )
 
 
-def _suspects(node: CheckTarget, report: Json, port: str) -> str:
+def _firewall_suspects_advice(node: CheckTarget, report: Json, port: str) -> str:
     """Advice that names the firewalls of a node that may block ``port``; "" if it has none."""
     if not report or not report["Suspects"]:
         return ""
@@ -250,7 +250,7 @@ def _suspects(node: CheckTarget, report: Json, port: str) -> str:
     return f"; on {node.name}, check {names}{hints.get(names, '')}"
 
 
-def _clocks(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
+def _clock_findings(offsets: Mapping[CheckTarget, float]) -> Iterator[CheckResult]:
     """Compare each node's clock with the median, so that one wrong clock blames no others.
 
     If no single clock stands out, the two that differ most are named.
@@ -294,7 +294,7 @@ def _pair_findings(
     views: list[NodePair] = []
     for prober, probed in ((first, other), (other, first)):
         report = reports.get(prober.id)
-        peer = _peer(report, probed)
+        peer = _entry_for(report, probed)
         if peer is not None:
             views.append(NodePair(prober, probed, report, peer))
     subject = f"{first.name} <-> {other.name}"
@@ -305,19 +305,19 @@ def _pair_findings(
             yield _obstacle_finding(subject, view.peer)
             return
 
-    if control := _tried(views, "Control"):
-        yield _control(subject, control)
-    if overlay := _tried(views, "Overlay"):
+    if control := _tried_directions(views, "Control"):
+        yield _control_finding(subject, control)
+    if overlay := _tried_directions(views, "Overlay"):
         # Packets in a tunnel use the tunnel's ports, so opening that of VXLAN would not help.
         if any(view.peer.get("Tunnelled") for view in overlay):
             yield _encryption_finding(subject, overlay, TUNNEL, "Overlay")
         else:
-            yield _vxlan(subject, overlay)
-    if encrypted := _tried(views, "Encrypted"):
+            yield _vxlan_finding(subject, overlay)
+    if encrypted := _tried_directions(views, "Encrypted"):
         yield _encryption_finding(subject, encrypted, ENCRYPTED, "Encrypted")
 
 
-def _tried(views: Sequence[NodePair], probe: str) -> list[NodePair]:
+def _tried_directions(views: Sequence[NodePair], probe: str) -> list[NodePair]:
     """The directions in which this kind of probe was sent."""
     return [view for view in views if view.peer[probe] != "untried"]
 
@@ -335,11 +335,11 @@ def _obstacle_finding(subject: str, peer: Json) -> CheckResult:
     return CheckResult(subject, TUNNEL, PROBLEM, detail, fix)
 
 
-def _peer(report: Json, node: CheckTarget) -> Json:
+def _entry_for(report: Json, node: CheckTarget) -> Json:
     return next((p for p in report["Peers"] if p["NodeID"] == node.id), None) if report else None
 
 
-def _control(subject: str, views: Sequence[NodePair]) -> CheckResult:
+def _control_finding(subject: str, views: Sequence[NodePair]) -> CheckResult:
     lost = [(a, b, p) for a, b, _, p in views if p["Control"] != "well"]
     if not lost:
         return CheckResult(subject, CONTROL)
@@ -369,7 +369,7 @@ def _encryption_finding(
     return CheckResult(subject, check, PROBLEM, detail, fix)
 
 
-def _vxlan(subject: str, views: Sequence[NodePair]) -> CheckResult:
+def _vxlan_finding(subject: str, views: Sequence[NodePair]) -> CheckResult:
     """The result of the VXLAN pings between two nodes. A reply proves both directions."""
     failing = [view for view in views if view.peer["Overlay"] != "well"]
     if not failing:
@@ -408,7 +408,10 @@ def _packet_loss_finding(
         detail = "no packet passes in either direction" if silent else "no packet comes back"
         path = f"in both directions {_describe_pair(first, other)}"
     fix = f"allow udp {port} {path}: in both hosts' firewalls, and on the network between them"
-    fix += "".join(_suspects(node, node_report, f"{port}/udp") for node, _, node_report, _ in views)
+    fix += "".join(
+        _firewall_suspects_advice(node, node_report, f"{port}/udp")
+        for node, _, node_report, _ in views
+    )
     return CheckResult(subject, VXLAN, PROBLEM, detail, _address_hint(first, other) + fix)
 
 

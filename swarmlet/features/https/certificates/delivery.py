@@ -95,10 +95,10 @@ class CertificateCourier:
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             while True:
-                self._follow(nursery)
+                self._follow_state(nursery)
                 await self.changed.take()
 
-    def _follow(self, nursery: trio.Nursery) -> None:
+    def _follow_state(self, nursery: trio.Nursery) -> None:
         """Bring what is delivered, and to whom, up to date with the state."""
         self._update_certificates()
         self._update_recipients(nursery)
@@ -147,9 +147,9 @@ class CertificateCourier:
         for node_id in sorted(is_proxy.keys() - self._recipients.keys()):
             recipient = _Recipient(is_proxy=is_proxy[node_id])
             self._recipients[node_id] = recipient
-            nursery.start_soon(self._supply, node_id, recipient)
+            nursery.start_soon(self._keep_supplied, node_id, recipient)
 
-    async def _supply(self, node_id: str, recipient: _Recipient) -> None:
+    async def _keep_supplied(self, node_id: str, recipient: _Recipient) -> None:
         backoff = Backoff(0.1, MAX_PAUSE)
         with recipient.scope:
             while True:

@@ -139,7 +139,7 @@ class CertificateOrderer:
     def _start_due(self, nursery: trio.Nursery) -> float:
         """Start the most urgent due orders and checks; return the seconds until the next pass."""
         directory = self._rows.settings.directory
-        digest = self._digest()
+        digest = self._settings_digest()
         now = self.now()
         rows = {
             host: row
@@ -188,7 +188,7 @@ class CertificateOrderer:
     def _dns_job(self) -> tuple[AcmeSettings, AcmeOrder | None]:
         return self._rows.settings, self._order_of(self._dns_host)
 
-    def _digest(self) -> str:
+    def _settings_digest(self) -> str:
         settings = self._rows.settings
         binding = self._rows.view.secrets.names.owner(settings.eab_secret)
         return hashlib.sha256(repr((*settings, binding)).encode()).hexdigest()[:16]
@@ -198,14 +198,14 @@ class CertificateOrderer:
         now = self.now()
         if row is None or row.source != directory:
             return None
-        step = orders.next_step(row, self._rows.issuers, self._digest(), now)
+        step = orders.next_step(row, self._rows.issuers, self._settings_digest(), now)
         return step if step.at <= now else None
 
     # --- one name -------------------------------------------------------------------------------
 
     async def _work(self, host: str) -> None:
         settings = self._rows.settings
-        digest = self._digest()
+        digest = self._settings_digest()
         try:
             try:
                 await self._attempt(host, settings)
