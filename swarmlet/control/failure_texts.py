@@ -11,7 +11,6 @@ from swarmlet.control.evictions import slot_name
 from swarmlet.model import causes, older_texts_problems
 from swarmlet.model.naming import without_task_prefix
 from swarmlet.model.objects import Revision, Task, UpdateState, UpdateStatus
-from swarmlet.model.stacks import Deployment
 from swarmlet.state.store import StoreView
 
 
@@ -23,7 +22,7 @@ def without_docker_prefix(task: Task) -> Task:
 def of_update(view: StoreView, status: UpdateStatus) -> str:
     """Why an update has paused or rolls back."""
     if status.cause is None:
-        return _of_older_text(view, status.message)
+        return of_older_text(view, status.message)
     return causes.update_reason(status, _task_name(view, status.failed_task))
 
 
@@ -40,12 +39,8 @@ def of_rollback(view: StoreView, revision: Revision) -> str:
     return of_update(view, status)
 
 
-def of_deployment(view: StoreView, deployment: Deployment) -> str:
-    """Why a deployment has failed."""
-    return deployment.plain_message or _of_older_text(view, deployment.message)
-
-
-def _of_older_text(view: StoreView, message: str) -> str:
+def of_older_text(view: StoreView, message: str) -> str:
+    """A failure for which only the message is stored, as in formats before 9."""
     return older_texts_problems.plain_failure(message, partial(_task_name, view))
 
 

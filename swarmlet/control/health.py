@@ -607,7 +607,8 @@ def _missing_resources(reservations: Resources, loads: list[NodeInfo]) -> Iterat
         if quantity > max_free:
             any_shortage = True
             largest = _format_amount(kind, max_free)
-            yield f"it reserves {_format_resource(kind, quantity)}; at most {largest} is free, on {host}"
+            reserved = _format_resource(kind, quantity)
+            yield f"it reserves {reserved}; at most {largest} is free, on {host}"
     if not any_shortage:
         summary = " and ".join(
             _format_resource(kind, quantity) for kind, quantity in required.items()

@@ -708,7 +708,8 @@ def stack_rollbacks(view: StoreView, stack: str, now: Instant) -> Iterator[Clust
     for failed, rollback in pairwise(history):
         is_automatic = rollback.author == THE_CLUSTER and rollback.returns_to is not None
         if is_automatic and _is_shown(now - rollback.started_at, is_latest=rollback is history[-1]):
-            reason = f"version {failed.number} failed: {failure_texts.of_deployment(view, failed)}"
+            why = failed.plain_message or failure_texts.of_older_text(view, failed.message)
+            reason = f"version {failed.number} failed: {why}"
             event = ClusterProblem.of(
                 ProblemKind.STACK_ROLLBACK, stack, reason, rollback.started_at
             )
