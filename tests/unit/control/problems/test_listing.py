@@ -293,8 +293,8 @@ def test_a_failed_update_names_its_task_by_slot_whatever_its_message_says(
 
 def test_a_failed_canary_is_named_by_its_slot():
     world = StackWorld()
-    world.deploy(member("web", replicas=1, labels={STEPS.name: "50%"}))
-    world.deploy(member("web", "bad", replicas=1, labels={STEPS.name: "50%"}))
+    world.deploy(member("web", replicas=1, labels={STEPS.name: "50%:1m,100%"}))
+    world.deploy(member("web", "bad", replicas=1, labels={STEPS.name: "50%:1m,100%"}))
     (problem,) = (p for p in problems(world) if p.kind == "service-rollback")
     assert ": web.1 failed: " in problem.reason
 
