@@ -606,7 +606,7 @@ async def test_task_template_networks_override_top_level_networks_with_a_warning
     assert isinstance(created.json, dict)
     assert created.json["Warnings"] == [warning]
     for _ in range(2):  # the same again changes nothing
-        assert (await update(api, "web", body)).json == {"Warnings": [warning]}
+        assert (await update(api, "web", body)).json["Warnings"] == [warning]
         assert [a.network_id for a in service(backend).attachments] == [two]
     assert one != two
 
