@@ -10,7 +10,6 @@ from swarmlet import __version__
 from swarmlet.host import repair
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.model.json_types import Json
-from swarmlet.model.objects import STATE_DIFFERS
 
 from tests.fakes import swarm
 from tests.unit.cli.conftest import Cli
@@ -145,7 +144,8 @@ def test_doctor_notes_a_second_machine_with_a_nodes_identity(api, cli):
 
 def test_doctor_does_not_report_a_diverged_manager_as_a_cloned_node(api, cli):
     worker = swarm.node("wrk-1")
-    api.on("GET /nodes", [worker | {"Status": worker["Status"] | {"Message": STATE_DIFFERS}}])
+    differs = {"Cause": "state-differs", "Message": "any words"}
+    api.on("GET /nodes", [worker | {"Status": worker["Status"] | differs}])
     api.on(f"GET /swarmlet/nodes/{W}/swarmlet/host", shaped(HERE))
     api.on("GET /swarmlet/network/check", report())
     output = cli("doctor", "--cluster", "--format", "{{.Where}} {{.Check}}").out
