@@ -1,7 +1,6 @@
 """The health of a service as a manager sends it to clients: ``Health`` in the service's JSON."""
 
 import enum
-import re
 from typing import Final
 
 import msgspec
@@ -45,13 +44,6 @@ class SlotProblemCause(enum.StrEnum):
     CHECK_FAILS = "check-fails"
     #: The task starts or runs, and does not listen or fails its readiness check.
     UNREADY = "unready"
-
-
-def update_cause(message: str) -> str:
-    """Why an update was paused or rolled back: Docker's message, without saying that it was."""
-    message = re.sub(r"\b(update|rollback) (paused|rolled back):? ", "", message)
-    message = message.replace("task: non-zero exit", "non-zero exit")
-    return re.sub(r"due to failure or early termination of (task \w+)", r"\1 has failed", message)
 
 
 class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):
