@@ -168,9 +168,8 @@ class _OpenDeployment:
         timers = self._timers
         now = self._now
         # Other removals come last. But the deployment would wait for these in vain.
-        if blocking := list(
-            filter(self._holds_groups_back, self._rollback_removals() + self._obsolete_removals())
-        ):
+        removals = self._rollback_removals() + self._obsolete_removals()
+        if blocking := list(filter(self._holds_groups_back, removals)):
             return self._remove(blocking)
 
         worst = verdict.judge(self._view, self._stack, self._deployment)
