@@ -56,13 +56,15 @@ def ensure_networks(
     for desired in networks:
         if desired.body is None:  # it is external
             continue
-        if dry and desired.name not in existing:
+        actual: ApiNetwork | idempotent.Created
+        if desired.name in existing:
+            actual = existing[desired.name]
+        elif dry:
             app.out(f"network {desired.name}  would be created")
             continue
-        find = partial(_find_network, app, name, desired.name)
-        actual: ApiNetwork | idempotent.Created = existing.get(
-            desired.name
-        ) or idempotent.create_or_get(app.client, "/networks/create", desired.body, find)
+        else:
+            find = partial(_find_network, app, name, desired.name)
+            actual = idempotent.create_or_get(app.client, "/networks/create", desired.body, find)
         if isinstance(actual, idempotent.Created):
             if warning := actual.answer.get("Warning"):
                 app.warn(str(warning))

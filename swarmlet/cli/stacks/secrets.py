@@ -66,16 +66,17 @@ def _ensure_file(app: App, desired: DesiredFile, *, dry: bool) -> str:
     """Create a secret or config unless it exists, and return its ID."""
     path = desired.kind.path
     find = partial(_find_file, app, desired)
-    found = find()
-    if found is None and dry:
-        app.out(f"{desired.kind.noun} {desired.name}  would be created")
-        return ""
-    existing: ApiObject | idempotent.Created = found or idempotent.create_or_get(
-        app.client, f"{path}/create", desired.body, find
-    )
-    if isinstance(existing, idempotent.Created):
-        app.note(f"{desired.kind.noun} {desired.name}  created")
-    elif desired.fixed and not dry:
+    existing = find()
+    if existing is None:
+        if dry:
+            app.out(f"{desired.kind.noun} {desired.name}  would be created")
+            return ""
+        outcome = idempotent.create_or_get(app.client, f"{path}/create", desired.body, find)
+        if isinstance(outcome, idempotent.Created):
+            app.note(f"{desired.kind.noun} {desired.name}  created")
+            return outcome.id
+        existing = outcome
+    if desired.fixed and not dry:
         version = {"version": str(existing.version.index)}
         try:
             app.client.post(f"{path}/{quote_segment(existing.id)}/update", desired.body, version)
