@@ -71,6 +71,15 @@ class _Status(_Part, frozen=True):
     message: str = ""
 
 
+class ApiState(_Part, frozen=True):
+    """Only the state of a node or a task, so that it also fits whatever a Docker Swarm answers."""
+
+    id: str
+    service_id: str = ""
+    node_id: str = ""
+    status: _Status = _Status()
+
+
 class _JobStatus(_Part, frozen=True):
     stopped: bool = False
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import Final, TypeVar
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.api_objects import ApiNode, ApiTask, decode
+from swarmlet.cli.common.api_objects import ApiState, decode
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.display.cells import ENDED
@@ -19,9 +19,9 @@ POLL: Final = 0.2
 
 def count_unended(client: Client, service_ids: Collection[str]) -> int:
     """The tasks that run or may still start, except on lost nodes; also of removed services."""
-    nodes = decode(client.get("/nodes"), list[ApiNode])
+    nodes = decode(client.get("/nodes"), list[ApiState])
     up = {node.id for node in nodes if node.status.state != "down"}
-    tasks = decode(client.get("/tasks"), list[ApiTask])
+    tasks = decode(client.get("/tasks"), list[ApiState])
     own = (task for task in tasks if task.service_id in service_ids)
     return sum(task.node_id in up and task.status.state not in ENDED for task in own)
 
