@@ -74,7 +74,7 @@ class _Status(_Part, frozen=True):
 class ApiState(_Part, frozen=True):
     """Only the state of a node or a task, so that it also fits whatever a Docker Swarm answers."""
 
-    id: str
+    id: str = ""
     service_id: str = ""
     node_id: str = ""
     status: _Status = _Status()
