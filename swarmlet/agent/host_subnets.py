@@ -53,7 +53,8 @@ _EXCLUDED: Final = (ipaddress.IPv4Network("127.0.0.0/8"), _NODES)
 def own_subnets() -> tuple[str, ...]:
     """The IPv4 subnets that this machine uses; empty if /proc cannot be read."""
     before = _own_bridges()
-    routes, trie = _read(_ROUTES), _read(_ADDRESSES)
+    routes = _read(_ROUTES)
+    trie = _read(_ADDRESSES)
     if not (routes and trie):
         return ()
     # A bridge that is being added or removed briefly has an address but no route.

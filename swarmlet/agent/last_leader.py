@@ -62,7 +62,8 @@ class LastLeader:
         """Save each change, until cancelled. A failed write is logged and retried."""
         while True:
             await self._changed.take()
-            self._pause, pause = trio.CancelScope(), SAVE_EVERY
+            self._pause = trio.CancelScope()
+            pause = SAVE_EVERY
             try:
                 await trio.to_thread.run_sync(self._save, self.position)
             except DiskFailed as exc:

@@ -353,7 +353,8 @@ class AgentSession:
 
     async def _attempt(self, addr: str) -> bool:
         """Run a session with a manager; return whether it was accepted. Raises NodeRemoved."""
-        count_before, refusal = self._session_count, ""
+        count_before = self._session_count
+        refusal = ""
         try:
             await self._connect_and_run(addr)
         except* NodeRemoved as group:
@@ -409,7 +410,8 @@ class AgentSession:
             dict.fromkeys((*self._announced_addrs.values(), *rotated, *self._saved_addrs()))
         )
         order.sort(key=lambda addr: addr in last)
-        hint, self._hint = self._hint, None
+        hint = self._hint
+        self._hint = None
         return [hint, *(a for a in order if a != hint)] if hint else order
 
     async def _connect_and_run(self, addr: str) -> None:
@@ -476,7 +478,8 @@ class AgentSession:
             case Welcome():
                 self._last_leader.require_compared(compared=answer.position is not None)
                 self._last_leader.record(answer.position, urgent=True)
-                self._resumed, self.older_leader = True, ""
+                self._resumed = True
+                self.older_leader = ""
                 self._apply_settings(
                     SessionSettings(
                         heartbeat=answer.heartbeat,
@@ -560,7 +563,8 @@ class AgentSession:
             soon = trio.current_time() + _seconds(settings.heartbeat) * self._rng.random()
             self._beat_timer.deadline = min(self._beat_timer.deadline, soon)
         self._period = settings.heartbeat
-        self._role, self._cluster_size = settings.role, settings.cluster_size
+        self._role = settings.role
+        self._cluster_size = settings.cluster_size
         delay = GATHER_PER_NODE * settings.cluster_size
         self._reporter.delay = min(max(delay, MIN_GATHER), MAX_GATHER)
         self._node.on_settings(settings)

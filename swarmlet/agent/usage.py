@@ -94,8 +94,10 @@ class KernelCounters:
             group = self._cgroup_files(process)
             if group is None:
                 return None
-            timestamp, cpu = Seconds(self._clock()), self._read_cgroup(group.cpu)
-            memory, parts = self._read_cgroup(group.memory), self._read_cgroup(group.memory_parts)
+            timestamp = Seconds(self._clock())
+            cpu = self._read_cgroup(group.cpu)
+            memory = self._read_cgroup(group.memory)
+            parts = self._read_cgroup(group.memory_parts)
             kills = counters.parse_field(self._read_cgroup(group.memory_events), "oom_kill")
             # A container in the host's network has no traffic of its own.
             shared = self._namespace(process.pid) == host_namespace
@@ -136,7 +138,8 @@ class KernelCounters:
             return 0, 0
 
     def _host(self) -> UsageCounters:
-        timestamp, processors = Seconds(self._clock()), _read_text(f"{self._proc}/stat")
+        timestamp = Seconds(self._clock())
+        processors = _read_text(f"{self._proc}/stat")
         received, sent = self._sum(
             "class/net", counters.parse_network_io(self._read_proc("self", "net/dev"))
         )
@@ -309,7 +312,8 @@ class UsageCollector:
     def _record(self, snapshot: CounterSnapshot, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
         self._latest = self._sample(timestamp, self._last, snapshot, owners)
-        previous, self._last = self._last, snapshot
+        previous = self._last
+        self._last = snapshot
         self._baseline = self._baseline or snapshot
         step = Instant(timestamp - timestamp % PAST_STEP)
         if self._baseline is not snapshot and step != self._step:
@@ -328,7 +332,8 @@ class UsageCollector:
     def _record_step(
         self, sample: UsageSample, before: CounterSnapshot, owners: Mapping[str, str]
     ) -> None:
-        self._last_step, self._last_step_expires = {}, trio.current_time() + MAX_AGE
+        self._last_step = {}
+        self._last_step_expires = trio.current_time() + MAX_AGE
         for ident, usage in sample.tasks.items():
             if ident in before.tasks:  # a rate needs two readings
                 tasks = self._last_step.setdefault(owners[ident], {})
@@ -381,7 +386,8 @@ class UsageCollector:
                 await self._sampled.wait()
             missed = min(self._history_count - samples, len(self._history))
             past = tuple(islice(self._history, len(self._history) - missed, None))
-            seen_count, samples = self._sample_count, self._history_count
+            seen_count = self._sample_count
+            samples = self._history_count
             return NodeUsage(past=past, now=self._latest)
 
         self._watchers += 1

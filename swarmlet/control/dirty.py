@@ -9,9 +9,12 @@ from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 def take_batch(view: StoreView, backlog: ChangeSet, limit: int) -> ChangeSet:
     """Pop objects from ``backlog`` that have about ``limit`` tasks together; at least one."""
     part = ChangeSet()
-    part.cluster, backlog.cluster = backlog.cluster, False
-    part.networks, backlog.networks = backlog.networks, set()
-    part.containers, backlog.containers = backlog.containers, set()
+    part.cluster = backlog.cluster
+    backlog.cluster = False
+    part.networks = backlog.networks
+    backlog.networks = set()
+    part.containers = backlog.containers
+    backlog.containers = set()
     part.keys, backlog.keys = backlog.keys, part.keys
     part.tasks.update(backlog.tasks.popitem() for _ in range(min(limit, len(backlog.tasks))))
     room = limit - len(part.tasks)
@@ -49,7 +52,8 @@ def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
 
 def _is_node_eligible(view: StoreView, task: Task) -> bool:
     """Whether a task's node is known to meet its constraints, by a quick check of that task."""
-    node, service = view.node(task.node_id), view.service(task.service_id)
+    node = view.node(task.node_id)
+    service = view.service(task.service_id)
     if node is None or not keeps_tasks(node) or not is_eligible(task.spec, node):
         return False
     is_current = service is None or service.spec_version == task.spec_version

@@ -25,7 +25,8 @@ def delay_of(view: StoreView, task: Task) -> int:
 
 def _service_delay(service: Service) -> int:
     """A service's shutdown delay; during an update, that of its previous spec if it has none."""
-    delay, status = shutdown_delay(service.spec), service.update_status
+    delay = shutdown_delay(service.spec)
+    status = service.update_status
     if delay or SHUTDOWN_DELAY.name in service.spec.labels or service.previous_spec is None:
         return delay
     return shutdown_delay(service.previous_spec) if status and status.state.in_progress else 0

@@ -78,7 +78,8 @@ def _usable_fallback(
 
 def _released_beside(service: Service, working: Fallback) -> Service:
     """If a canary release starts, run its canaries beside the last version that worked."""
-    status, previous = service.update_status, service.previous_spec
+    status = service.update_status
+    previous = service.previous_spec
     if not (status and status.release and previous and has_same_endpoint(working.spec, previous)):
         return service
     release = replace(status.release, stable_version=working.spec_version)
@@ -96,7 +97,8 @@ def _is_too_large(fallback: Fallback) -> bool:
 
 def with_working_predecessor(service: Service) -> Service:
     """Make the fallback the service's previous spec, so that a rollback skips a failed version."""
-    old, previous = service.fallback, service.previous_spec
+    old = service.fallback
+    previous = service.previous_spec
     if old is None or previous is None or is_same_version(old.spec, previous):
         return service
     spec = replace(old.spec, mode=previous.mode)

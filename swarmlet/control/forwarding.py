@@ -262,7 +262,8 @@ def _routes_for_nodes(view: StoreView, service_id: str) -> Iterator[RouteRecord]
 
 
 def _service_with_policy(view: StoreView, ident: str) -> ServiceRecord | None:
-    service, guarded = view.service(ident), policy_record(view, ident)
+    service = view.service(ident)
+    guarded = policy_record(view, ident)
     service = service and replace(service, attachments=enforced_attachments(view, service))
     record = service_record(service, tuple(_routes_for_nodes(view, ident))) if service else None
     if record and guarded:

@@ -50,8 +50,10 @@ class NodeInfo(msgspec.Struct):
     def copy(self) -> "NodeInfo":
         """A copy on which tasks can be added and removed without changing this load."""
         other = copy.copy(self)
-        other.services, other.ports = dict(self.services), dict(self.ports)
-        other.generic, other.named = dict(self.generic), dict(self.named)
+        other.services = dict(self.services)
+        other.ports = dict(self.ports)
+        other.generic = dict(self.generic)
+        other.named = dict(self.named)
         return other
 
     @property
@@ -60,7 +62,8 @@ class NodeInfo(msgspec.Struct):
 
     def utilization(self, task: Task) -> float:
         """The share of the scarcer resource that is reserved or used, with one more task."""
-        reserved, used = task.reservations, task.usage or _NO_RESOURCES
+        reserved = task.reservations
+        used = task.usage or _NO_RESOURCES
         cpus = self.cpus + self.excess_cpus + max(reserved.nano_cpus, used.nano_cpus)
         memory = self.memory + self.excess_memory + max(reserved.memory_bytes, used.memory_bytes)
         capacity = self.capacity
@@ -155,7 +158,8 @@ class NodeSet:
                 self._add(task)
 
     def _refresh(self, view: StoreView, node_id: str) -> None:
-        node, load = view.node(node_id), self.loads.get(node_id)
+        node = view.node(node_id)
+        load = self.loads.get(node_id)
         if node is None:
             self.loads.pop(node_id, None)
         elif load is not None:

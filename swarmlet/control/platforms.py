@@ -109,7 +109,8 @@ def _must_refuse(
 
 def candidate_nodes(view: StoreView, spec: ServiceSpec) -> list[Node]:
     """The nodes that would get a spec's tasks if its platform and runtime did not matter."""
-    constraints, down = spec.template.effective_placement.constraints, view.down_nodes()
+    constraints = spec.template.effective_placement.constraints
+    down = view.down_nodes()
     return [
         node
         for node in view.nodes()

@@ -102,7 +102,8 @@ def check_promotion(node: Node) -> None:
 
 def role_change_pending(name: str, role: Role, seconds: float) -> Unavailable:
     """The error for a promotion or demotion that was accepted, and is not complete."""
-    cause, undo = "the other managers must have a quorum without it", "promote"
+    cause = "the other managers must have a quorum without it"
+    undo = "promote"
     if role is Role.MANAGER:
         cause = f"see swarmlet status, or open the port of {name} (2377/tcp by default) both ways"
         undo = "demote"

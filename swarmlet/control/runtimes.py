@@ -44,7 +44,8 @@ def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list
 
 def _lack(view: StoreView, spec: ServiceSpec, old: Service | None) -> str:
     """Why a task would find no node with its runtime, or "". Tasks stay with their volumes."""
-    container, nodes = spec.task_template.container, _open_nodes(view, spec, old)
+    container = spec.task_template.container
+    nodes = _open_nodes(view, spec, old)
     homes = volume_nodes(view, spec, old)
     offered = {name for node in nodes if node.description for name in node.description.runtimes}
     way = "add it to runtimes in /etc/docker/daemon.json there, with Docker and swarmlet 0.4"

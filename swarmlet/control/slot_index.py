@@ -61,7 +61,8 @@ class SlotIndex:
             self._follow(view, service, sidecars)
         if now < self._refreshed_at - SECOND:  # the clock was set back
             self.stale.update(self._slots)
-        self._refreshed_at, self.steady_since = now, steady_since
+        self._refreshed_at = now
+        self.steady_since = steady_since
         expired = takewhile(lambda entry: entry[0] <= now, self._expiries[: limit + 1])
         self.stale.update(key for _, key in expired)
         evaluator = SlotEvaluator(view, service, now, steady_since)
@@ -131,8 +132,10 @@ class SlotIndex:
 
     def _follow(self, view: StoreView, service: Service, sidecars: list[Service]) -> None:
         """Take in a changed service, and mark the slots that the change affects as stale."""
-        old, self._service = self._service, service
-        old_sidecars, self._sidecars = self._sidecars, sidecars
+        old = self._service
+        self._service = service
+        old_sidecars = self._sidecars
+        self._sidecars = sidecars
         if [*map(_inputs, (old, *old_sidecars))] != [*map(_inputs, (service, *sidecars))]:
             self.stale.update(self._slots)
             if service.spec.is_global:

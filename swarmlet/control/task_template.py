@@ -106,7 +106,8 @@ def _with_equal_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> Tas
 
     For one file of a stack, swarmlet creates ``NAME.DIGEST`` and Docker's client creates ``NAME``.
     """
-    container, wanted = spec.container, desired.container
+    container = spec.container
+    wanted = desired.container
     if (container.secrets, container.configs) == (wanted.secrets, wanted.configs):
         return spec
     secret_of = {_content(view.secrets.get(r.secret_id)): r for r in wanted.secrets}

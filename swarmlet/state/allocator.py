@@ -339,7 +339,8 @@ def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortCon
     old_ports = _dynamic_ports(old) if old is not None else {}
     allocated: list[PortConfig] = []
     own_ports = {port.key for port in new.spec.ports if port.published_port}
-    reserved, on_hosts = _reserved_ports(store), _host_port_owners(store, new.id)
+    reserved = _reserved_ports(store)
+    on_hosts = _host_port_owners(store, new.id)
     free = cache(partial(free_ports, store, own_ports))
     for port in new.spec.ports:
         protocol = port.protocol or "tcp"

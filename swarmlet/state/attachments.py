@@ -105,7 +105,9 @@ def _address_refusal(store: Store, network: Network, address: str) -> Refusal | 
 
 
 def _describe_owner(store: Store, ident: str) -> About:
-    service, task, container = store.service(ident), store.task(ident), store.container(ident)
+    service = store.service(ident)
+    task = store.task(ident)
+    container = store.container(ident)
     if service is not None:
         return About("service", (service.spec.name,), f"service {service.spec.name}")
     if task is not None:

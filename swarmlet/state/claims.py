@@ -35,7 +35,8 @@ def volume_pattern(spec: ServiceSpec, source: str) -> str:
 
 def used_names(spec: ServiceSpec) -> Iterator[tuple[GrantKind, str]]:
     """The resources that a spec refers to by name only, even if the name gets a new owner."""
-    container, labels = spec.task_template.container, spec.labels
+    container = spec.task_template.container
+    labels = spec.labels
     sources = (mount.source for mount in container.mounts if mount.type == "volume")
     yield from ((VOLUME, volume_pattern(spec, source)) for source in sources if source)
     if "_" in (image := ImageReference.parse(container.image).name):  # as in STACK_NAME

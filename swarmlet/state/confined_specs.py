@@ -25,7 +25,8 @@ _Mend = Callable[[ServiceSpec], ServiceSpec]
 def mend(store: Store) -> None:
     """Remove the limits that 0.3 added from deployers' services, tasks and earlier specs."""
     for service in sorted(store.services(), key=lambda service: service.id):
-        spec, grants = service.spec, access.grants_of(store, stack_of(service.spec))
+        spec = service.spec
+        grants = access.grants_of(store, stack_of(service.spec))
         is_by_deployer = spec.name in grants.confined
         is_closed = closes_host(spec.labels) and access.has_deployer(store, stack_of(spec))
         if is_closed or (is_by_deployer and (closes_host(spec.labels) or grants.of(OPEN_HOST))):
@@ -39,7 +40,8 @@ def mend(store: Store) -> None:
 
 
 def _mend_confined(store: Store, service: Service, grants: StackGrants) -> None:
-    spec, history = service.spec, store.history(service.id)[::-1]
+    spec = service.spec
+    history = store.history(service.id)[::-1]
     clients = store.cluster.api_clients if store.cluster else ()
     admins = {"", *(client.name for client in clients if client.role is ClientRole.ADMIN)}
 
@@ -77,7 +79,8 @@ def _mended(spec: ServiceSpec, *, role: bool, host: bool) -> ServiceSpec:
 
 
 def _mend_service(store: Store, service: Service, mended: _Mend) -> None:
-    status, previous = service.update_status, service.previous_spec
+    status = service.update_status
+    previous = service.previous_spec
     if status and status.fallback:
         status = replace(
             status, fallback=replace(status.fallback, spec=mended(status.fallback.spec))
@@ -100,7 +103,8 @@ def _mend_deployments(store: Store, stack: str, name: str, mended: _Mend) -> Non
     deployments = list(store.deployments.get(stack, ()))
     for index, deployment in enumerate(deployments):
         if change := deployment.changes.get(name):
-            before, after = edit_encoded(mended, change.before), edit_encoded(mended, change.after)
+            before = edit_encoded(mended, change.before)
+            after = edit_encoded(mended, change.after)
             change = replace(change, before=before, after=after)
             deployments[index] = replace(deployment, changes=deployment.changes | {name: change})
             store.put(store.deployments, stack, tuple(deployments))

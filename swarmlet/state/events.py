@@ -110,7 +110,8 @@ def _reachability(manager: Node) -> str:
 
 
 def _service_attributes(before: Service, after: Service) -> _Pairs:
-    previous, current = before.spec.task_template.container, after.spec.task_template.container
+    previous = before.spec.task_template.container
+    current = after.spec.task_template.container
     yield "image", previous.image, current.image
     yield "replicas", str(before.spec.replicas), str(after.spec.replicas)
     if after.update_status is not None:
@@ -143,7 +144,8 @@ def events_between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
 
     They are sorted by time. Removals come last, because their times are unknown.
     """
-    before, after = _subjects(old), _subjects(new)
+    before = _subjects(old)
+    after = _subjects(new)
     written = [
         object_event(before.get(ident), current, current.updated_at)
         for ident, current in after.items()

@@ -75,7 +75,9 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
 
     The rules are those of the entry's format, even if the cluster writes a newer one by now.
     """
-    store.index, store.at, store.effective_format = index, batch.at, batch.format
+    store.index = index
+    store.at = batch.at
+    store.effective_format = batch.format
     if batch.format > store.format:  # features of services may have waited for it
         store.change.services.update(service.id for service in store.services())
     if store.format < formats.V0_4 <= batch.format:
@@ -321,7 +323,8 @@ def _stop_abandoned_canaries(store: Store, old: Service, new: Service, now: Inst
 
 
 def _announce_release(store: Store, old: Service, new: Service) -> None:
-    before, after = old.update_status, new.update_status
+    before = old.update_status
+    after = new.update_status
     if (old.release or new.release) and after and (not before or before.message != after.message):
         store.announce(new, "release", after.message, warning=after.aborted)
 
@@ -357,7 +360,8 @@ def _was_cut_short(store: Store, job: Service) -> bool:
 
 def _starts_update(old: Service, new: Service) -> bool:
     """Whether an update or a rollback begins, or a paused one resumes."""
-    before, after = old.update_status, new.update_status
+    before = old.update_status
+    after = new.update_status
     if after is None or not after.state.in_progress:
         return False
     return before is None or (before.state, before.started_at) != (after.state, after.started_at)
@@ -377,7 +381,8 @@ def _set_update_status(store: Store, command: commands.SetUpdateStatus, now: Ins
 
 @applies
 def _scale_service(store: Store, command: commands.ScaleService, now: Instant) -> Outcome:
-    old, status = store.service(command.id), command.status
+    old = store.service(command.id)
+    status = command.status
     if (
         old is None
         or not _has_version(old, command.expect)

@@ -56,7 +56,8 @@ def _trim(revisions: tuple[Revision, ...]) -> tuple[Revision, ...]:
     retained = revisions[-KEPT:]
     if sum(len(revision.before or b"") for revision in retained) <= SPEC_BYTES:
         return retained
-    bytes_left, trimmed = SPEC_BYTES, list[Revision]()
+    bytes_left = SPEC_BYTES
+    trimmed = list[Revision]()
     for revision in reversed(retained):
         bytes_left -= len(revision.before or b"")
         trimmed.append(

@@ -125,7 +125,8 @@ def leaves_own_network(view: StoreView, old: Service, spec: ServiceSpec) -> bool
 def own_network(view: StoreView, service: Service, now: Instant) -> Network | Refusal:
     """The network for a stack's confined services that name none. It may not be stored yet."""
     stack = stack_of(service.spec)
-    name, labels = f"{stack}_implicit", {STACK_LABEL: stack}
+    name = f"{stack}_implicit"
+    labels = {STACK_LABEL: stack}
     network = view.network_by_name(name)
     if network is not None and labels.items() <= network.spec.labels.items():
         return network

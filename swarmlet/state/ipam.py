@@ -40,7 +40,8 @@ class AddressPool:
     """The addresses of one network. Callers use strings; the pool stores offsets in the subnet."""
 
     def __init__(self, subnet: str, pool: str, reserved: tuple[str, ...]) -> None:
-        network, part = ipaddress.IPv4Network(subnet), ipaddress.IPv4Network(pool or subnet)
+        network = ipaddress.IPv4Network(subnet)
+        part = ipaddress.IPv4Network(pool or subnet)
         self._base = int(network.network_address)
         self._first = max(int(part.network_address) - self._base, 1)
         self._last = min(int(part.broadcast_address) - self._base, network.num_addresses - 2)
@@ -154,7 +155,8 @@ def _is_quarantined(since: Instant, now: Instant) -> bool:
 
 def first_free_subnet(pools: tuple[str, ...], size: int, used_subnets: list[str]) -> str:
     """The first subnet of ``size`` bits in the pools that overlaps no used subnet, or ""."""
-    others, step = sorted(map(_bounds, used_subnets)), 1 << (32 - size)
+    others = sorted(map(_bounds, used_subnets))
+    step = 1 << (32 - size)
     for start, end in map(_bounds, pools):
         candidate = start
         for other_start, other_end in others:
@@ -210,5 +212,6 @@ def _site(subnet: str) -> str:
 
 
 def _covers_half(subnet: str, pool: str) -> bool:
-    wide, narrow = ipaddress.IPv4Network(subnet), ipaddress.IPv4Network(pool)
+    wide = ipaddress.IPv4Network(subnet)
+    narrow = ipaddress.IPv4Network(pool)
     return wide.overlaps(narrow) and wide.prefixlen <= narrow.prefixlen + 1

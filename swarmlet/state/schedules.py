@@ -26,9 +26,11 @@ def _update_schedule(store: Store, command: UpdateSchedule, _now: Instant) -> Ou
         return None
     if command.cursor.suspended != old.cursor.suspended:
         store.announce(service, "schedule", "suspended" if command.cursor.suspended else "resumed")
-    runs, totals = {run.number: run for run in old.runs}, dict(old.totals)
+    runs = {run.number: run for run in old.runs}
+    totals = dict(old.totals)
     for run in command.runs:
-        before, runs[run.number] = runs.get(run.number), run
+        before = runs.get(run.number)
+        runs[run.number] = run
         if before is None or (before.state, before.times) != (run.state, run.times):
             store.announce(service, "schedule", run.summary, warning=run.state in _WARNINGS)
             if not run.is_open:

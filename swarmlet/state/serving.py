@@ -24,7 +24,8 @@ def remember_ports(store: Store, task: Task, listens: tuple[int, ...] | None) ->
     is_new = listens != task.status.listens and store.effective_format >= formats.V0_4
     if listens is None or not is_new or store.service(task.service_id) is None:
         return
-    before, digest = store.listened.get(task.service_id, ()), _digest(task)
+    before = store.listened.get(task.service_id, ())
+    digest = _digest(task)
     versions = dict(before)
     ports = set(versions.pop(digest, ())).difference(task.status.listens or ()).union(listens)
     after = (*versions.items(), (digest, tuple(sorted(ports)[:MAX_PORTS])))[-_VERSIONS:]

@@ -62,7 +62,8 @@ def group_spec(view: StoreView, service: Service) -> ServiceSpec:
     if not specs:
         return service.spec
     template = service.spec.task_template
-    mounts, reserved = list(template.container.mounts), [template.reservations]
+    mounts = list(template.container.mounts)
+    reserved = [template.reservations]
     for spec in specs:
         reserved.append(spec.task_template.reservations)
         if not volume_labels.is_opted_out(spec.labels):
@@ -89,7 +90,8 @@ def accepts_task(view: StoreView, command: CreateTasks, new: NewTask) -> bool:
     service = view.service(command.service_id)
     if service is None or not is_sidecar(service.spec) or view.effective_format < formats.V0_3:
         return not new.main_task
-    main, owner = view.task(new.main_task), main_of(view, service)
+    main = view.task(new.main_task)
+    owner = main_of(view, service)
     if main is None or owner is None or main.service_id != owner.id or not main.is_active:
         return False
     others = (other for other in tasks_beside(view, main, service.id) if other.is_active)
@@ -140,7 +142,8 @@ def with_group(view: StoreView, task: Task) -> Task:
 
 
 def _planned_member(main: Task, sidecar: Service) -> GroupMember:
-    spec, volumes = sidecar.spec, list[str]()
+    spec = sidecar.spec
+    volumes = list[str]()
     if main.slot and not volume_labels.is_opted_out(spec.labels):
         volumes = list(slot_volumes(spec.task_template, sidecar.id, spec.name, main.slot))
     return GroupMember(

@@ -157,7 +157,9 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
 
 def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
     """Trim a stack's history to its limits, but keep what a rollback to ``returns_to`` needs."""
-    kept, size, versions = 2, 0, 0
+    kept = 2
+    size = 0
+    versions = 0
     for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
         is_needed = returns_to is not None and deployment.number >= returns_to
@@ -241,7 +243,8 @@ def _record_unannounced(
     store: Store, stack: str, author: Author, old: Service | None, new: ServiceSpec | None
 ) -> None:
     """Record a change made outside a deployment, grouped with the same client's recent ones."""
-    last, name = latest(store, stack), _name(old, new)
+    last = latest(store, stack)
+    name = _name(old, new)
     if old and new and is_same_version(*(as_format_reads(store, s) for s in (old.spec, new))):
         return
     joins = (
@@ -261,7 +264,8 @@ def _record_unannounced(
 
 
 def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec | None) -> None:
-    last, name = store.deployments[stack][-1], _name(old, new)
+    last = store.deployments[stack][-1]
+    name = _name(old, new)
     change = last.changes.get(name) or _initial_change(store, old)
     if decode_spec(change.before) != new:
         change = replace(change, after=msgspec.msgpack.encode(new) if new else b"")

@@ -652,7 +652,8 @@ class Store(StoreView):
 
     def take_change(self) -> ChangeSet:
         """Return the changes since the last call, and start a new change set."""
-        change, self.change = self.change, ChangeSet()
+        change = self.change
+        self.change = ChangeSet()
         return change
 
     def record_write(self, old: EventSubject | None, new: EventSubject | None) -> None:
@@ -661,7 +662,8 @@ class Store(StoreView):
 
     def take_written(self) -> list[ObjectChange]:
         """Return and clear the queue of changed objects for which events are due."""
-        written, self._written = self._written, []
+        written = self._written
+        self._written = []
         return written
 
     def announce(
@@ -673,7 +675,8 @@ class Store(StoreView):
 
     def take_notices(self) -> list[ServiceNotice]:
         """Return the notices about services since the last call, in order."""
-        notices, self._notices = self._notices, []
+        notices = self._notices
+        self._notices = []
         return notices
 
     def _unindex(self, task: Task, new: Task | None = None) -> None:
@@ -695,7 +698,8 @@ class Store(StoreView):
         self._unassigned.pop(task.id, None)
 
     def _index_slot(self, key: SlotKey) -> None:
-        service_id, tasks = key[0], self._tasks_by_slot.get(key, _NONE)
+        service_id = key[0]
+        tasks = self._tasks_by_slot.get(key, _NONE)
         living = [task for task in tasks.values() if not task.status.state.ended]
         _discard(self._steady, service_id, key)
         _discard(self._unsteady, service_id, key)

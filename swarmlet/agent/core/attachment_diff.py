@@ -110,7 +110,8 @@ def resolve_container_id(attached: Mapping[str, TaskRecord], label: str, contain
 
     The label alone is no proof: an image that is committed from a container inherits its labels.
     """
-    short_id, record = container_id[:_IDENT], attached.get(label)
+    short_id = container_id[:_IDENT]
+    record = attached.get(label)
     if not label or short_id in attached:
         return short_id
     return label if record is None or record.container_id in {"", container_id} else short_id

@@ -72,7 +72,8 @@ def next_early_health(
         return None
     if early.health.status == "unhealthy":
         return early  # it stays the reason for the task's end
-    last, check = container.last_check, container.check
+    last = container.last_check
+    check = container.check
     if container.health != "starting" or check is None:
         return None
     is_new = last is not None and last.started_at > early.checked_at

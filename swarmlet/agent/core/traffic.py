@@ -29,7 +29,8 @@ class TaskMeter:
         new = PacketCounts(*(a - b for a, b in zip(counts, self.counts, strict=True)))
         if min(new) < 0:  # the rules were loaded again
             new = counts
-        before, self.counts = self.figures, counts
+        before = self.figures
+        self.counts = counts
         if any(new) or established or half_closed or before.open:
             self._active_at = now
         opened = before.opened + new.opened

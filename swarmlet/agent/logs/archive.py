@@ -110,7 +110,9 @@ class LogArchive:
 
     def _scan(self) -> tuple[list[tuple[ArchivedLog, int]], list[LogGap]]:
         """Read all records. Deletes files that are unfinished or damaged."""
-        logs, gaps, paths = [], [], []
+        logs = []
+        gaps = []
+        paths = []
         with suppress(OSError):
             paths = sorted(self._directory.iterdir())
         for path in paths:
@@ -160,7 +162,8 @@ class LogArchive:
                 last=max(gap.last, old.last) if old else gap.last,
             )
             if merged != old:
-                self._gaps[key], self._has_unsaved_gaps = merged, True
+                self._gaps[key] = merged
+                self._has_unsaved_gaps = True
 
     async def _save_gaps(self) -> None:
         if not self._has_unsaved_gaps:
@@ -213,7 +216,8 @@ class LogArchive:
     async def _choose(self, excess: int, fixed_size: int) -> list[str]:
         if excess <= 0:
             return []
-        logs, sizes = dict(self.logs), dict(self._sizes)
+        logs = dict(self.logs)
+        sizes = dict(self._sizes)
 
         def footprint(task_id: str) -> LogFootprint:
             checkpoints.checkpoint()
@@ -243,7 +247,8 @@ class LogArchive:
             if self._has_container(task_id):
                 continue  # its lines can still be read from the engine
             if spans := _spans(record):
-                first, last = min(span[0] for span in spans), max(span[1] for span in spans)
+                first = min(span[0] for span in spans)
+                last = max(span[1] for span in spans)
                 gap = LogGap(origin=record.origin, reason=reason, first=first, last=last)
                 self._merge_gaps([gap])
         await self._save_gaps()  # first, so that a crash loses no log without a trace

@@ -149,19 +149,22 @@ class ContainerLog:
     async def find_gaps(self) -> list[LogGap]:
         """The times of which the local engine has dropped lines, or cannot read them."""
         gaps = [gap] if (gap := await self._rotation_gap()) else []
-        path, files = self._inspected.get("LogPath") or "", self._rotation
+        path = self._inspected.get("LogPath") or ""
+        files = self._rotation
         if path.endswith("-json.log"):
             paths = [f"{path}.{n}" for n in range(files.files - 1 if files else 0, 0, -1)] + [path]
             time = await trio.to_thread.run_sync(_time_of_damage, paths, abandon_on_cancel=True)
             if time is not None:
                 first = log_time(convert.parse_instant(time or self._inspected["Created"]))
-                reason, detail = GapReason.UNREADABLE, "the engine's file is damaged"
+                reason = GapReason.UNREADABLE
+                detail = "the engine's file is damaged"
                 gaps += [LogGap(origin=self.origin, reason=reason, first=first, detail=detail)]
         return gaps
 
     async def _rotation_gap(self) -> LogGap | None:
         """The gap before the log's first line, if the engine may have rotated lines away."""
-        rotation, details = self._rotation, self._inspected
+        rotation = self._rotation
+        details = self._inspected
         if rotation is None:
             return None
         is_full = await trio.to_thread.run_sync(_is_full, rotation) if rotation.files > 1 else None
@@ -176,7 +179,8 @@ class ContainerLog:
         return LogGap(origin=self.origin, reason=GapReason.ROTATED, first=first, last=lines[0].time)
 
     async def _first_pieces(self, count: int) -> list[LogEntry]:
-        pieces, size = list[LogEntry](), 0
+        pieces = list[LogEntry]()
+        size = 0
         start = self._start  # the read below would overwrite it
         async with aclosing(self.read(LogCursor())) as batches:
             async for batch in batches:
@@ -209,7 +213,8 @@ class _StoredLine(msgspec.Struct, gc=False):
 
 def _time_of_damage(paths: list[str]) -> str | None:
     """The timestamp of the line before the first corrupt one, where Docker silently stops."""
-    decode, time = msgspec.json.Decoder(_StoredLine).decode, ""
+    decode = msgspec.json.Decoder(_StoredLine).decode
+    time = ""
     for path in paths:
         with suppress(OSError), Path(path).open("rb") as file:
             for line in iter(partial(file.readline, LINE_LIMIT), b""):

@@ -85,7 +85,8 @@ def list_blocks(path: Path) -> list[LogBlock]:
     """Read the headers of a log's blocks."""
     blocks = []
     with path.open("rb", buffering=0) as file, _damage_errors():
-        offset, end = len(SIGNATURE), _record_span(file)[0]
+        offset = len(SIGNATURE)
+        end = _record_span(file)[0]
         while offset < end:
             header = _BLOCK_HEADER.unpack(os.pread(file.fileno(), _BLOCK_HEADER.size, offset))
             blocks.append(LogBlock(offset + _BLOCK_HEADER.size, *header))
@@ -119,7 +120,8 @@ class LogFileWriter:
 
     def append(self, entries: list[LogEntry]) -> None:
         """Write lines as one block."""
-        file, data = self._open(), zlib.compress(msgspec.msgpack.encode(entries), 1)
+        file = self._open()
+        data = zlib.compress(msgspec.msgpack.encode(entries), 1)
         times = [entry.time for entry in entries]
         header = len(data), len(entries), min(times), max(times)
         file.write(_BLOCK_HEADER.pack(*header))

@@ -267,7 +267,8 @@ class LogKeeper:
 
     async def _copy(self, container: TaskContainer) -> None:
         details = await self._engine.inspect_logging(container.id)
-        origin, settings = log_origin(container.task), self.archive.settings
+        origin = log_origin(container.task)
+        settings = self.archive.settings
         config = details.get("Config") or {}
         if container.task.spec.container_spec is None:  # an orphan: only its labels are left
             stack = (config.get("Labels") or {}).get(STACK_LABEL, "")
@@ -275,11 +276,13 @@ class LogKeeper:
                 origin = replace(origin, stack=stack)
         tty = bool(config.get("Tty"))
         source = ContainerLog(self._engine.http, container.id, origin, tty=tty, inspected=details)
-        limit, trimmed = min(settings.task_size, settings.node_size // 2), GapReason.TRIMMED
+        limit = min(settings.task_size, settings.node_size // 2)
+        trimmed = GapReason.TRIMMED
         # A copy takes up to twice its limit for a while, and must leave room for other logs.
         space = self.archive.size - await trio.to_thread.run_sync(self.archive.lacking_space)
         if space // 4 < limit:
-            limit, trimmed = max(space // 4, log_files.BLOCK_SIZE), GapReason.DISK_FULL
+            limit = max(space // 4, log_files.BLOCK_SIZE)
+            trimmed = GapReason.DISK_FULL
         start = log_time(convert.parse_instant(details.get("Created", "")) or container.started_at)
         with closing(log_files.LogFileWriter(self.archive.path(origin.task_id), limit)) as writer:
 
@@ -298,7 +301,8 @@ class LogKeeper:
             except EngineError as exc:
                 last = log_time(container.ended_at)
                 first = min(cursor.last.time, last) if cursor.last else start
-                reason, detail = GapReason.UNREADABLE, exc.message[:_MAX_DETAIL]
+                reason = GapReason.UNREADABLE
+                detail = exc.message[:_MAX_DETAIL]
                 gaps += [
                     LogGap(origin=origin, reason=reason, first=first, last=last, detail=detail)
                 ]
@@ -328,7 +332,9 @@ async def _copy_lines(
     Returns the time of the first line if earlier ones were left out, else b"".
     """
     tail = limit // ENTRY_OVERHEAD
-    joiner, count, first_time = log_stream.LineJoiner(), 0, b""
+    joiner = log_stream.LineJoiner()
+    count = 0
+    first_time = b""
     block: list[LogEntry] = []
     size = 0
 
@@ -339,7 +345,8 @@ async def _copy_lines(
             size += len(entry.text) + ENTRY_OVERHEAD
             if size >= min(log_files.BLOCK_SIZE, limit // 8):
                 await append(block)
-                block, size = [], 0
+                block = []
+                size = 0
         if is_last and block:
             await append(block)
 

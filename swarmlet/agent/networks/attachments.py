@@ -110,7 +110,8 @@ class AttachmentManager:
         """Schedule a comparison with the engine if the records of attached containers changed."""
         records = self._attached_records()
         if not self._has_records or records != self._last_records:
-            self._has_records, self._last_records = True, records
+            self._has_records = True
+            self._last_records = records
             self._dirty.set()
         self._records_changed.notify()
 
@@ -189,7 +190,8 @@ class AttachmentManager:
         """Call a manager. Raises Unavailable if the response is not of type ``kind``."""
         response = await self._call_manager(request)
         if not isinstance(response, kind):
-            request_type, response_type = type(request).__name__, type(response).__name__
+            request_type = type(request).__name__
+            response_type = type(response).__name__
             raise Unavailable(
                 f"a manager answered {request_type} with {response_type}: its version of swarmlet "
                 "may not match this one"
@@ -334,7 +336,8 @@ class AttachmentManager:
 
         The engine sends an exit event before its list shows the exit; an inspection waits for it.
         """
-        stale, self._stale = self._stale, set()
+        stale = self._stale
+        self._stale = set()
         entries = await self._engine.containers()
         containers = [
             container

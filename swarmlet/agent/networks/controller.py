@@ -495,7 +495,9 @@ class NetworkManager:
 
     async def _keep_saved(self, tables: ForwardingTables) -> None:
         while True:
-            version, before, tables = self._version, tables, self.tables
+            version = self._version
+            before = tables
+            tables = self.tables
             try:
                 await self._file.save(self._for_boot(tables))
                 self._save_error = ""
@@ -517,8 +519,12 @@ class NetworkManager:
         return replace(tables, tasks={**tables.tasks, **kept}) if kept else tables
 
     async def _keep_pruned(self) -> None:
-        retry, seen_version, pending, last_error = Backoff(rng=self._rng), 0, False, ""
-        pruned_for, prune_at = set[str](), -math.inf
+        retry = Backoff(rng=self._rng)
+        seen_version = 0
+        pending = False
+        last_error = ""
+        pruned_for = set[str]()
+        prune_at = -math.inf
         while True:
             with trio.move_on_after(SWEEP_EVERY if pending else math.inf):
                 while seen_version == self._version:
@@ -526,7 +532,8 @@ class NetworkManager:
             version = self._version
             try:
                 # Most changes concern only tasks, so one later prune can serve many of them.
-                networks, pending = set(self.tables.networks), True
+                networks = set(self.tables.networks)
+                pending = True
                 if networks != pruned_for or trio.current_time() >= prune_at:
                     pending = await self._bridges.prune(lambda: self.tables.networks)
                     pruned_for = networks
@@ -539,7 +546,8 @@ class NetworkManager:
                     self._pruning.failed(exc.message)
                 await retry.wait()
             else:
-                seen_version, last_error = version, ""
+                seen_version = version
+                last_error = ""
                 self._pruning.succeeded()
                 retry.reset()
                 await trio.sleep(SAVE_EVERY)

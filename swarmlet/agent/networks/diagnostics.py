@@ -45,8 +45,11 @@ async def check_networking(
     """Compare the kernel with the plan; ``fix`` repairs it first. ``resolver`` is a DNS error."""
     if not tables.me:
         return NodeCheck(failure=_NO_RECORDS, resolver=resolver)
-    failure, drift, remaining = "", list[str](), list[str]()
-    refusals, suspects = tuple[FirewallBlock, ...](), tuple[str, ...]()
+    failure = ""
+    drift = list[str]()
+    remaining = list[str]()
+    refusals = tuple[FirewallBlock, ...]()
+    suspects = tuple[str, ...]()
     with trio.move_on_after(SETTLED_WITHIN):
         await forwarder.wait_applied()
     try:

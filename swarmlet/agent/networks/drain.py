@@ -108,7 +108,8 @@ class RoutedServices:
 
     def update(self, services: Mapping[str, ServiceRecord], now: float) -> None:
         if services is not self._services:
-            self._services, latest = services, now + FORMER_ROUTE_TIME
+            self._services = services
+            latest = now + FORMER_ROUTE_TIME
             former = {ident: min(end, latest) for ident, end in self._until.items() if end > now}
             self._until = former | {s.id: math.inf for s in services.values() if s.routes}
 

@@ -71,7 +71,8 @@ class _PeerState:
         if self.is_silent:
             self.is_silent = self.answers < self.needed
         elif self.misses >= MISSES:
-            self.is_silent, self.needed = True, min(max(ANSWERS, 2 * self.needed), MAX_ANSWERS)
+            self.is_silent = True
+            self.needed = min(max(ANSWERS, 2 * self.needed), MAX_ANSWERS)
         elif self.answers > MAX_ANSWERS:
             self.needed = 0
 
@@ -106,7 +107,8 @@ async def monitor_peers(
     ``disconnected_for`` returns the time without a manager. ``probe`` probes the given nodes, or
     all nodes for None.
     """
-    history, next_round = PeerProbeHistory(), trio.current_time()
+    history = PeerProbeHistory()
+    next_round = trio.current_time()
     while True:
         is_alone = disconnected_for() >= ALONE_AFTER
         if is_alone or trio.current_time() >= next_round:

@@ -82,7 +82,9 @@ class PortOwnerResolver:
 
     async def _identify_all(self) -> NoReturn:
         """Identify unknown ports, with retries: a port may exist before its process does."""
-        retry, attempted, search_at = Backoff(rng=self._rng), frozenset[int](), -math.inf
+        retry = Backoff(rng=self._rng)
+        attempted = frozenset[int]()
+        search_at = -math.inf
         while True:
             self._wake.clear()
             unknown = self._unknown()
@@ -90,7 +92,8 @@ class PortOwnerResolver:
                 retry.reset()
                 search_at = -math.inf
             attempted = unknown
-            started, self._started = self._started, set()
+            started = self._started
+            self._started = set()
             search = bool(unknown) and trio.current_time() >= search_at
             try:
                 if search or started:

@@ -39,7 +39,8 @@ class ForwardingReceiver:
             self._pieces.clear()
         self._pieces.append(message)
         if message.last:
-            pieces, self._pieces = self._pieces, []
+            pieces = self._pieces
+            self._pieces = []
             self.tables = merge_tables(
                 ForwardingTables() if pieces[0].full else self.tables, pieces
             )

@@ -54,7 +54,8 @@ class TrafficMonitor:
 
     def set_plan(self, plan: ServicePlan, node_count: int) -> None:
         """Read from a forwarding plan which tasks to measure and which services scale to zero."""
-        before, self._plan = self._plan, plan
+        before = self._plan
+        self._plan = plan
         self._interval = max(SAMPLE_INTERVAL, INTERVAL_PER_NODE * node_count)
         if plan.metered is not before.metered:
             services = plan.metered.values()
@@ -93,11 +94,14 @@ class TrafficMonitor:
         """Sample traffic; True if it changed. An error clears the data, so no task seems idle."""
         metered_before = set(self._meters)
         try:
-            changed, self._failure = await self._sample(self._tasks), ""
+            changed = await self._sample(self._tasks)
+            self._failure = ""
         except ForwardingFailed as exc:
             if exc.message != self._failure:
                 log.warning("traffic-not-counted", reason=exc.message)
-            changed, self._failure, self._meters = False, exc.message, {}
+            changed = False
+            self._failure = exc.message
+            self._meters = {}
             self._counting.failed(f"no task counts as idle: {exc.message}")
         else:
             self._counting.succeeded()

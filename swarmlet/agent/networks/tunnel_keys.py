@@ -102,12 +102,14 @@ class TunnelKeyManager:
 
     async def rotate_if_due(self) -> None:
         """Take the next step of the key rotation if it is due. Raises DiskFailed, TunnelFailed."""
-        ring, now = self._ring, self._clock()
+        ring = self._ring
+        now = self._clock()
         assert ring is not None
         handshakes = await self._forwarder.handshakes()
         tables = self._tables()
         ready = {p.number: p for p in tables.peers.values() if p.reach is Reachability.READY}
-        previous, self.problem = self.problem, ""
+        previous = self.problem
+        self.problem = ""
         match key_rotation.next_rotation_step(ring, handshakes, now, self._schedule, ready.keys()):
             case RotationStep.WAIT:
                 return
@@ -135,7 +137,9 @@ class TunnelKeyManager:
 
     def discard_keys(self) -> None:
         """Delete the keys and stop rotating them, when the node leaves."""
-        self._stopped, self._ring, self._public_keys = True, None, {}
+        self._stopped = True
+        self._ring = None
+        self._public_keys = {}
         fallback.remove(self._file)
 
     async def _try_start(self) -> None:

@@ -50,7 +50,8 @@ def main(seconds: float, freezers: list[Path]) -> int:
     deadline = time.monotonic() + seconds
     try:
         for freezer in freezers:
-            began_at, retry_after = time.monotonic(), _FIRST_RETRY
+            began_at = time.monotonic()
+            retry_after = _FIRST_RETRY
             while not _freeze(freezer):
                 if freezer.name == _V1 and time.monotonic() > began_at + retry_after:
                     thaw(freezer)

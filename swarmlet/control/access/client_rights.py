@@ -105,5 +105,6 @@ def is_hidden_from(view: StoreView, service: Service | None, other: Service | No
     """
     if service is None or other is None or view.cluster is None:
         return False
-    stack, other_stack = stack_of(service.spec), stack_of(other.spec)
+    stack = stack_of(service.spec)
+    other_stack = stack_of(other.spec)
     return any(stack in c.stacks and other_stack not in c.stacks for c in view.cluster.api_clients)

@@ -58,7 +58,8 @@ def _exemption(view: StoreView, service: Service) -> str:
     """Why a service that already runs on a manager may stay there; else ""."""
     members = (service, *sidecars_of(view, service))
     rules = tuple(c for m in members for c in m.spec.task_template.effective_placement.constraints)
-    template, reason = group_spec(view, service).task_template, ""
+    template = group_spec(view, service).task_template
+    reason = ""
     if not any(node_matches(rules, node) for node in view.nodes() if not is_manager(node)):
         reason = "no worker meets its constraints"
     elif has_local_data(template, service.spec.labels) and not service.spec.is_global:
@@ -98,7 +99,8 @@ def alias_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 
 def takeover_warnings(view: StoreView, spec: ServiceSpec, old: Service) -> Iterator[str]:
     """Warnings for a deployer's first change of a service that an admin has deployed."""
-    stack, tasks = stack_of(spec), view.active_tasks(old.id)
+    stack = stack_of(spec)
+    tasks = view.active_tasks(old.id)
     if text := limits(view, stack):
         yield f"{spec.name} is a deployer's service from now on; {text}"
     if avoids_managers(view, stack) and any(is_manager(view.node(t.node_id)) for t in tasks):

@@ -63,7 +63,8 @@ def _parse(values: GrantValues) -> Iterator[tuple[grants.GrantKind, str]]:
 
 def warnings(view: StoreView, stack: str) -> Iterator[str]:
     """Where a stack's services exceed its grants, which stop nothing that runs."""
-    scope, services = StackScope(view, stack), list(stack_services(view, stack))
+    scope = StackScope(view, stack)
+    services = list(stack_services(view, stack))
     yield from typo_warnings(view, [stack])
     if exceeding := sorted(s.spec.name for s in services if verdict.judge_stored(view, s)):
         yield (

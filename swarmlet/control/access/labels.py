@@ -85,7 +85,8 @@ def _priority(scope: StackScope, path: str, text: str) -> Denials:
 
 def _affinity(scope: StackScope, path: str, text: str) -> Denials:
     """Deny affinities to other stacks' services. A deployer's stored names stay in its stack."""
-    stored, prefix = scope.view.service_by_name(scope.spec.name), f"{scope.stack}_"
+    stored = scope.view.service_by_name(scope.spec.name)
+    prefix = f"{scope.stack}_"
     confined = scope.view.confined.get(stored.id, ()) if stored else ()
     for name in map(str.strip, text.split(",")):
         meanings = (prefix + name,) if name in confined else (prefix + name, name)

@@ -41,7 +41,8 @@ def specs_in_use(service: Service) -> Iterator[ServiceSpec]:
 
 def peak_tasks(view: StoreView, spec: ServiceSpec) -> int:
     """The most tasks that a service runs at once, also while it scales or is updated."""
-    schedule, job = schedule_policy(spec), spec.mode.replicated_job
+    schedule = schedule_policy(spec)
+    job = spec.mode.replicated_job
     if spec.is_global:
         constraints = spec.task_template.effective_placement.constraints
         if is_by_deployer(view, spec) or view.service_by_name(spec.name) is None:
@@ -110,7 +111,8 @@ def limit_denials(scope: StackScope) -> Denials:
 
 def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
     """Writing these services, in any order, must not raise the stack's use above its quota."""
-    view, names = scope.view, {service.spec.name for service in services}
+    view = scope.view
+    names = {service.spec.name for service in services}
     sidecars = [
         sidecar
         for name in names

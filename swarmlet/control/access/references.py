@@ -99,9 +99,13 @@ def file_denials(
 ) -> Denials:
     """A secret or config must be the stack's own, or granted. Its ID decides, not its name."""
     if isinstance(reference, SecretReference):
-        kind, ident, name = grants.SECRET, reference.secret_id, reference.secret_name
+        kind = grants.SECRET
+        ident = reference.secret_id
+        name = reference.secret_name
     else:
-        kind, ident, name = grants.CONFIG, reference.config_id, reference.config_name
+        kind = grants.CONFIG
+        ident = reference.config_id
+        name = reference.config_name
     stored = scope.view.secrets.get(ident) or scope.view.configs.get(ident)
     if stored and (stored.spec.name, isinstance(stored, Secret)) != (name, kind is grants.SECRET):
         reason = f"the ID is not that of {kind.name} {shorten(name)}"
@@ -125,8 +129,10 @@ def own_secret_denials(scope: StackScope, path: str, name: str) -> Denials:
 
 def image_denials(scope: StackScope, path: str, image: str) -> Denials:
     """An image must not be named after another stack, or be one that another stack may push."""
-    reference, owners = ImageReference.parse(image), scope.owners
-    name, stored = reference.name, scope.view.images.in_repository(reference.repository)
+    reference = ImageReference.parse(image)
+    owners = scope.owners
+    name = reference.name
+    stored = scope.view.images.in_repository(reference.repository)
     is_pushed = any(not image.cached for image in stored)
     is_private = owners.namesakes(grants.IMAGE, name) or (
         is_pushed and owners.grantees(grants.IMAGE, name)

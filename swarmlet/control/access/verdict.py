@@ -36,7 +36,9 @@ def confine(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
     """
     if view.format >= formats.V0_4:
         return spec
-    stack, template, names = stack_of(spec), spec.task_template, short_names(spec)
+    stack = stack_of(spec)
+    template = spec.task_template
+    names = short_names(spec)
 
     def without_short_name(attachment: NetworkAttachment) -> NetworkAttachment:
         lost = lost_aliases(view, spec, attachment.target, [spec.name.removeprefix(f"{stack}_")])
@@ -148,7 +150,8 @@ def _manager_denials(scope: StackScope) -> Denials:
 
 def _data_on_manager_denials(scope: StackScope, old: Service | None) -> Denials:
     """Refuse to move a service off the managers if its data would stay behind."""
-    spec, view = scope.spec, scope.view
+    spec = scope.spec
+    view = scope.view
     if spec.is_global or not avoids_managers(scope.view, scope.stack):
         return
     nodes = [group.primary for group in references.volume_groups(scope)]

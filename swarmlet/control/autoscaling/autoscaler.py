@@ -176,7 +176,8 @@ class ServiceScaler:
         self, service: Service, load: ServiceLoad, now: float, timestamp: Instant
     ) -> ScaleService | None:
         """The command for a service under this load; None if there is nothing to record."""
-        replicas, before = service.spec.replicas, service.scaling or ScalingStatus()
+        replicas = service.spec.replicas
+        before = service.scaling or ScalingStatus()
         manual = self._manual(before, now)
         result = self.recommend(
             replicas, load, now, manual=manual, held=_reason_to_hold(service, load)
@@ -440,7 +441,8 @@ def _scale_command(service: Service, result: Recommendation, timestamp: Instant)
 
 def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines about autoscaling in ``service why`` that follow from the replicated state."""
-    policy, status = scaling_policy(service.spec), service.scaling or ScalingStatus()
+    policy = scaling_policy(service.spec)
+    status = service.scaling or ScalingStatus()
     if policy is None:
         return
     targets = (f"{t.metric} {format_figure(*t)} per task" for t in policy.targets)
@@ -457,7 +459,8 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"paused; to resume: swarmlet service update --no-scale-paused {service.spec.name}"
     elif status.manual:
         verb = "shrink" if status.manual > 0 else "grow"
-        since, hold = format_time(status.manual_at), _duration(policy.hold)
+        since = format_time(status.manual_at)
+        hold = _duration(policy.hold)
         yield f"scaled by hand at {since}, so it does not {verb} for {hold}"
     if status.message:
         yield f"last change at {format_time(status.at)}, {status.message}"

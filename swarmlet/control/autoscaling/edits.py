@@ -122,7 +122,8 @@ def _scaled_by_hand(
 
 def replaced_settings(old: ServiceSpec, stored: ServiceSpec) -> Iterator[str]:
     """Warnings if an update resumes paused autoscaling, or cuts replicas by a lower maximum."""
-    before, after = scaling_policy(old), scaling_policy(stored)
+    before = scaling_policy(old)
+    after = scaling_policy(stored)
     if before is None or after is None:
         return
     if before.paused and PAUSED.name not in stored.labels:

@@ -74,7 +74,8 @@ class LoadCounter:
         self.serving += 1
         is_busy = False
         for metric, target in self._targets.items():
-            key, value = (metric, self._service.is_canary(task)), figures.get(metric)
+            key = (metric, self._service.is_canary(task))
+            value = figures.get(metric)
             # A start costs CPU and memory, but it causes no connections.
             warmup = 0 if metric in TRAFFIC_METRICS and value is not None else self._warmup
             before = self._readings[key]
@@ -89,7 +90,8 @@ class LoadCounter:
 
     def _reading(self, metric: str) -> MetricReading:
         """One metric for stable and canary tasks together, by the canaries' traffic share."""
-        old, new = self._readings[metric, False], self._readings[metric, True]
+        old = self._readings[metric, False]
+        new = self._readings[metric, True]
         share = self._service.release.share if self._service.release else 0
         total = new.total
         if metric not in TRAFFIC_METRICS:

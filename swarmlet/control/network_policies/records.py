@@ -102,7 +102,8 @@ class PolicyDependants:
 
     def update(self, view: StoreView, changed: Iterable[str]) -> set[str]:
         """Note the changed services; return the IDs of those whose records may have changed."""
-        had_policies, dependants = bool(self._with_policy), set[str]()
+        had_policies = bool(self._with_policy)
+        dependants = set[str]()
         for ident in changed:
             service = view.service(ident)
             labels = enforced_spec(view, service).labels if service else {}
@@ -126,7 +127,8 @@ def keep_closed_host(view: StoreView, spec: ServiceSpec, old: Service | None) ->
 
     The stack file lacks that label, so an admin's deployment of it would open the host.
     """
-    stack, is_open = stack_of(spec), old is not None and not closes_host(old.spec.labels)
+    stack = stack_of(spec)
+    is_open = old is not None and not closes_host(old.spec.labels)
     if is_open or not has_deployer(view, stack):
         return spec
     return spec if grants_of(view, stack).of(OPEN_HOST) else with_closed_host(spec)
@@ -211,7 +213,8 @@ def gaps(view: StoreView, service: Service) -> Iterator[str]:
     spec = enforced_spec(view, service)
     if not has_policy(spec.labels):
         return
-    name, tasks = spec.name, view.active_tasks(service.id)
+    name = spec.name
+    tasks = view.active_tasks(service.id)
     # Releases before 0.3 stored these labels unchecked.
     yield from (f"{label} of {name}: {reason}" for label, reason in unenforceable(spec))
     count = sum(not task.attachments for task in tasks) if needs_address(spec) else 0

@@ -131,7 +131,8 @@ class RunReconciler:
         return replace(run, state=RunState.STOPPING, timed_out=True, message=message)
 
     def _slots(self) -> set[SlotKey]:
-        ident, spec = self._service.id, self._service.spec
+        ident = self._service.id
+        spec = self._service.spec
         if not spec.is_global:
             # Users see the slots of jobs from 0, and expect those of the mode replicated from 1.
             first = 1 if spec.is_job else 2
@@ -178,7 +179,8 @@ class RunReconciler:
 
     def _room(self, run: JobRun, live: int) -> int:
         """How many more tasks a run may start; 0 while too many earlier runs still have tasks."""
-        view, service = self._view, self._service
+        view = self._view
+        service = self._service
         stopping = (task for task in view.stopping_tasks(service.id) if may_run(view, task))
         earlier_runs = {
             number

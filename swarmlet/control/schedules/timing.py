@@ -172,7 +172,8 @@ class SchedulePlan:
 
     def _complete_update(self) -> None:
         """Mark an update as completed at once, or Docker's client would wait for the job to run."""
-        service, now = self._service, self._now
+        service = self._service
+        now = self._now
         if service.update_status and service.update_status.state is UpdateState.COMPLETED:
             return
         status = UpdateStatus(
@@ -194,7 +195,8 @@ class SchedulePlan:
 
     def _align_cursor(self) -> None:
         """If the cron schedule is new, changed or resumed, skip its due times before now."""
-        cursor, policy = self._cursor, self._policy
+        cursor = self._cursor
+        policy = self._policy
         suspended = cursor.suspended or policy.suspended
         schedule = "" if suspended else f"{policy.expression} {policy.times.zone}"
         if cursor.handled_until > self._now + CLOCK_CORRECTION:
@@ -281,7 +283,8 @@ class SchedulePlan:
 
 def _forced_update(view: StoreView, service: Service, now: Instant) -> PutService:
     """The forced update with which swarm-cronjob restarts a service at a due time."""
-    spec, template = service.spec, service.spec.task_template
+    spec = service.spec
+    template = service.spec.task_template
     spec = replace(spec, task_template=replace(template, force_update=view.index))
     if not spec.is_global:
         replicas = schedules.CRONJOB_REPLICAS.get(spec.labels, spec.replicas or 1)

@@ -153,7 +153,8 @@ class _SidecarReconciler:
         for task in pair.active:
             if task not in (pair.running, pair.starting):  # two leaders have overlapped
                 self._change(shut_down(task.id))
-        version, starting = self._version_for(pair), pair.starting
+        version = self._version_for(pair)
+        starting = pair.starting
         if starting is None:
             if pair.running is None and self._may_start(pair, version):
                 self._create(pair, version)
@@ -303,7 +304,8 @@ class _SidecarReconciler:
 
     def _update_ahead(self) -> Service | None:
         """The service in the group whose update goes first, so two groups never stop at once."""
-        main, name = self._main, self._service.spec.name
+        main = self._main
+        name = self._service.spec.name
         if main and main.release:
             return None
         others = [main] if main else []
@@ -314,7 +316,8 @@ class _SidecarReconciler:
         return pair.running is not None and not self._template.is_up_to_date(pair.running)
 
     def _has_failed(self, pair: _Pair) -> bool:
-        attempt, main = pair.attempt, self._main
+        attempt = pair.attempt
+        main = self._main
         if (
             attempt
             and attempt.status.state is TaskState.FAILED

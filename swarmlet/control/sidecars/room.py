@@ -56,7 +56,9 @@ def wait_reason(view: StoreView, main: Task, task: Task) -> str:
 
 def stay_reason(view: StoreView, main: Task, task: Task) -> str:
     """Why a group must not leave its node to make room for a sidecar's task; "" if it may."""
-    service, node, eviction = view.service(main.service_id), view.node(main.node_id), main.eviction
+    service = view.service(main.service_id)
+    node = view.node(main.node_id)
+    eviction = main.eviction
     if service is None or not main.slot or main.job_iteration is not None:
         return "it is global or a job"
     if node is None or not node.schedulable:

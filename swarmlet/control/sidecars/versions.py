@@ -70,7 +70,8 @@ def replace_groups(view: StoreView, sidecar: Service, main: Service, now: Instan
 
 def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> AnyCommand | None:
     """The command that joins the two updates, or rolls one back along with the other."""
-    status, state = sidecar.update_status, _state(main)
+    status = sidecar.update_status
+    state = _state(main)
     if view.format < formats.V0_4:
         return None
     if state in updater.ROLLBACK_STATES and _came_with_undone(view, sidecar, main):
@@ -110,7 +111,8 @@ def _came_with_undone(view: StoreView, sidecar: Service, main: Service) -> bool:
     last = latest(view, stack_of(sidecar.spec))
     if last is None or last.state is DeploymentState.SUCCEEDED or last.returns_to is not None:
         return False
-    own, mains = last.changes.get(sidecar.spec.name), last.changes.get(main.spec.name)
+    own = last.changes.get(sidecar.spec.name)
+    mains = last.changes.get(main.spec.name)
     written = decode_spec(mains.after) if own and mains and not own.before else None
     is_undone = written is not None and not is_same_version(written, main.spec)
     return is_undone and is_broken(view, sidecar)
