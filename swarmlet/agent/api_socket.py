@@ -32,7 +32,7 @@ async def remount_sockets(
 
     Waits for an unavailable engine. A failure for one container is logged and skipped.
     """
-    for container in await _containers(engine, retry):
+    for container in await _list_containers(engine, retry):
         if container["State"] not in {"running", "paused"}:
             continue
         targets: defaultdict[Path, list[str]] = defaultdict(list)
@@ -48,7 +48,7 @@ async def remount_sockets(
     viewers.remove_unserved()
 
 
-async def _containers(engine: Engine, retry: Backoff) -> list[dict[str, Any]]:
+async def _list_containers(engine: Engine, retry: Backoff) -> list[dict[str, Any]]:
     while True:
         try:
             return list(await engine.containers())

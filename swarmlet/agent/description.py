@@ -39,11 +39,11 @@ def parse_node_description(
         resources=Resources(
             nano_cpus=info.get("NCPU", 0) * 1_000_000_000,
             memory_bytes=info.get("MemTotal", 0),
-            generic_resources=_generic(info.get("GenericResources") or []),
+            generic_resources=_generic_resources(info.get("GenericResources") or []),
         ),
         subnets=subnets,
         engine_version=info.get("ServerVersion", ""),
-        engine_labels=_labels(info.get("Labels") or []),
+        engine_labels=_parse_labels(info.get("Labels") or []),
         plugins=tuple(
             Plugin(type=kind, name=name)
             for kind in _PLUGIN_KINDS
@@ -52,10 +52,10 @@ def parse_node_description(
     )
 
 
-def _generic(resources: list[dict[str, Any]]) -> tuple[GenericResource, ...]:
+def _generic_resources(resources: list[dict[str, Any]]) -> tuple[GenericResource, ...]:
     """Parse, deduplicate and sort generic resources; the engine reorders them at each start."""
     return tuple(sorted(set(msgspec.convert(resources, list[GenericResource])), key=repr))
 
 
-def _labels(lines: list[str]) -> dict[str, str]:
+def _parse_labels(lines: list[str]) -> dict[str, str]:
     return {key: value for key, _, value in (line.partition("=") for line in lines)}

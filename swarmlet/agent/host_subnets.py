@@ -111,11 +111,11 @@ def parse_subnets(
     ``bridge_addresses`` belong to overlay networks, and are left out.
     """
     lines = tuple(match[1] for match in islice(_SUBNET_ROUTE.finditer(routes), _LINES))
-    return _subnets(lines, frozenset(_local_addresses(trie)), frozenset(bridge_addresses))
+    return _used_subnets(lines, frozenset(_local_addresses(trie)), frozenset(bridge_addresses))
 
 
 @functools.lru_cache(maxsize=1)
-def _subnets(
+def _used_subnets(
     routes: tuple[str, ...],
     addresses: frozenset[str],
     bridge_addresses: frozenset[ipaddress.IPv4Address],
@@ -124,7 +124,7 @@ def _subnets(
     # host's, and be refused when the network is created again.
     overlays = [ipaddress.IPv4Network(address) for address in bridge_addresses]
     used: list[ipaddress.IPv4Network] = []
-    for interface, destination, gateway in _routes(routes):
+    for interface, destination, gateway in _parse_routes(routes):
         if interface.startswith(_OWN_PREFIXES):
             overlays.append(destination)
             continue
@@ -145,7 +145,7 @@ def _subnets(
     return tuple(str(network) for network in merged[:_MAX_SUBNETS])
 
 
-def _routes(
+def _parse_routes(
     lines: Iterable[str],
 ) -> Iterator[tuple[str, ipaddress.IPv4Network, ipaddress.IPv4Address]]:
     """Parse lines of ``/proc/net/route`` into interface, destination and gateway."""
@@ -153,12 +153,12 @@ def _routes(
         fields = line.split()
         if len(fields) < 8 or fields[0] in {"lo", "*"}:
             continue
-        mask = _address(fields[7])
-        network = ipaddress.IPv4Network((int(_address(fields[1])), int(mask).bit_count()))
-        yield fields[0], network, _address(fields[2])
+        mask = _parse_address(fields[7])
+        network = ipaddress.IPv4Network((int(_parse_address(fields[1])), int(mask).bit_count()))
+        yield fields[0], network, _parse_address(fields[2])
 
 
-def _address(text: str) -> ipaddress.IPv4Address:
+def _parse_address(text: str) -> ipaddress.IPv4Address:
     """Parse an address of ``/proc/net/route``: hexadecimal, in the host's byte order."""
     return ipaddress.IPv4Address(int(text, 16).to_bytes(4, sys.byteorder))
 

@@ -337,8 +337,8 @@ class AgentSession:
         """Reconnect to the leader until cancelled or after a goodbye. Raises NodeRemoved."""
         failed: set[str] = set()
         while not self._stopped:
-            for addr in self._candidates(last=failed):
-                if await self._attempt(addr) and self._spread():
+            for addr in self._managers_to_try(last=failed):
+                if await self._try_session(addr) and self._spread():
                     await self._resume(addr)
                     failed = {addr}
                     break
@@ -351,7 +351,7 @@ class AgentSession:
                 failed.clear()
                 await self._back_off(trio.current_time())
 
-    async def _attempt(self, addr: str) -> bool:
+    async def _try_session(self, addr: str) -> bool:
         """Run a session with a manager; return whether it was accepted. Raises NodeRemoved."""
         count_before = self._session_count
         refusal = ""
@@ -377,7 +377,7 @@ class AgentSession:
         """
         while True:
             await self._sleep_until(trio.current_time() + self._spread() * self._rng.random() / 2)
-            if self._stopped or not await self._attempt(addr):
+            if self._stopped or not await self._try_session(addr):
                 break
         await self._back_off(self._disconnected_since, width=2)
 
@@ -401,7 +401,7 @@ class AgentSession:
             self._logged_ends.add((addr, reason))
             log.info("session-ended", manager=addr, reason=reason)
 
-    def _candidates(self, *, last: Collection[str]) -> list[str]:
+    def _managers_to_try(self, *, last: Collection[str]) -> list[str]:
         """Addresses to try: the hinted leader first, the others from a random start."""
         addresses = [peer.addr for peer in self._managers]
         start = int(self._rng.random() * len(addresses)) if addresses else 0
@@ -470,7 +470,7 @@ class AgentSession:
         """Send Hello; return whether the manager is the leader and accepts this node."""
         await channel.send(hello)
         self.awaits_leader = True
-        answer = await _answer(channel)
+        answer = await _receive_answer(channel)
         self._dial_timeout = DIAL_FIRST
         match answer:
             case Welcome() if self._copy:  # an older version, which does not tell copies apart
@@ -500,7 +500,7 @@ class AgentSession:
                 return False
             case SessionRefused():
                 self._last_leader.require_compared(compared=answer.compared)
-                raise _refusal(answer)
+                raise _refusal_error(answer)
             case _:
                 raise RemoteProtocolError("the manager did not answer hello")
 
@@ -512,7 +512,7 @@ class AgentSession:
         for task_id, status in self._node.statuses().items():
             self._reporter.put(task_id, status)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._beat, channel)
+            nursery.start_soon(self._send_heartbeats, channel)
             nursery.start_soon(self._send_reports, channel)
             nursery.start_soon(self._send_traffic, channel)
             nursery.start_soon(self._send_requests, channel)
@@ -552,7 +552,7 @@ class AgentSession:
             case HeartbeatResponse():
                 self._beat_timer.deadline += message.shift
             case SessionRefused():
-                raise _refusal(message)
+                raise _refusal_error(message)
             case Redirect() | Welcome():
                 raise RemoteProtocolError("the manager sent a second welcome")
 
@@ -575,7 +575,7 @@ class AgentSession:
         await channel.send(ForwardingAck(seq=seq))
         self._confirmed_at = arrived_at
 
-    async def _beat(self, channel: Channel[ManagerMessage]) -> None:
+    async def _send_heartbeats(self, channel: Channel[ManagerMessage]) -> None:
         while True:
             self._beat_timer = trio.move_on_at(trio.current_time() + _seconds(self._period))
             if not self._cluster_size or await self._wait_beat_needed():
@@ -641,14 +641,14 @@ class AgentSession:
         await channel.send(ProbeResponse(seq=request.seq, heard=healthy))
 
 
-async def _answer(channel: Channel[ManagerMessage]) -> ManagerMessage:
+async def _receive_answer(channel: Channel[ManagerMessage]) -> ManagerMessage:
     """Receive the manager's reply to Hello. Raises ConnectionLost on a timeout."""
     with trio.move_on_after(ANSWER_TIMEOUT):
         return await channel.receive()
     raise ConnectionLost(f"{channel.peer} does not answer hello")
 
 
-def _refusal(refusal: SessionRefused) -> SwarmletError:
+def _refusal_error(refusal: SessionRefused) -> SwarmletError:
     """The exception for a refused session. NodeRemoved makes the node stop its tasks."""
     if refusal.code in {NodeRemoved.code, IdentityInUse.code}:
         return NodeRemoved(refusal.message)

@@ -74,11 +74,12 @@ class KernelCounters:
         self._cgroups_by_process = {
             process: cached[process] for process in processes.values() if process in cached
         }
-        host_namespace = self._namespace("self")
+        host_namespace = self._network_namespace("self")
         samples = {
-            name: self._container(process, host_namespace) for name, process in processes.items()
+            name: self._read_container(process, host_namespace)
+            for name, process in processes.items()
         }
-        return self._host(), {
+        return self._read_host(), {
             name: sample for name, sample in samples.items() if sample is not None
         }
 
@@ -88,7 +89,9 @@ class KernelCounters:
         """Like :meth:`read`, without blocking the event loop."""
         return await trio.to_thread.run_sync(self.read, processes)
 
-    def _container(self, process: ContainerProcess, host_namespace: int) -> UsageCounters | None:
+    def _read_container(
+        self, process: ContainerProcess, host_namespace: int
+    ) -> UsageCounters | None:
         """A container's counters; None if it has exited or its cgroup is not visible."""
         try:
             group = self._cgroup_files(process)
@@ -100,7 +103,7 @@ class KernelCounters:
             parts = self._read_cgroup(group.memory_parts)
             kills = counters.parse_field(self._read_cgroup(group.memory_events), "oom_kill")
             # A container in the host's network has no traffic of its own.
-            shared = self._namespace(process.pid) == host_namespace
+            shared = self._network_namespace(process.pid) == host_namespace
             devices = (
                 {} if shared else counters.parse_network_io(self._read_proc(process.pid, "net/dev"))
             )
@@ -137,13 +140,13 @@ class KernelCounters:
         except OSError:
             return 0, 0
 
-    def _host(self) -> UsageCounters:
+    def _read_host(self) -> UsageCounters:
         timestamp = Seconds(self._clock())
         processors = _read_text(f"{self._proc}/stat")
-        received, sent = self._sum(
+        received, sent = self._sum_devices(
             "class/net", counters.parse_network_io(self._read_proc("self", "net/dev"))
         )
-        read, written = self._sum(
+        read, written = self._sum_devices(
             "block", counters.parse_disk_io(_read_text(f"{self._proc}/diskstats"))
         )
         return UsageCounters(
@@ -156,7 +159,7 @@ class KernelCounters:
             written=written,
         )
 
-    def _sum(self, kind: str, devices: Mapping[str, tuple[int, int]]) -> tuple[int, int]:
+    def _sum_devices(self, kind: str, devices: Mapping[str, tuple[int, int]]) -> tuple[int, int]:
         """Sum the I/O of physical devices only; virtual devices would count the same bytes again.
 
         A host that is itself a container has no physical device, so its NICs are selected by name.
@@ -165,7 +168,7 @@ class KernelCounters:
         cards = real or [name for name in devices if name.startswith(_CARDS)]
         return counters.sum_io(devices[name] for name in cards)
 
-    def _namespace(self, pid: int | str) -> int:
+    def _network_namespace(self, pid: int | str) -> int:
         return Path(f"{self._proc}/{pid}/ns/net").stat().st_ino
 
     def _read_proc(self, pid: int | str, name: str) -> str:
@@ -268,28 +271,30 @@ class UsageCollector:
                 await self._requested.wait()
 
     async def collect(self) -> None:
-        running, snapshot = await self._count()
+        running, snapshot = await self._read_counters()
         self.memory_kills = {i: at for i, at in self.memory_kills.items() if i in running}
         for ident, counted in snapshot.tasks.items():
             before = self._last.tasks.get(ident) if self._last else None
             if counted.memory_kills > (before.memory_kills if before else 0):
                 # The first count may be as old as the container.
                 self.memory_kills[ident] = self._clock() if before else running[ident][1].started_at
-        self._record(snapshot, {ident: task.service_id for ident, (task, _) in running.items()})
+        self._record_snapshot(
+            snapshot, {ident: task.service_id for ident, (task, _) in running.items()}
+        )
 
     async def totals(self) -> dict[str, UsageCounters]:
         """The cumulative counters of the running tasks, by task name without the ID.
 
         During a replacement two tasks may share a name; the newer one counts.
         """
-        running, snapshot = await self._count()
+        running, snapshot = await self._read_counters()
         by_start_time = sorted(snapshot.tasks, key=lambda ident: running[ident][1].started_at)
         return {
             running[ident][0].name.rpartition(".")[0]: snapshot.tasks[ident]
             for ident in by_start_time
         }
 
-    async def _count(self) -> tuple[dict[str, RunningTask], CounterSnapshot]:
+    async def _read_counters(self) -> tuple[dict[str, RunningTask], CounterSnapshot]:
         running = {task.task_id: (task, container) for task, container in self.running()}
         processes = {ident: ContainerProcess(c.id, c.pid) for ident, (_, c) in running.items()}
         host, tasks = await self._read(processes)
@@ -309,7 +314,7 @@ class UsageCollector:
                     by_task[ident] = counters.parse_engine_stats(stats, timestamp)
         return by_task
 
-    def _record(self, snapshot: CounterSnapshot, owners: Mapping[str, str]) -> None:
+    def _record_snapshot(self, snapshot: CounterSnapshot, owners: Mapping[str, str]) -> None:
         timestamp = self._clock()
         self._latest = self._sample(timestamp, self._last, snapshot, owners)
         previous = self._last

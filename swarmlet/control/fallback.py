@@ -184,7 +184,9 @@ def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
     last_old = last_old_task(fallback, tasks)
     # The new version may have migrated the data, and the old one could fail on it or damage it.
     has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
-    started_new = [task for task in _started(tasks) if task.spec_version > fallback.spec_version]
+    started_new = [
+        task for task in _started_tasks(tasks) if task.spec_version > fallback.spec_version
+    ]
 
     if last_old is None or not (last_old.is_active or last_old.running_at):
         # The update has stopped nothing that ran; the slot may have been added meanwhile.
@@ -209,7 +211,7 @@ def _has_outlived(task: Task, other: Task) -> bool:
     return task.is_active or 0 < other.ended_at <= (task.ended_at or other.ended_at)
 
 
-def _started(tasks: Iterable[Task]) -> Iterator[Task]:
+def _started_tasks(tasks: Iterable[Task]) -> Iterator[Task]:
     never_started = {TaskState.REJECTED, TaskState.SHUTDOWN}
     for task in tasks:
         state = task.status.state

@@ -159,11 +159,11 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         name=task.name,
         slot=task.slot,
         node=host.number,
-        hostname=_hostname(view, task, host) or _default_hostname(task),
+        hostname=_task_hostname(view, task, host) or _default_hostname(task),
         attachments=enforced_attachments(view, task),
         serving=task.serves,
-        weight=0 if is_canary else _weight(task),
-        canary_weight=_weight(task) if is_canary else 0,
+        weight=0 if is_canary else _task_weight(task),
+        canary_weight=_task_weight(task) if is_canary else 0,
         no_process=no_process and bool(task.spec.container.hostname),
         listens=task.status.listens or ()
         if task.serves and view.routes.of(task.service_id)
@@ -177,7 +177,7 @@ def container_record(view: StoreView, attached: AttachedContainer) -> TaskRecord
     return container_record_on(attached, host.number) if host else None
 
 
-def _hostname(view: StoreView, task: Task, host: Node) -> str:
+def _task_hostname(view: StoreView, task: Task, host: Node) -> str:
     """The hostname from a task's spec, with a template expanded as its node does it."""
     hostname = task.spec.container.hostname
     if not is_template(hostname):
@@ -212,7 +212,7 @@ def is_stopping(task: Task) -> bool:
     return runs and task.desired > TaskState.RUNNING
 
 
-def _weight(task: Task) -> int:
+def _task_weight(task: Task) -> int:
     return WEIGHT.get(task.spec.container.labels, 1)
 
 

@@ -178,24 +178,24 @@ class NodeSet:
             if load := self.loads.get(task.nominated_node):
                 self._counted_tasks[task.id] = replace(task, node_id=task.nominated_node)
                 load.add_task(task)
-        elif task.node_id in self.loads and _counts(task):
+        elif task.node_id in self.loads and _occupies_node(task):
             self._counted_tasks[task.id] = task
-            _apply(self.loads[task.node_id], task, 1)
+            _count_task(self.loads[task.node_id], task, 1)
 
     def _remove(self, task_id: str) -> None:
         self._nominees.pop(task_id, None)
         task = self._counted_tasks.pop(task_id, None)
         load = self.loads.get(task.node_id) if task is not None else None
         if task is not None and load is not None:
-            _apply(load, task, -1)
+            _count_task(load, task, -1)
 
 
 def load_of(view: StoreView, node: Node, *, without: str = "") -> NodeInfo:
     """The load of one node; ``without`` names a task that does not count."""
     load = NodeInfo(node)
     for task in view.tasks_on_node(node.id):
-        if task.id != without and _counts(task):
-            _apply(load, task, 1)
+        if task.id != without and _occupies_node(task):
+            _count_task(load, task, 1)
     return load
 
 
@@ -203,13 +203,13 @@ def host_ports(ports: tuple[PortConfig, ...]) -> tuple[HostPort, ...]:
     return tuple(port.key for port in ports if port.publish_mode == "host" and port.published_port)
 
 
-def _counts(task: Task) -> bool:
+def _occupies_node(task: Task) -> bool:
     """Whether a task affects its node's load or rank: it occupies the node, or failed there."""
     state = task.status.state
     return (state >= TaskState.ASSIGNED and not state.ended) or state in _FAILED
 
 
-def _apply(load: NodeInfo, task: Task, sign: int) -> None:
+def _count_task(load: NodeInfo, task: Task, sign: int) -> None:
     if task.status.state in _FAILED:
         _count_failure(load, task, sign)
         return

@@ -42,9 +42,11 @@ def check_platform(
 
     subject = f"service {spec.name}" if spec.name else "the image"
     image = spec.template.container.image.partition("@")[0]
-    node_platforms = _names(node.description.platform for node in nodes if node.description)
+    node_platforms = _platform_names(
+        node.description.platform for node in nodes if node.description
+    )
     message = (
-        f"no node can run {subject}: {image} is for {', '.join(_names(platforms))}, "
+        f"no node can run {subject}: {image} is for {', '.join(_platform_names(platforms))}, "
         f"but the nodes that {which} are {', '.join(node_platforms)}"
     )
     if _must_refuse(view, spec, old, required=required):
@@ -139,7 +141,7 @@ def _is_harmed(view: StoreView, service: Service, new: ServiceSpec) -> bool:
     return is_other and any(task.running_at for task in view.active_tasks(service.id))
 
 
-def _names(platforms: Iterable[Platform]) -> list[str]:
+def _platform_names(platforms: Iterable[Platform]) -> list[str]:
     """The sorted names of platforms, without "unknown", which Docker uses for attestations."""
     names = {f"{p.os}/{normalize_architecture(p.architecture)}" for p in platforms}
     return sorted(names - {"unknown/unknown"} or names)

@@ -48,7 +48,7 @@ def decide(view: StoreView, slots: Iterable[SlotKey], now: Instant) -> Decision:
             continue
         if len(tasks) < limit and all(_is_history(view, task) for task in tasks):
             continue  # a short cut for most slots: the history has room
-        surplus, wake_at = _history(view, service, tasks, limit, now)
+        surplus, wake_at = _surplus_history(view, service, tasks, limit, now)
         deletable += surplus
         if wake_at is not None:
             wakeups[key] = wake_at
@@ -78,7 +78,7 @@ def _is_deletable(view: StoreView, task: Task) -> bool:
     return state < TaskState.ASSIGNED or node is None or node.status.state is NodeState.DOWN
 
 
-def _history(
+def _surplus_history(
     view: StoreView, service: Service, tasks: list[Task], limit: int, now: Instant
 ) -> tuple[list[str], Instant | None]:
     """A slot's tasks to delete, and when the restart rate limit stops needing some others.

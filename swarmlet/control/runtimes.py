@@ -20,7 +20,7 @@ def check(view: StoreView, spec: ServiceSpec, old: Service | None, *, required: 
     runtime = spec.task_template.container.runtime
     if not runtime:
         return []
-    lack = _lack(view, spec, old)
+    lack = _missing_runtime_message(view, spec, old)
     if not lack:
         return []
     is_changed = old is not None and old.spec.task_template.container.runtime != runtime
@@ -34,7 +34,10 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     if runtime := service.spec.task_template.container.runtime:
         nodes = _open_nodes(view, service.spec, service)
         names = sorted(node.display_name for node in nodes if has_runtime(runtime, node))
-        yield _lack(view, service.spec, service) or f"{runtime} is on {name_some(names)}"
+        yield (
+            _missing_runtime_message(view, service.spec, service)
+            or f"{runtime} is on {name_some(names)}"
+        )
 
 
 def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list[Node]:
@@ -42,7 +45,7 @@ def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list
     return [node for node in candidate_nodes(view, spec) if not (old and bars(view, old, node))]
 
 
-def _lack(view: StoreView, spec: ServiceSpec, old: Service | None) -> str:
+def _missing_runtime_message(view: StoreView, spec: ServiceSpec, old: Service | None) -> str:
     """Why a task would find no node with its runtime, or "". Tasks stay with their volumes."""
     container = spec.task_template.container
     nodes = _open_nodes(view, spec, old)

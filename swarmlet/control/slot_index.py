@@ -136,7 +136,9 @@ class SlotIndex:
         self._service = service
         old_sidecars = self._sidecars
         self._sidecars = sidecars
-        if [*map(_inputs, (old, *old_sidecars))] != [*map(_inputs, (service, *sidecars))]:
+        if [*map(_status_inputs, (old, *old_sidecars))] != [
+            *map(_status_inputs, (service, *sidecars))
+        ]:
             self.stale.update(self._slots)
             if service.spec.is_global:
                 self.stale.update((service.id, 0, node.id) for node in view.nodes())
@@ -149,15 +151,15 @@ class SlotIndex:
             self._slots.pop(key, None)
         else:
             self._slots[key] = slot
-        for entries, entry in self._entries(old, unless=slot):
+        for entries, entry in self._index_entries(old, unless=slot):
             del entries[bisect_left(entries, entry)]
-        for entries, entry in self._entries(slot, unless=old):
+        for entries, entry in self._index_entries(slot, unless=old):
             if entries and entry < entries[-1]:
                 insort(entries, entry)
             else:
                 entries.append(entry)
 
-    def _entries(
+    def _index_entries(
         self, slot: SlotStatus | None, *, unless: SlotStatus | None
     ) -> Iterator[tuple[list[Any], Any]]:
         """The (sorted list, item) pairs that index a slot, except those shared with ``unless``."""
@@ -178,7 +180,7 @@ class SlotIndex:
             yield self._expiries, (slot.expires_at, slot.key)
 
 
-def _inputs(service: Service) -> object:
+def _status_inputs(service: Service) -> object:
     """The fields of a service that a :class:`SlotEvaluator` reads, except the replicas."""
     spec = service.spec
     template = (service.spec_version, spec.template, service.ports, service.attachments)

@@ -81,9 +81,9 @@ class TaskTemplate:
     def _has_same_endpoint(self, task: Task) -> bool:
         """Whether a task has the service's ports, and is in its networks."""
         service = self._service
-        return task.ports == service.ports and self._networks(task) == self._networks(service)
+        return task.ports == service.ports and self._networks_of(task) == self._networks_of(service)
 
-    def _networks(self, owner: Task | Service) -> set[tuple[str, tuple[str, ...]]]:
+    def _networks_of(self, owner: Task | Service) -> set[tuple[str, tuple[str, ...]]]:
         """The networks and aliases of a task or service. All ingress networks count as the same."""
         pairs = (
             (self._view.network(attachment.network_id), attachment)
@@ -110,22 +110,22 @@ def _with_equal_files(view: StoreView, spec: TaskSpec, desired: TaskSpec) -> Tas
     wanted = desired.container
     if (container.secrets, container.configs) == (wanted.secrets, wanted.configs):
         return spec
-    secret_of = {_content(view.secrets.get(r.secret_id)): r for r in wanted.secrets}
-    config_of = {_content(view.configs.get(r.config_id)): r for r in wanted.configs}
+    secret_of = {_content_key(view.secrets.get(r.secret_id)): r for r in wanted.secrets}
+    config_of = {_content_key(view.configs.get(r.config_id)): r for r in wanted.configs}
     secret_of.pop(None, None)
     config_of.pop(None, None)
     secrets = tuple(
-        replace(secret_of.get(_content(view.secrets.get(r.secret_id)), r), file=r.file)
+        replace(secret_of.get(_content_key(view.secrets.get(r.secret_id)), r), file=r.file)
         for r in container.secrets
     )
     configs = tuple(
-        replace(config_of.get(_content(view.configs.get(r.config_id)), r), file=r.file)
+        replace(config_of.get(_content_key(view.configs.get(r.config_id)), r), file=r.file)
         for r in container.configs
     )
     return replace(spec, container_spec=replace(container, secrets=secrets, configs=configs))
 
 
-def _content(file: Secret | Config | None) -> tuple[str, bytes, bool] | None:
+def _content_key(file: Secret | Config | None) -> tuple[str, bytes, bool] | None:
     """The key by which secrets or configs are equal: the name without a digest, and the content."""
     if file is None:
         return None
@@ -135,10 +135,10 @@ def _content(file: Secret | Config | None) -> tuple[str, bytes, bool] | None:
 
 def has_same_endpoint(first: ServiceSpec, second: ServiceSpec) -> bool:
     """Whether two specs have the same ports and networks, however clients spell them."""
-    return _endpoint(first) == _endpoint(second)
+    return _endpoint_key(first) == _endpoint_key(second)
 
 
-def _endpoint(spec: ServiceSpec) -> object:
+def _endpoint_key(spec: ServiceSpec) -> object:
     ports = {(*port.key, port.target_port, port.publish_mode == "host") for port in spec.ports}
     return ports, {(net.target, frozenset(net.aliases)) for net in spec.effective_networks}
 

@@ -178,7 +178,7 @@ def allocate_endpoint(
     if new.spec.is_dnsrr:
         attachments = tuple(Attachment(network.id, "", aliases) for network, aliases in networks)
         return ServiceEndpoint(attachments, ports, routes)
-    old_addresses = _addresses(old)
+    old_addresses = _virtual_addresses(old)
     attachments = tuple(
         Attachment(network.id, old_addresses[network.id], aliases)
         if old_addresses.get(network.id)
@@ -219,7 +219,7 @@ def _resolve_endpoint(
     is_confined: bool,
 ) -> tuple[list[JoinedNetwork], tuple[PortConfig, ...], tuple[RouteRecord, ...]] | Refusal:
     """The networks, ports and routes that a service would get, or the reason why it cannot."""
-    ports = _ports(view, new, old)
+    ports = _assign_ports(view, new, old)
     if isinstance(ports, Refusal):
         return ports
     routes = resolve_routes(view, new, old, may_displace)
@@ -244,7 +244,7 @@ def _resolve_endpoint(
     has_ports = any(port.publish_mode != "host" for port in ports)
     is_guarded = needs_address(new.spec) and view.effective_format >= formats.V0_3
     is_exposed = has_ports or bool(routes) or is_guarded or keeps_ingress or gets_own_network
-    networks = _networks(view, new.spec, default, is_exposed=is_exposed)
+    networks = _joined_networks(view, new.spec, default, is_exposed=is_exposed)
     if isinstance(networks, Refusal):
         return networks
     if refusal := _full_network_refusal(view, new, old, networks, now):
@@ -258,7 +258,7 @@ def _full_network_refusal(
     """Refuse a service that needs a virtual address in a network that has none left."""
     if new.spec.is_dnsrr:
         return None  # it has no virtual addresses
-    old_addresses = _addresses(old)
+    old_addresses = _virtual_addresses(old)
     for network, _ in networks:
         if view.network(network.id) is None:
             continue  # a stack's own network is created with this service, so it is empty
@@ -284,7 +284,7 @@ def _is_replaced(old: Service, new: Service) -> bool:
     return (old.spec.template, old.spec.ports) != (new.spec.template, new.spec.ports)
 
 
-def _addresses(service: Service | None) -> dict[str, str]:
+def _virtual_addresses(service: Service | None) -> dict[str, str]:
     return {a.network_id: a.address for a in service.attachments} if service else {}
 
 
@@ -300,7 +300,7 @@ def network_full_message(view: StoreView, network: Network) -> str:
     )
 
 
-def _networks(
+def _joined_networks(
     store: StoreView, spec: ServiceSpec, published: Network | None, *, is_exposed: bool
 ) -> list[JoinedNetwork] | Refusal:
     """The networks that a spec names; if none, the ingress network for its ports and routes."""
@@ -332,7 +332,9 @@ def _networks(
     return list(networks.values())
 
 
-def _ports(store: StoreView, new: Service, old: Service | None) -> tuple[PortConfig, ...] | Refusal:
+def _assign_ports(
+    store: StoreView, new: Service, old: Service | None
+) -> tuple[PortConfig, ...] | Refusal:
     """The ports of a spec, with a published port allocated where the spec names none."""
     if not new.spec.ports:
         return ()

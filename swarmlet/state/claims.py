@@ -66,7 +66,9 @@ def matching(kind: GrantKind, names: Iterable[str], name: str) -> list[str]:
     return [n for n in candidates if n == name or produces(n, name) or produces(name, n)]
 
 
-def _claim(claims: Claims, kind: GrantKind, name: str, stack: str, *, by_admin: bool) -> Claims:
+def _changed_claims(
+    claims: Claims, kind: GrantKind, name: str, stack: str, *, by_admin: bool
+) -> Claims:
     """The claims that change when a stack uses a name.
 
     A second stack gets a claim only if the name has its prefix, or is a host or backup location.
@@ -81,7 +83,7 @@ def _claim(claims: Claims, kind: GrantKind, name: str, stack: str, *, by_admin: 
     return {other: stacks for other, stacks in known.items() if claims.get(other) != stacks}
 
 
-def _put(store: Store, kind: str, changed: Claims) -> None:
+def _put_claims(store: Store, kind: str, changed: Claims) -> None:
     if changed and store.effective_format >= formats.V0_4:
         store.put(store.claims, kind, dict(sorted((store.claims.get(kind, {}) | changed).items())))
 
@@ -91,13 +93,13 @@ def record_stacks(store: Store, stacks: Iterable[str]) -> None:
     known = store.claims.get(STACKS, {})
     new = [stack for stack in stacks if stack and stack not in known]
     for stack in (s for s in new if s.startswith(tuple(f"{other}_" for other in known))):
-        for kind, name in _unclaimed(store, store.claims):
+        for kind, name in _unclaimed_names(store, store.claims):
             if name.startswith(prefix_of(kind, stack)):
-                _put(store, kind.name, {name: ("",)})
-    _put(store, STACKS, dict.fromkeys(new, ()))
+                _put_claims(store, kind.name, {name: ("",)})
+    _put_claims(store, STACKS, dict.fromkeys(new, ()))
 
 
-def _unclaimed(view: StoreView, claims: Mapping[str, Claims]) -> list[tuple[GrantKind, str]]:
+def _unclaimed_names(view: StoreView, claims: Mapping[str, Claims]) -> list[tuple[GrantKind, str]]:
     """The managed volumes and pushed images on which there is no claim."""
     stored = [(VOLUME, name) for group in view.volumes.ordered() for name in group.names]
     stored += [(IMAGE, image.repository) for image in view.images.ordered() if not image.cached]
@@ -108,22 +110,22 @@ def record_service(store: Store, spec: ServiceSpec, *, by_admin: bool) -> None:
     record_stacks(store, [stack := stack_of(spec)])
     for kind, name in used_names(spec):
         claims = store.claims.get(kind.name, {})
-        _put(store, kind.name, _claim(claims, kind, name, stack, by_admin=by_admin))
+        _put_claims(store, kind.name, _changed_claims(claims, kind, name, stack, by_admin=by_admin))
 
 
 def record_earlier(store: Store) -> None:
     """Store the claims reconstructed from specs that predate the recording of claims."""
-    for kind, claims in _reconstructed(store, store.index).items():
-        _put(store, kind, claims)
+    for kind, claims in _reconstructed_claims(store, store.index).items():
+        _put_claims(store, kind, claims)
 
 
 def all_claims(view: StoreView) -> Mapping[str, Claims]:
     """All claims by kind; reconstructed from specs while the log format cannot store them."""
-    return view.claims if view.format >= formats.V0_4 else _reconstructed(view, view.index)
+    return view.claims if view.format >= formats.V0_4 else _reconstructed_claims(view, view.index)
 
 
 @lru_cache(maxsize=1)  # a deployment has many verdicts on one state
-def _reconstructed(view: StoreView, _index: int) -> dict[str, Claims]:
+def _reconstructed_claims(view: StoreView, _index: int) -> dict[str, Claims]:
     """The claims derived from the current services and from the stacks' histories.
 
     An unclaimed name belongs to the admin if it could come from two stacks, as ``a_b_c`` could.
@@ -141,8 +143,8 @@ def _reconstructed(view: StoreView, _index: int) -> dict[str, Claims]:
         uses, key=lambda use: (not use[1].startswith(prefix_of(use[0], use[2])), use[1:])
     ):
         claims = found.setdefault(kind.name, {})
-        claims |= _claim(claims, kind, name, stack, by_admin=False)
-    for kind, name in _unclaimed(view, found):
+        claims |= _changed_claims(claims, kind, name, stack, by_admin=False)
+    for kind, name in _unclaimed_names(view, found):
         if name.count("_") > 1:
             found.setdefault(kind.name, {})[name] = ("",)
     return found

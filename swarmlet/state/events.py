@@ -61,7 +61,10 @@ def object_event(
         kind=_KINDS[type(subject)],
         action=action,
         id=subject.id,
-        attributes={"name": _name(subject), **_changed_attributes(_differences(before, after))},
+        attributes={
+            "name": _subject_name(subject),
+            **_changed_attributes(_differences(before, after)),
+        },
         at=timestamp,
         stack=None if isinstance(subject, Node) else subject.spec.labels.get(STACK_LABEL, ""),
     )
@@ -83,7 +86,7 @@ def entry_events(
     return events
 
 
-def _name(subject: EventSubject) -> str:
+def _subject_name(subject: EventSubject) -> str:
     if isinstance(subject, Node):
         return subject.spec.name or subject.hostname
     return subject.spec.name
@@ -133,7 +136,7 @@ def _changed_attributes(pairs: _Pairs) -> dict[str, str]:
 def leader_event(node: Node, timestamp: Instant, *, leads: bool) -> ClusterEvent:
     """The event of a manager that gains or loses the leadership, which no stored object shows."""
     changes = {"leader.old": str(not leads).lower(), "leader.new": str(leads).lower()}
-    attributes = {"name": _name(node), **changes}
+    attributes = {"name": _subject_name(node), **changes}
     return ClusterEvent(
         kind="node", action="update", id=node.id, attributes=attributes, at=timestamp
     )
@@ -144,8 +147,8 @@ def events_between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
 
     They are sorted by time. Removals come last, because their times are unknown.
     """
-    before = _subjects(old)
-    after = _subjects(new)
+    before = _subjects_by_id(old)
+    after = _subjects_by_id(new)
     written = [
         object_event(before.get(ident), current, current.updated_at)
         for ident, current in after.items()
@@ -163,7 +166,7 @@ def events_between(old: StoreView, new: StoreView) -> list[ClusterEvent]:
     ]
 
 
-def _subjects(view: StoreView) -> dict[str, EventSubject]:
+def _subjects_by_id(view: StoreView) -> dict[str, EventSubject]:
     subjects: Iterable[EventSubject] = chain(
         view.nodes(), view.services(), view.networks(), view.secrets.all(), view.configs.all()
     )

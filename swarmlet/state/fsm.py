@@ -215,7 +215,7 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
         fields["spec_version"] = old.spec_version
     if not command.keeps_execution:
         starts_update = fields["spec_version"] == store.index
-        fields["job_status"] = _execution(new, old, now, starts_update=starts_update)
+        fields["job_status"] = _next_job_status(new, old, now, starts_update=starts_update)
     if new.update_status and new.release and not new.release.canary_version:
         # A release begins. Only the version tells canaries from stable tasks, so it must be one
         # that no task has yet, and the writer could not know the index of this entry.
@@ -270,7 +270,7 @@ def _needs_new_version(
     new = command.service
     if command.keeps_execution:
         return False  # stopping a job, or renewing its login, must not run it again
-    if _restarts(store, old, new):
+    if _replaces_tasks(store, old, new):
         return True
     if _starts_update(old, new):
         # An update is judged by the tasks of its version. With the old version, an update that
@@ -329,7 +329,7 @@ def _announce_release(store: Store, old: Service, new: Service) -> None:
         store.announce(new, "release", after.message, warning=after.aborted)
 
 
-def _execution(
+def _next_job_status(
     new: Service, old: Service | None, now: Instant, *, starts_update: bool
 ) -> JobStatus | None:
     """A job's status after its spec is written: an update starts the job's next execution."""
@@ -341,7 +341,7 @@ def _execution(
     return JobStatus(iteration=before.iteration + 1, began_at=now) if starts_update else before
 
 
-def _restarts(store: Store, old: Service, new: Service) -> bool:
+def _replaces_tasks(store: Store, old: Service, new: Service) -> bool:
     """Whether a service's tasks must be replaced: template, networks or published ports differ.
 
     For a job: whether it runs again. In format 5 it does if anything but its labels differs.
@@ -528,7 +528,7 @@ def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> 
             continue  # a sidecar would lack its main task, or run twice beside it
         task = _new_task(store, service, spec, new, now)
         task = sidecars.in_group(store, task)
-        task = _finalize(task, now)
+        task = _with_derived_fields(task, now)
         if command.run is not None:
             task = replace(task, job_iteration=command.run)
             if not schedules.run_accepts(store, task):
@@ -759,7 +759,7 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
 
 
 def _write_task(store: Store, task: Task, now: Instant) -> Task:
-    task = _finalize(replace(task, version=store.index, updated_at=now), now)
+    task = _with_derived_fields(replace(task, version=store.index, updated_at=now), now)
     is_due = task.status.state is TaskState.RUNNING or bool(task.status.unready)
     is_unready = task.is_active and is_due and not task.serves
     if is_unready != bool(task.unready_since) and store.effective_format >= formats.V0_4:
@@ -799,7 +799,7 @@ def _refresh_groups(store: Store, now: Instant, *written: Service) -> None:
                 _refresh_group(store, task, now)
 
 
-def _finalize(task: Task, now: Instant) -> Task:
+def _with_derived_fields(task: Task, now: Instant) -> Task:
     """Set the fields of a task that follow from its state, so that no loop has to.
 
     An ended task is no longer active. An inactive task that was never assigned ends at once.

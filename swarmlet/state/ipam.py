@@ -76,27 +76,27 @@ class AddressPool:
                 self._owners[offset] = owner
                 self.unowned -= 1
                 self._cursor = offset + 1
-                return self._text(offset)
+                return self._address_at(offset)
         return ""
 
     def allocate_out_of_turn(self, owner: str, now: Instant) -> str:
         """Allocate any address whose quarantine is over, regardless of release order; or ""."""
         for offset, since in self._quarantined.items():
             if self._in_ring(offset) and not _is_quarantined(since, now):
-                self.reserve(owner, address := self._text(offset))
+                self.reserve(owner, address := self._address_at(offset))
                 return address
         return ""
 
     def has(self, address: str) -> bool:
         """Whether an address is in the subnet and is not reserved, as the gateway is."""
-        offset = self._offset(address)
+        offset = self._offset_of(address)
         return 1 <= offset <= self._hosts and offset not in self._reserved
 
     def owner(self, address: str) -> str:
-        return self._owners.get(self._offset(address), "")
+        return self._owners.get(self._offset_of(address), "")
 
     def reserve(self, owner: str, address: str) -> None:
-        offset = self._offset(address)
+        offset = self._offset_of(address)
         since = self._quarantined.pop(offset, None)
         if offset not in self._owners and self._in_ring(offset):
             self.unowned -= 1
@@ -106,7 +106,7 @@ class AddressPool:
 
     def release(self, owner: str, address: str, now: Instant) -> None:
         """Release an address into quarantine, unless it has another owner."""
-        offset = self._offset(address)
+        offset = self._offset_of(address)
         if self._owners.get(offset) == owner:
             del self._owners[offset]
             self._quarantined[offset] = now
@@ -141,10 +141,10 @@ class AddressPool:
             end = bisect_right(self._release_times, since)
             del self._release_times[end - count : end]
 
-    def _offset(self, address: str) -> int:
+    def _offset_of(self, address: str) -> int:
         return int(ipaddress.IPv4Address(address)) - self._base
 
-    def _text(self, offset: int) -> str:
+    def _address_at(self, offset: int) -> str:
         return str(ipaddress.IPv4Address(self._base + offset))
 
 
@@ -155,9 +155,9 @@ def _is_quarantined(since: Instant, now: Instant) -> bool:
 
 def first_free_subnet(pools: tuple[str, ...], size: int, used_subnets: list[str]) -> str:
     """The first subnet of ``size`` bits in the pools that overlaps no used subnet, or ""."""
-    others = sorted(map(_bounds, used_subnets))
+    others = sorted(map(_address_range, used_subnets))
     step = 1 << (32 - size)
-    for start, end in map(_bounds, pools):
+    for start, end in map(_address_range, pools):
         candidate = start
         for other_start, other_end in others:
             if other_start < candidate + step and candidate < other_end:
@@ -168,7 +168,7 @@ def first_free_subnet(pools: tuple[str, ...], size: int, used_subnets: list[str]
 
 
 @lru_cache(maxsize=1 << 14)
-def _bounds(subnet: str) -> tuple[int, int]:
+def _address_range(subnet: str) -> tuple[int, int]:
     """The first address of a subnet, and the first one after it."""
     network = ipaddress.IPv4Network(subnet)
     return int(network.network_address), int(network.broadcast_address) + 1
@@ -197,7 +197,7 @@ def with_safety_margin(
 
     These are the /16 around each avoided subnet, and the commonly used part of the default pool.
     """
-    sites = sorted(set(map(_site, avoided)))
+    sites = sorted(set(map(_enclosing_site, avoided)))
     crowded = CROWDED_SUBNETS if pools == DEFAULT_POOLS else ()
     for wider in ((*sites, *crowded), (*avoided, *crowded), tuple(sites)):
         if first_free_subnet(pools, size, [*used_subnets, *wider, NODE_POOL]):
@@ -206,7 +206,7 @@ def with_safety_margin(
 
 
 @lru_cache(maxsize=1 << 14)
-def _site(subnet: str) -> str:
+def _enclosing_site(subnet: str) -> str:
     network = ipaddress.IPv4Network(subnet)
     return str(network.supernet(new_prefix=min(network.prefixlen, _SITE_LENGTH)))
 

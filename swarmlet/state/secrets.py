@@ -13,7 +13,7 @@ from swarmlet.state.tables import NamedTable
 FileReference = tuple[str, str]
 
 
-def _references(kind: str, spec: ServiceSpec) -> list[FileReference]:
+def _file_references(kind: str, spec: ServiceSpec) -> list[FileReference]:
     container = spec.task_template.container
     if kind == "secret":
         return [(secret.secret_id, secret.secret_name) for secret in container.secrets]
@@ -27,7 +27,8 @@ def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
     return sorted(
         service.spec.name
         for service in view.services()
-        if ident in dict(_references(kind, service.spec) + _references(kind, service.stable.spec))
+        if ident
+        in dict(_file_references(kind, service.spec) + _file_references(kind, service.stable.spec))
         or any(
             r.tls == TLS_SECRET + name or PASSWORD.read(r.labels) == name
             for r in view.routes.of(service.id)
@@ -46,18 +47,20 @@ def missing_references(view: StoreView, new: Service, old: Service | None) -> Re
         "config": view.configs,
     }
     for kind, table in tables.items():
-        old_references = {reference for spec in before for reference in _references(kind, spec)}
+        old_references = {
+            reference for spec in before for reference in _file_references(kind, spec)
+        }
         missing = [
             name
-            for ident, name in _references(kind, new.spec)
-            if (ident, name) not in old_references and not _exists(table, ident, name)
+            for ident, name in _file_references(kind, new.spec)
+            if (ident, name) not in old_references and not _is_stored(table, ident, name)
         ]
         if missing:
             return Refusal(InvalidInput.code, _not_found(kind, missing))
     return None
 
 
-def _exists(table: NamedTable[Secret] | NamedTable[Config], ident: str, name: str) -> bool:
+def _is_stored(table: NamedTable[Secret] | NamedTable[Config], ident: str, name: str) -> bool:
     stored = table.get(ident)
     return stored is not None and stored.spec.name == name
 

@@ -67,7 +67,7 @@ def snapshot_store(store: Store) -> Callable[[], bytes]:
             chunks.append(_header(table))
             chunks.extend(
                 msgspec.msgpack.encode(piece).removeprefix(_header(piece))
-                for piece in _pieces(table)
+                for piece in _split_into_pieces(table)
             )
         return b"".join(chunks)
 
@@ -85,7 +85,7 @@ def digest(store: Store) -> Callable[[], bytes]:
     def compute() -> bytes:
         checksum = hashlib.sha256()
         for table in copy():
-            for piece in _pieces(table):
+            for piece in _split_into_pieces(table):
                 checksum.update(msgspec.msgpack.encode(piece))
         return checksum.digest()
 
@@ -115,7 +115,7 @@ def _sort_tasks(tasks: list[Task]) -> list[Task]:
     return merged
 
 
-def _pieces(table: object) -> Iterator[object]:
+def _split_into_pieces(table: object) -> Iterator[object]:
     """Split a list or a dict into short ones; yield any other value whole."""
     if not isinstance(table, list | dict):
         yield table

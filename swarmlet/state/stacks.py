@@ -85,14 +85,14 @@ def is_removed(view: StoreView, stack: str) -> bool:
 
 
 @applies
-def _begin(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
+def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> Outcome:
     last = latest(store, command.stack)
     if store.effective_format < formats.V0_3:
         return Refusal(FailedPrecondition.code, f"deployments need format {formats.V0_3}")
     if command.expect not in {None, last.version if last else 0}:
         return STALE
     existed = any(stack_services(store, command.stack))
-    _append(store, command.stack, command.deployment, now, existed=existed)
+    _append_deployment(store, command.stack, command.deployment, now, existed=existed)
     return None
 
 
@@ -115,7 +115,9 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
     earlier = store.deployments[command.stack][:-1]
     is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
-        _put(store, command.stack, earlier)  # repeated deployments must not push out real versions
+        _put_history(
+            store, command.stack, earlier
+        )  # repeated deployments must not push out real versions
     else:
         _replace_latest(store, command.stack, new)
     if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
@@ -124,11 +126,11 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
 
 
 @applies
-def _delete(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
+def _delete_deployments(store: Store, command: DeleteDeployments, _now: Instant) -> Outcome:
     last = latest(store, command.stack)
     if command.expect not in {None, last.version if last else 0}:
         return STALE
-    _put(store, command.stack, ())
+    _put_history(store, command.stack, ())
     return None
 
 
@@ -139,7 +141,9 @@ def _announce_failure(store: Store, stack: str, deployment: Deployment) -> None:
         store.announce(service, "deployment", message, warning=True)
 
 
-def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed: bool) -> None:
+def _append_deployment(
+    store: Store, stack: str, new: Deployment, now: Instant, *, existed: bool
+) -> None:
     """Add a deployment, and end the previous one. ``existed``: the stack has services already."""
     history = list(store.deployments.get(stack, ()))
     if history and history[-1].inferred and not existed:
@@ -152,10 +156,10 @@ def _append(store: Store, stack: str, new: Deployment, now: Instant, *, existed:
         history[-1] = replace(history[-1], state=state, ended_at=now)
     number = history[-1].number + 1 if history else 1
     new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
-    _put(store, stack, (*_newest(history, new.returns_to), new))
+    _put_history(store, stack, (*_trimmed_history(history, new.returns_to), new))
 
 
-def _newest(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
+def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
     """Trim a stack's history to its limits, but keep what a rollback to ``returns_to`` needs."""
     kept = 2
     size = 0
@@ -170,10 +174,10 @@ def _newest(history: list[Deployment], returns_to: int | None) -> list[Deploymen
 
 
 def _replace_latest(store: Store, stack: str, new: Deployment) -> None:
-    _put(store, stack, (*store.deployments[stack][:-1], replace(new, version=store.index)))
+    _put_history(store, stack, (*store.deployments[stack][:-1], replace(new, version=store.index)))
 
 
-def _put(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
+def _put_history(store: Store, stack: str, history: tuple[Deployment, ...]) -> None:
     before = latest(store, stack)
     if history:
         store.put(store.deployments, stack, history)
@@ -235,7 +239,9 @@ def record_write(
         _add_change(store, stack, old, new)
     elif command.author and command.author != THE_CLUSTER:
         is_rollback = isinstance(command, PutService) and bool(command.reason)
-        if not (is_rollback and last and last.state.is_open and _name(old, new) in last.changes):
+        if not (
+            is_rollback and last and last.state.is_open and _service_name(old, new) in last.changes
+        ):
             _record_unannounced(store, stack, command.author, old, new)
 
 
@@ -244,7 +250,7 @@ def _record_unannounced(
 ) -> None:
     """Record a change made outside a deployment, grouped with the same client's recent ones."""
     last = latest(store, stack)
-    name = _name(old, new)
+    name = _service_name(old, new)
     if old and new and is_same_version(*(as_format_reads(store, s) for s in (old.spec, new))):
         return
     joins = (
@@ -259,13 +265,13 @@ def _record_unannounced(
         deployment = Deployment(
             id=f"{store.index}-{name}", author=author, inferred=True, timeout=DEFAULT_TIMEOUT
         )
-        _append(store, stack, deployment, store.at, existed=existed)
+        _append_deployment(store, stack, deployment, store.at, existed=existed)
     _add_change(store, stack, old, new)
 
 
 def _add_change(store: Store, stack: str, old: Service | None, new: ServiceSpec | None) -> None:
     last = store.deployments[stack][-1]
-    name = _name(old, new)
+    name = _service_name(old, new)
     change = last.changes.get(name) or _initial_change(store, old)
     if decode_spec(change.before) != new:
         change = replace(change, after=msgspec.msgpack.encode(new) if new else b"")
@@ -296,7 +302,7 @@ def _initial_change(view: StoreView, old: Service | None) -> ServiceChange:
     )
 
 
-def _name(old: Service | None, new: ServiceSpec | None) -> str:
+def _service_name(old: Service | None, new: ServiceSpec | None) -> str:
     if new is not None:
         return new.name
     return old.spec.name if old else ""

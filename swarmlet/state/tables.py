@@ -247,13 +247,13 @@ class VolumeTable(Table):
     def add(self, group: VolumeGroup) -> None:
         """Insert a volume group. Its volumes must be in no other group."""
         self._groups.update(dict.fromkeys(group.names, group))
-        for ident in _references(group):
+        for ident in _owner_references(group):
             self._related.setdefault(ident, set()).add(group.id)
 
     def remove(self, group: VolumeGroup) -> None:
         for name in group.names:
             del self._groups[name]
-        for ident in set(_references(group)):
+        for ident in set(_owner_references(group)):
             _discard(self._related, ident, group.id)
 
     def add_task(self, task: Task) -> None:
@@ -332,7 +332,7 @@ class RouteTable(Table):
         return self._routes
 
 
-def _references(group: VolumeGroup) -> Iterator[str]:
+def _owner_references(group: VolumeGroup) -> Iterator[str]:
     yield group.primary
     yield from (service_id for service_id, _ in group.owners)
     yield from (copy.node_id for copy in group.copies)

@@ -202,18 +202,22 @@ class LogArchive:
                 await self._evict(limit)
             lacking = await trio.to_thread.run_sync(self.lacking_space)
             if lacking > 0 and self.logs:
-                await self._delete(await self._choose(lacking, 0), GapReason.DISK_FULL)
+                await self._delete(
+                    await self._choose_logs_to_evict(lacking, 0), GapReason.DISK_FULL
+                )
                 lacking = await trio.to_thread.run_sync(self.lacking_space)
             return lacking <= 0
 
     async def _evict(self, limit: int) -> None:
         """Delete logs for the limit of bytes, then for the limit of files."""
-        await self._delete(await self._choose(self.size - limit, 0), GapReason.EVICTED)
+        await self._delete(
+            await self._choose_logs_to_evict(self.size - limit, 0), GapReason.EVICTED
+        )
         if len(self.logs) > MAX_LOGS:  # a hundredth more, so that not each new log needs a choice
             excess = len(self.logs) - MAX_LOGS + MAX_LOGS // 100
-            await self._delete(await self._choose(excess, 1), GapReason.EVICTED)
+            await self._delete(await self._choose_logs_to_evict(excess, 1), GapReason.EVICTED)
 
-    async def _choose(self, excess: int, fixed_size: int) -> list[str]:
+    async def _choose_logs_to_evict(self, excess: int, fixed_size: int) -> list[str]:
         if excess <= 0:
             return []
         logs = dict(self.logs)
@@ -246,7 +250,7 @@ class LogArchive:
             del self._sizes[task_id], self._ended_at[task_id]
             if self._has_container(task_id):
                 continue  # its lines can still be read from the engine
-            if spans := _spans(record):
+            if spans := _time_spans(record):
                 first = min(span[0] for span in spans)
                 last = max(span[1] for span in spans)
                 gap = LogGap(origin=record.origin, reason=reason, first=first, last=last)
@@ -257,7 +261,7 @@ class LogArchive:
             await self._save_gaps()  # a full disk may have room now
 
 
-def _spans(record: ArchivedLog) -> list[tuple[bytes, bytes]]:
+def _time_spans(record: ArchivedLog) -> list[tuple[bytes, bytes]]:
     """The time spans in which a task wrote lines, including the gaps in its archived log."""
     spans = [(gap.first, gap.last) for gap in record.gaps]
     return [*spans, (record.first, record.last)] if record.lines else spans

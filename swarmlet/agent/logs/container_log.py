@@ -81,7 +81,7 @@ class ContainerLog:
         details: bool = False,
     ) -> AsyncGenerator[list[LogEntry], None]:
         """Yield batches of pieces after the cursor. ``since`` and ``tail`` apply to a new one."""
-        request = partial(self._request, cursor, since, tail, details=details)
+        request = partial(self._read_once, cursor, since, tail, details=details)
         # After each rotation, all files are read once to catch up, and then followed again.
         modes = cycle((True, False)) if follow else (False,)
         for is_following in modes:
@@ -92,7 +92,7 @@ class ContainerLog:
                 if is_following == follow:
                     return
 
-    async def _request(
+    async def _read_once(
         self, cursor: LogCursor, since: int, tail: int | None, *, follow: bool, details: bool
     ) -> AsyncGenerator[list[LogEntry], None]:
         if not follow or self._start is None:  # a rotation since the last whole read counts too

@@ -72,7 +72,9 @@ async def check_networking(
         failure=failure or forwarder.failure,
         problems=tuple(filter(None, (forwarder.seal_problem, *plan.problems)))[:MAX_LISTED],
         resolver=resolver,
-        refusals=tuple(block for block in refusals if block.traffic not in _unneeded(tables)),
+        refusals=tuple(
+            block for block in refusals if block.traffic not in _unneeded_traffic(tables)
+        ),
         suspects=suspects,
         mtu=device.mtu if device else 0,
         encrypted_mtu=encrypted_device.mtu if encrypted_device else 0,
@@ -137,7 +139,7 @@ def session_problem(disconnected_for: float) -> str:
     )
 
 
-def _unneeded(tables: ForwardingTables) -> set[TrafficKind]:
+def _unneeded_traffic(tables: ForwardingTables) -> set[TrafficKind]:
     """The kinds of traffic that need no open port, because this node uses tunnels instead."""
     own_peer = tables.own_peer
     if own_peer and own_peer.behind_nat:

@@ -87,7 +87,7 @@ class PortOwnerResolver:
         search_at = -math.inf
         while True:
             self._wake.clear()
-            unknown = self._unknown()
+            unknown = self._unidentified_ports()
             if unknown - attempted:
                 retry.reset()
                 search_at = -math.inf
@@ -103,10 +103,10 @@ class PortOwnerResolver:
             except SwarmletError as exc:
                 log.info("bridge-ports-not-identified", reason=exc.message)
                 search_at = trio.current_time() + retry.delay()
-            with trio.move_on_at(search_at if self._unknown() else math.inf):
+            with trio.move_on_at(search_at if self._unidentified_ports() else math.inf):
                 await self._wake.wait()
 
-    def _unknown(self) -> frozenset[int]:
+    def _unidentified_ports(self) -> frozenset[int]:
         return frozenset(port.number for port in unowned_ports(self._forwarder.ports).values())
 
     async def _identify(self, started: set[str], *, search: bool) -> None:
@@ -132,7 +132,7 @@ class PortOwnerResolver:
 
     async def _unidentified_containers(self) -> set[str]:
         """The IDs of the containers with an address that is not yet matched to a bridge port."""
-        if not self._unknown():
+        if not self._unidentified_ports():
             return set()
         containers = await self._engine.containers()
         copies = await self._bridges_of(*containers)
@@ -158,7 +158,7 @@ class PortOwnerResolver:
                 process = networks.container_pid(details)
                 if not _port_owners(details, copies):
                     return
-                namespace = _open(process)
+                namespace = _open_network_namespace(process)
                 if namespace is None:
                     return
                 files.callback(os.close, namespace)
@@ -170,7 +170,7 @@ class PortOwnerResolver:
                     namespaces.append(Sandbox(namespace, _port_owners(rechecked, copies, mappings)))
 
 
-def _open(process: int) -> int | None:
+def _open_network_namespace(process: int) -> int | None:
     try:
         return os.open(f"/proc/{process}/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -94,7 +94,7 @@ class TrafficMonitor:
         """Sample traffic; True if it changed. An error clears the data, so no task seems idle."""
         metered_before = set(self._meters)
         try:
-            changed = await self._sample(self._tasks)
+            changed = await self._sample_traffic(self._tasks)
             self._failure = ""
         except ForwardingFailed as exc:
             if exc.message != self._failure:
@@ -107,7 +107,7 @@ class TrafficMonitor:
             self._counting.succeeded()
         return changed or metered_before != self._meters.keys()
 
-    async def _sample(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
+    async def _sample_traffic(self, tasks: Mapping[str, tuple[str, ...]]) -> bool:
         """Update the meters of these tasks; True if the leader needs a new report."""
         packets = await self._count_packets(tasks)
         # To count open connections, the kernel walks its whole table. A node whose tasks are all

@@ -37,7 +37,9 @@ def latest_nodes(view: StoreView, service: Service) -> Iterable[str]:
 
 def needs_workers(view: StoreView, service: Service | None) -> bool:
     """Whether the new tasks of a service, with their sidecars, go to workers only."""
-    return service is not None and _is_limited(view, service) and not _exemption(view, service)
+    return (
+        service is not None and _is_limited(view, service) and not _exemption_reason(view, service)
+    )
 
 
 def bars(view: StoreView, service: Service, node: Node) -> bool:
@@ -54,7 +56,7 @@ def _is_limited(view: StoreView, service: Service) -> bool:
     )
 
 
-def _exemption(view: StoreView, service: Service) -> str:
+def _exemption_reason(view: StoreView, service: Service) -> str:
     """Why a service that already runs on a manager may stay there; else ""."""
     members = (service, *sidecars_of(view, service))
     rules = tuple(c for m in members for c in m.spec.task_template.effective_placement.constraints)
@@ -113,7 +115,7 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about what holds for a deployer's service."""
     name = service.spec.name
     if _is_limited(view, service):
-        if reason := _exemption(view, service):
+        if reason := _exemption_reason(view, service):
             yield f"a deployer's tasks run on workers, but these may be on a manager: {reason}"
         else:
             yield "new tasks go to workers only, because a deployer has written this service"

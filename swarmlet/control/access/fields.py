@@ -73,7 +73,7 @@ def admin_only(_scope: StackScope, path: str, _value: object) -> Denials:
     yield Denial(path, "deployers may not set this field")
 
 
-def _only(*words: str) -> FieldRule:
+def _allow_only(*words: str) -> FieldRule:
     def rule(_scope: StackScope, path: str, value: str) -> Denials:
         if value not in words:
             yield Denial(path, f'deployers may not ask for "{shorten(value)}"')
@@ -81,7 +81,7 @@ def _only(*words: str) -> FieldRule:
     return rule
 
 
-def _items(*rules: FieldRule) -> FieldRule:
+def _for_each_item(*rules: FieldRule) -> FieldRule:
     def each(scope: StackScope, path: str, values: tuple[object, ...]) -> Denials:
         for i, value in enumerate(values):
             for rule in rules:
@@ -90,7 +90,7 @@ def _items(*rules: FieldRule) -> FieldRule:
     return each
 
 
-def _keys(names: frozenset[str]) -> FieldRule:
+def _allow_keys(names: frozenset[str]) -> FieldRule:
     def rule(_scope: StackScope, path: str, options: Mapping[str, str]) -> Denials:
         for name in sorted(options.keys() - names):
             yield Denial(f"{path}.{name}", "deployers may not set this option")
@@ -98,7 +98,7 @@ def _keys(names: frozenset[str]) -> FieldRule:
     return rule
 
 
-def _mount(scope: StackScope, path: str, mount: specs.Mount) -> Denials:
+def _mount_denials(scope: StackScope, path: str, mount: specs.Mount) -> Denials:
     if mount.type not in {"volume", "tmpfs"}:
         reason = f"a {mount.type or 'bind'} mount of {shorten(mount.source)} reaches the host"
         yield Denial(f"{path}.Type", reason)
@@ -131,24 +131,24 @@ def _tmpfs_option(_scope: StackScope, path: str, option: tuple[str, ...]) -> Den
         yield Denial(path, f'deployers may not ask for "{shorten(text)}"')
 
 
-def _variable(_scope: StackScope, path: str, entry: str) -> Denials:
+def _variable_denials(_scope: StackScope, path: str, entry: str) -> Denials:
     if "*" in entry and "=" not in entry:
         yield Denial(path, "Podman would copy its own variables that match", "write NAME=VALUE")
 
 
-def _capability(scope: StackScope, path: str, name: str) -> Denials:
+def _capability_denials(scope: StackScope, path: str, name: str) -> Denials:
     if name.upper().removeprefix("CAP_") not in DEFAULT_CAPABILITIES:
         reason = f"{shorten(name)} is not one of Docker's default capabilities"
         yield from scope.require(grants.CAPABILITY, name, path, reason)
 
 
-def _sysctls(scope: StackScope, path: str, sysctls: Mapping[str, str]) -> Denials:
+def _sysctl_denials(scope: StackScope, path: str, sysctls: Mapping[str, str]) -> Denials:
     for name in sorted(sysctls.keys() - SAFE_SYSCTLS):
         reason = "this kernel parameter may affect other containers"
         yield from scope.require(grants.SYSCTL, name, f"{path}.{name}", reason)
 
 
-def _ulimit(scope: StackScope, path: str, name: str) -> Denials:
+def _ulimit_denials(scope: StackScope, path: str, name: str) -> Denials:
     if name not in _ULIMITS:
         reason = f"the limit {shorten(name)} protects the host"
         yield from scope.require(grants.ULIMIT, name, path, reason)
@@ -166,136 +166,142 @@ def _name_server(scope: StackScope, path: str, address: str) -> Denials:
 
 def _log_driver(scope: StackScope, path: str, driver: specs.Driver) -> Denials:
     if driver.name in _LOG_DRIVERS or not driver.name:  # "" is the engine's default
-        yield from _keys(_LOG_OPTIONS)(scope, f"{path}.Options", driver.options)
+        yield from _allow_keys(_LOG_OPTIONS)(scope, f"{path}.Options", driver.options)
     else:
         reason = f"the engine runs the log driver {shorten(driver.name)} on the host"
         yield from scope.require(grants.LOG_DRIVER, driver.name, f"{path}.Name", reason)
 
 
-def _port(scope: StackScope, path: str, port: specs.PortConfig) -> Denials:
+def _port_denials(scope: StackScope, path: str, port: specs.PortConfig) -> Denials:
     number = f"{port.published_port}/{port.protocol or 'tcp'}"
     reason = f"port {number} is not granted" if port.published_port else "no such port is granted"
     value = number if port.published_port else grants.AUTO_PORT
     return scope.require(grants.PORT, value, f"{path}.PublishedPort", reason)
 
 
-def _subnet(_scope: StackScope, path: str, config: networks.IpamConfig) -> Denials:
+def _subnet_denials(_scope: StackScope, path: str, config: networks.IpamConfig) -> Denials:
     if config != networks.IpamConfig():
         yield Denial(path, "the nodes would route the chosen addresses into this network")
 
 
-def _templating(_scope: StackScope, path: str, driver: specs.Driver) -> Denials:
+def _templating_denials(_scope: StackScope, path: str, driver: specs.Driver) -> Denials:
     if driver != specs.Driver(name="golang"):  # its templates read only the task's own data
         yield Denial(path, "deployers may use only the driver golang, without options")
 
 
-def _fields(free: str = "", nested: str = "", **rules: FieldRule) -> dict[str, FieldRule]:
+def _field_rules(free: str = "", nested: str = "", **rules: FieldRule) -> dict[str, FieldRule]:
     """The rules of one struct: ``free`` fields are allowed, ``nested`` ones have their own."""
     plain = dict.fromkeys(free.split(), allowed)
     return {**plain, **dict.fromkeys(nested.split(), spec_denials), **rules}
 
 
-_NETWORKS: Final = _items(references.network_denials, spec_denials)
+_NETWORKS: Final = _for_each_item(references.network_denials, spec_denials)
 
 #: The rule of each field, by struct. Where a rule above judges the whole struct, the fields that it
 #: reads are listed as allowed.
 RULES: Final[Mapping[type[specs.Spec], Mapping[str, FieldRule]]] = {
-    specs.ServiceSpec: _fields(
+    specs.ServiceSpec: _field_rules(
         nested="task_template mode update_config rollback_config endpoint_spec",
         name=partial(references.name_denials, SERVICE),
         labels=partial(label_denials, Place.SERVICE),
         networks=_NETWORKS,
     ),
-    specs.ServiceMode: _fields(nested="replicated global_ replicated_job global_job"),
-    specs.Replicated: _fields("replicas"),
-    specs.ReplicatedJob: _fields("max_concurrent total_completions"),
-    specs.UpdateConfig: _fields("parallelism delay failure_action monitor max_failure_ratio order"),
-    specs.EndpointSpec: _fields("mode", ports=_items(_port, spec_denials)),
-    specs.PortConfig: _fields("name protocol target_port published_port publish_mode"),
-    specs.NetworkAttachment: _fields("target aliases", driver_opts=admin_only),
-    specs.TaskSpec: _fields(
+    specs.ServiceMode: _field_rules(nested="replicated global_ replicated_job global_job"),
+    specs.Replicated: _field_rules("replicas"),
+    specs.ReplicatedJob: _field_rules("max_concurrent total_completions"),
+    specs.UpdateConfig: _field_rules(
+        "parallelism delay failure_action monitor max_failure_ratio order"
+    ),
+    specs.EndpointSpec: _field_rules("mode", ports=_for_each_item(_port_denials, spec_denials)),
+    specs.PortConfig: _field_rules("name protocol target_port published_port publish_mode"),
+    specs.NetworkAttachment: _field_rules("target aliases", driver_opts=admin_only),
+    specs.TaskSpec: _field_rules(
         "force_update",
         nested="container_spec resources restart_policy placement",
         plugin_spec=admin_only,
         network_attachment_spec=admin_only,
         networks=_NETWORKS,
         log_driver=_log_driver,
-        runtime=_only("container"),
+        runtime=_allow_only("container"),
     ),
-    specs.ResourceRequirements: _fields("swap_bytes memory_swappiness", "limits reservations"),
-    specs.Resources: _fields("nano_cpus memory_bytes pids", generic_resources=admin_only),
-    specs.RestartPolicy: _fields("condition delay max_attempts window"),
-    specs.Placement: _fields(
-        "constraints max_replicas", preferences=_items(spec_denials), platforms=_items(spec_denials)
+    specs.ResourceRequirements: _field_rules("swap_bytes memory_swappiness", "limits reservations"),
+    specs.Resources: _field_rules("nano_cpus memory_bytes pids", generic_resources=admin_only),
+    specs.RestartPolicy: _field_rules("condition delay max_attempts window"),
+    specs.Placement: _field_rules(
+        "constraints max_replicas",
+        preferences=_for_each_item(spec_denials),
+        platforms=_for_each_item(spec_denials),
     ),
-    specs.PlacementPreference: _fields(nested="spread"),
-    specs.SpreadOver: _fields("spread_descriptor"),
-    specs.Platform: _fields("architecture os"),
-    specs.ContainerSpec: _fields(
+    specs.PlacementPreference: _field_rules(nested="spread"),
+    specs.SpreadOver: _field_rules("spread_descriptor"),
+    specs.Platform: _field_rules("architecture os"),
+    specs.ContainerSpec: _field_rules(
         "command args hostname dir user groups tty open_stdin read_only stop_signal "
         "stop_grace_period hosts init capability_drop",
         nested="privileges healthcheck dns_config",
         image=references.image_denials,
         labels=partial(label_denials, Place.CONTAINER),
-        env=_items(_variable),
-        mounts=_items(_mount),
-        secrets=_items(references.file_denials, spec_denials),
-        configs=_items(references.file_denials, spec_denials),
-        isolation=_only("default"),
-        sysctls=_sysctls,
-        capability_add=_items(_capability),
-        ulimits=_items(spec_denials),
+        env=_for_each_item(_variable_denials),
+        mounts=_for_each_item(_mount_denials),
+        secrets=_for_each_item(references.file_denials, spec_denials),
+        configs=_for_each_item(references.file_denials, spec_denials),
+        isolation=_allow_only("default"),
+        sysctls=_sysctl_denials,
+        capability_add=_for_each_item(_capability_denials),
+        ulimits=_for_each_item(spec_denials),
         oom_score_adj=_oom_score,
     ),
-    specs.HealthConfig: _fields("test interval timeout retries start_period start_interval"),
-    specs.DnsConfig: _fields("search options", nameservers=_items(_name_server)),
-    specs.Ulimit: _fields("soft hard", name=_ulimit),
-    specs.Mount: _fields(
+    specs.HealthConfig: _field_rules("test interval timeout retries start_period start_interval"),
+    specs.DnsConfig: _field_rules("search options", nameservers=_for_each_item(_name_server)),
+    specs.Ulimit: _field_rules("soft hard", name=_ulimit_denials),
+    specs.Mount: _field_rules(
         "type read_only",
         nested="volume_options tmpfs_options",
         source=_mount_text,
         target=_mount_target,
-        consistency=_only("default", "consistent", "cached", "delegated"),
+        consistency=_allow_only("default", "consistent", "cached", "delegated"),
         bind_options=admin_only,
     ),
-    specs.VolumeOptions: _fields(
+    specs.VolumeOptions: _field_rules(
         "no_copy",
         subpath=_mount_text,
         labels=partial(label_denials, Place.VOLUME),
         driver_config=_volume_driver,
     ),
-    specs.TmpfsOptions: _fields("size_bytes mode", options=_items(_tmpfs_option)),
-    specs.SecretReference: _fields("secret_id secret_name", nested="file"),
-    specs.ConfigReference: _fields("config_id config_name", nested="file", runtime=admin_only),
-    specs.FileTarget: _fields("uid gid mode", name=_mount_text),
-    specs.Privileges: _fields(
+    specs.TmpfsOptions: _field_rules("size_bytes mode", options=_for_each_item(_tmpfs_option)),
+    specs.SecretReference: _field_rules("secret_id secret_name", nested="file"),
+    specs.ConfigReference: _field_rules("config_id config_name", nested="file", runtime=admin_only),
+    specs.FileTarget: _field_rules("uid gid mode", name=_mount_text),
+    specs.Privileges: _field_rules(
         "no_new_privileges", nested="selinux_context seccomp app_armor", credential_spec=admin_only
     ),
     specs.SelinuxContext: dict.fromkeys(("disable", "user", "role", "type", "level"), admin_only),
-    specs.Seccomp: _fields(mode=_only("default"), profile=admin_only),
-    specs.AppArmor: _fields(mode=_only("default")),
-    networks.NetworkSpec: _fields(
+    specs.Seccomp: _field_rules(mode=_allow_only("default"), profile=admin_only),
+    specs.AppArmor: _field_rules(mode=_allow_only("default")),
+    networks.NetworkSpec: _field_rules(
         "internal attachable",
         nested="ipam",
         name=partial(references.name_denials, grants.NETWORK),
         labels=partial(label_denials, Place.NETWORK),
-        driver=_only("overlay"),
-        options=_keys(frozenset({networks.ENCRYPTED, networks.MTU})),
-        scope=_only("swarm"),
+        driver=_allow_only("overlay"),
+        options=_allow_keys(frozenset({networks.ENCRYPTED, networks.MTU})),
+        scope=_allow_only("swarm"),
         ingress=admin_only,
         enable_ipv6=admin_only,
         config_only=admin_only,
     ),
-    networks.Ipam: _fields(driver=_only("default"), options=admin_only, config=_items(_subnet)),
-    specs.SecretSpec: _fields(
+    networks.Ipam: _field_rules(
+        driver=_allow_only("default"), options=admin_only, config=_for_each_item(_subnet_denials)
+    ),
+    specs.SecretSpec: _field_rules(
         name=partial(references.name_denials, grants.SECRET),
         labels=partial(label_denials, Place.SECRET),
         driver=admin_only,
-        templating=_templating,
+        templating=_templating_denials,
     ),
-    specs.ConfigSpec: _fields(
+    specs.ConfigSpec: _field_rules(
         name=partial(references.name_denials, grants.CONFIG),
         labels=partial(label_denials, Place.CONFIG),
-        templating=_templating,
+        templating=_templating_denials,
     ),
 }

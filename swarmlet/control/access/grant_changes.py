@@ -28,14 +28,14 @@ def changed_values(
     if not is_service_name(stack):
         raise InvalidInput(f"{quote_input(stack)} is no name of a stack")
     values = {name: set(granted) for name, granted in grants_of(view, stack).values.items()}
-    for kind, value in set(_parse(removed)):
+    for kind, value in set(_parse_grants(removed)):
         if value not in values.get(kind.name, ()):
             raise NotFound(
                 f"stack {stack} has no grant {kind.option(value)}",
                 advice=f"swarmlet grant ls {stack} lists its grants",
             )
         values[kind.name].remove(value)
-    for kind, value in _parse(added):
+    for kind, value in _parse_grants(added):
         kept = () if kind.is_single else values.get(kind.name, ())
         values[kind.name] = {*kept, value}
     if sum(map(len, values.values())) > grants.MAX_GRANTS:
@@ -45,7 +45,7 @@ def changed_values(
     return {name: tuple(sorted(values[name])) for name in sorted(values) if values[name]}
 
 
-def _parse(values: GrantValues) -> Iterator[tuple[grants.GrantKind, str]]:
+def _parse_grants(values: GrantValues) -> Iterator[tuple[grants.GrantKind, str]]:
     if sum(map(len, values.values())) > grants.MAX_GRANTS:
         raise InvalidInput(f"a stack has at most {grants.MAX_GRANTS} grants")
     for name, texts in values.items():

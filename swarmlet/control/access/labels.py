@@ -29,7 +29,7 @@ _DESCRIPTIVE_PREFIXES: Final = ("org.opencontainers.", "org.label-schema.", "com
 _PLAIN_NAME: Final = re.compile(r"(?!caddy)[a-z0-9_-]+")  # Caddy's plugin reads caddy and caddy_1
 
 
-def _allowed(_scope: StackScope, _path: str, _text: str) -> Denials:
+def _always_allowed(_scope: StackScope, _path: str, _text: str) -> Denials:
     yield from ()
 
 
@@ -49,7 +49,7 @@ def _viewer_socket(_scope: StackScope, path: str, text: str) -> Denials:
         yield Denial(path, "this socket shows the services and logs of all stacks")
 
 
-def _publishing(name: str, scope: StackScope, path: str, _text: str) -> Denials:
+def _publishing_denials(name: str, scope: StackScope, path: str, _text: str) -> Denials:
     return scope.require(kinds.LABEL, name, path, "it changes how the nodes publish ports")
 
 
@@ -59,7 +59,7 @@ def _open_host(scope: StackScope, path: str, text: str) -> Denials:
         yield from scope.require(kinds.OPEN_HOST, "true", path, reason)
 
 
-def _destinations(scope: StackScope, path: str, text: str) -> Denials:
+def _destination_denials(scope: StackScope, path: str, text: str) -> Denials:
     """Allowing traffic to nodes or metadata counts as opening the host, unless it is closed."""
     peers = {rule.peer for rule in network_policy.TO.get({network_policy.TO.name: text}, ())}
     is_closed = network_policy.closes_host(scope.spec.labels)
@@ -67,23 +67,23 @@ def _destinations(scope: StackScope, path: str, text: str) -> Denials:
         yield from _open_host(scope, path, text)
 
 
-def _prometheus(scope: StackScope, path: str, text: str) -> Denials:
+def _prometheus_denials(scope: StackScope, path: str, text: str) -> Denials:
     reason = "the leader would query this server from its host"
     return scope.require(kinds.PROMETHEUS, text, path, reason)
 
 
-def _runtime(scope: StackScope, path: str, text: str) -> Denials:
+def _runtime_denials(scope: StackScope, path: str, text: str) -> Denials:
     reason = "a runtime may isolate less than the node's default, or give access to devices"
     return scope.require(kinds.RUNTIME, text, path, reason)
 
 
-def _priority(scope: StackScope, path: str, text: str) -> Denials:
+def _priority_denials(scope: StackScope, path: str, text: str) -> Denials:
     if placement.PRIORITY.get({placement.PRIORITY.name: text}, 1) > 0:
         reason = "a priority above 0 stops the tasks of other stacks"
         yield from scope.require(kinds.PRIORITY, text, path, reason)
 
 
-def _affinity(scope: StackScope, path: str, text: str) -> Denials:
+def _affinity_denials(scope: StackScope, path: str, text: str) -> Denials:
     """Deny affinities to other stacks' services. A deployer's stored names stay in its stack."""
     stored = scope.view.service_by_name(scope.spec.name)
     prefix = f"{scope.stack}_"
@@ -100,7 +100,7 @@ def _main_service(scope: StackScope, path: str, text: str) -> Denials:
     return _own_service(scope, path, name)
 
 
-def _login(scope: StackScope, path: str, text: str) -> Denials:
+def _login_denials(scope: StackScope, path: str, text: str) -> Denials:
     if login := http_options.LOGIN.read({http_options.LOGIN.name: text}):
         yield from _own_service(scope, path, login.service)
 
@@ -136,7 +136,7 @@ def _backup_secret(scope: StackScope, path: str, text: str) -> Denials:
     yield from _own_volumes(scope, path, text)
 
 
-def _hosts(scope: StackScope, path: str, text: str) -> Denials:
+def _host_name_denials(scope: StackScope, path: str, text: str) -> Denials:
     for host in http_routes.HOSTS.get({http_routes.HOSTS.name: text}, ()):
         reason = f"the name {host} is not granted"
         yield from references.range_denials(scope, kinds.HOST, host, path, reason)
@@ -147,59 +147,86 @@ def _route_secret(scope: StackScope, path: str, text: str) -> Denials:
         yield from references.own_secret_denials(scope, path, name)
 
 
-def _each(rule: LabelRule, prefix: str, names: str) -> dict[str, LabelRule]:
+def _same_rule_for(rule: LabelRule, prefix: str, names: str) -> dict[str, LabelRule]:
     return {prefix + name: rule for name in names.split()}
 
 
 #: The rule for each label that swarmlet reads from a service or its containers, or writes there.
 RULES: Final[Mapping[str, LabelRule]] = {
     STACK_LABEL: _own_stack,
-    IMAGE_LABEL: _allowed,
-    **_each(_allowed, "swarmlet.", "shm-size job.rerun schedule min-available budget"),
-    **_each(_allowed, "swarmlet.lb.", "sticky weight drain shutdown-delay"),
-    **_each(_allowed, "swarmlet.ready.", "command http interval timeout listen expose"),
-    **_each(_allowed, "swarmlet.schedule.", "zone missed overlap suspend timeout"),
-    **_each(_allowed, "swarm.cronjob.", "enable schedule replicas skip-running"),
-    **_each(_allowed, "swarmlet.scale.", "min max current cpu memory connections rate tolerance"),
-    **_each(_allowed, "swarmlet.scale.", "interval warmup up-window down-window hold idle paused"),
-    **_each(_allowed, "swarmlet.scale.", "up-limit down-limit requests query query-target"),
-    **_each(_allowed, "swarmlet.update.", "steps max-errors max-latency query query-max promote"),
-    **_each(_allowed, "swarmlet.placement.", "strategy prefer resources rebalance"),
-    **_each(_allowed, "swarmlet.http.", "port path strip-path protocol canary-header"),
-    **_each(_allowed, "swarmlet.http.", "allow login-headers log request-headers response-headers"),
-    **_each(_allowed, "swarmlet.http.", "hsts compress sticky-cookie http2 max-body rate-limit"),
-    http_options.MAINTENANCE.name: _allowed,
-    **_each(_hosts, "swarmlet.http.", "hosts redirect-from"),
+    IMAGE_LABEL: _always_allowed,
+    **_same_rule_for(
+        _always_allowed, "swarmlet.", "shm-size job.rerun schedule min-available budget"
+    ),
+    **_same_rule_for(_always_allowed, "swarmlet.lb.", "sticky weight drain shutdown-delay"),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.ready.", "command http interval timeout listen expose"
+    ),
+    **_same_rule_for(_always_allowed, "swarmlet.schedule.", "zone missed overlap suspend timeout"),
+    **_same_rule_for(_always_allowed, "swarm.cronjob.", "enable schedule replicas skip-running"),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.scale.", "min max current cpu memory connections rate tolerance"
+    ),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.scale.", "interval warmup up-window down-window hold idle paused"
+    ),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.scale.", "up-limit down-limit requests query query-target"
+    ),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.update.", "steps max-errors max-latency query query-max promote"
+    ),
+    **_same_rule_for(_always_allowed, "swarmlet.placement.", "strategy prefer resources rebalance"),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.http.", "port path strip-path protocol canary-header"
+    ),
+    **_same_rule_for(
+        _always_allowed,
+        "swarmlet.http.",
+        "allow login-headers log request-headers response-headers",
+    ),
+    **_same_rule_for(
+        _always_allowed, "swarmlet.http.", "hsts compress sticky-cookie http2 max-body rate-limit"
+    ),
+    http_options.MAINTENANCE.name: _always_allowed,
+    **_same_rule_for(_host_name_denials, "swarmlet.http.", "hosts redirect-from"),
     # These only take away what a service could do without them.
-    **_each(_allowed, "swarmlet.policy.", "from mode"),
-    network_policy.TO.name: _destinations,
+    **_same_rule_for(_always_allowed, "swarmlet.policy.", "from mode"),
+    network_policy.TO.name: _destination_denials,
     network_policy.HOST.name: _open_host,
-    **_each(_route_secret, "swarmlet.http.", "tls password"),
-    http_options.LOGIN.name: _login,
+    **_same_rule_for(_route_secret, "swarmlet.http.", "tls password"),
+    http_options.LOGIN.name: _login_denials,
     sidecars.OF.name: _main_service,
-    sidecars.START.name: _allowed,
-    sidecars.KIND.name: _allowed,
-    placement.PRIORITY.name: _priority,
-    **{label.name: _affinity for label in placement.AFFINITY_LABELS},
-    "swarmlet.prometheus": _prometheus,
+    sidecars.START.name: _always_allowed,
+    sidecars.KIND.name: _always_allowed,
+    placement.PRIORITY.name: _priority_denials,
+    **{label.name: _affinity_denials for label in placement.AFFINITY_LABELS},
+    "swarmlet.prometheus": _prometheus_denials,
     volume_labels.POLICY.name: _volume_policy,
-    **_each(_own_volumes, "swarmlet.volumes.", "copies every failover-after max-age max-pause"),
-    **_each(_own_volumes, "swarmlet.backup.", "schedule command pause keep verify verify-command"),
+    **_same_rule_for(
+        _own_volumes, "swarmlet.volumes.", "copies every failover-after max-age max-pause"
+    ),
+    **_same_rule_for(
+        _own_volumes, "swarmlet.backup.", "schedule command pause keep verify verify-command"
+    ),
     volume_labels.REPOSITORY.name: _backup_place,
     volume_labels.SECRET.name: _backup_secret,
-    runtimes.RUNTIME.name: _runtime,
+    runtimes.RUNTIME.name: _runtime_denials,
     viewer_socket.LABEL.name: _viewer_socket,
     host_access.PRIVILEGED.name: partial(_host_access, host_access.PRIVILEGED),
     host_access.DEVICES.name: partial(_host_access, host_access.DEVICES),
     host_access.GPUS.name: partial(_host_access, host_access.GPUS),
     host_access.SECURITY.name: partial(_host_access, host_access.SECURITY),
     **{
-        f"swarmlet.publish.{key}": partial(_publishing, f"swarmlet.publish.{key}")
+        f"swarmlet.publish.{key}": partial(_publishing_denials, f"swarmlet.publish.{key}")
         for key in ("address", "override", "ipv6", "allow")
     },
 }
 
-_FILE_RULES: Final[Mapping[str, LabelRule]] = {STACK_LABEL: _own_stack, VERSION_LABEL: _allowed}
+_FILE_RULES: Final[Mapping[str, LabelRule]] = {
+    STACK_LABEL: _own_stack,
+    VERSION_LABEL: _always_allowed,
+}
 _RULES_BY_PLACE: Final[Mapping[Place, Mapping[str, LabelRule]]] = {
     Place.SERVICE: RULES,
     Place.CONTAINER: RULES,

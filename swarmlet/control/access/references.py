@@ -28,7 +28,9 @@ def name_denials(kind: grants.GrantKind, scope: StackScope, path: str, name: str
         yield Denial(path, reason, "choose another name")
 
 
-def _outside(scope: StackScope, kind: grants.GrantKind, name: str, path: str) -> Denials:
+def _foreign_name_denials(
+    scope: StackScope, kind: grants.GrantKind, name: str, path: str
+) -> Denials:
     reason = f"{kind.name} {shorten(name)} does not belong to stack {scope.stack}"
     return scope.require(kind, name, path, reason)
 
@@ -48,7 +50,7 @@ def volume_denials(scope: StackScope, path: str, source: str) -> Denials:
     if is_template(name):
         yield Denial(path, other_templates(source))
     elif not scope.owns(grants.VOLUME, name):
-        yield from _outside(scope, grants.VOLUME, name, path)
+        yield from _foreign_name_denials(scope, grants.VOLUME, name, path)
 
 
 def volume_patterns(scope: StackScope) -> list[str]:
@@ -76,7 +78,7 @@ def network_denials(scope: StackScope, path: str, attachment: NetworkAttachment)
         return
     if name == "none" or scope.owns(grants.NETWORK, name):
         return
-    yield from _outside(scope, grants.NETWORK, name, f"{path}.Target")
+    yield from _foreign_name_denials(scope, grants.NETWORK, name, f"{path}.Target")
     short_name = scope.spec.name.removeprefix(f"{scope.stack}_")  # this alias has no effect
     names = {f"{path}.Aliases[{i}]": a for i, a in enumerate(attachment.aliases) if a != short_name}
     if hostname := scope.spec.task_template.container.hostname:
@@ -111,7 +113,7 @@ def file_denials(
         reason = f"the ID is not that of {kind.name} {shorten(name)}"
         yield Denial(path, reason, "send the ID that belongs to the name")
     elif not scope.owns(kind, name):
-        yield from _outside(scope, kind, name, path)
+        yield from _foreign_name_denials(scope, kind, name, path)
 
 
 def own_secret_denials(scope: StackScope, path: str, name: str) -> Denials:
@@ -138,7 +140,7 @@ def image_denials(scope: StackScope, path: str, image: str) -> Denials:
         is_pushed and owners.grantees(grants.IMAGE, name)
     )
     if is_private and not scope.owns(grants.IMAGE, name):
-        yield from _outside(scope, grants.IMAGE, name, path)
+        yield from _foreign_name_denials(scope, grants.IMAGE, name, path)
 
 
 # --- grants that cover many names ---------------------------------------------------------------

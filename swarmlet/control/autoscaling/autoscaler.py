@@ -89,7 +89,7 @@ def _is_at_work(target: ScalingTarget, reading: MetricReading) -> bool:
     return reading.total > threshold * reading.tasks
 
 
-def _describe(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
+def _describe_metric(target: ScalingTarget, load: "ServiceLoad", replicas: int) -> str:
     metric, value, base = target
     reading = load.readings[metric]
     if not reading.tasks:
@@ -178,11 +178,13 @@ class ServiceScaler:
         """The command for a service under this load; None if there is nothing to record."""
         replicas = service.spec.replicas
         before = service.scaling or ScalingStatus()
-        manual = self._manual(before, now)
+        manual = self._manual_hold(before, now)
         result = self.recommend(
             replicas, load, now, manual=manual, held=_reason_to_hold(service, load)
         )
-        status = replace(before, manual=manual, problem=self._problem(before, result, now))
+        status = replace(
+            before, manual=manual, problem=self._problem_to_record(before, result, now)
+        )
         if load.data_nodes is not None:
             status = replace(status, data_nodes=load.data_nodes)
         if self.policy.paused:  # it still wakes
@@ -219,7 +221,7 @@ class ServiceScaler:
 
         needed = self._needed_for_load(replicas, load)
         wanted, remark = self._stabilize(replicas, needed, now)
-        figures = [_describe(target, load, replicas) for target in policy.targets]
+        figures = [_describe_metric(target, load, replicas) for target in policy.targets]
 
         query = load.readings.get("query", MetricReading())
         if query.error:
@@ -243,7 +245,7 @@ class ServiceScaler:
             else:
                 wanted = 0
                 figures = []
-                remark = f"idle for {_duration(policy.idle)}"
+                remark = f"idle for {_format_seconds(policy.idle)}"
 
         # Without this hold, a user's change would be undone as soon as the windows allow. It never
         # keeps a service at 0, where clients or work would wait for its end.
@@ -258,7 +260,7 @@ class ServiceScaler:
             self._changes.append((now, replicas))  # the rate limits count from here
 
         reason = "; ".join(filter(None, (*figures, remark)))
-        problem = "; ".join(self._hindrances(replicas, needed, load))
+        problem = "; ".join(self._list_problems(replicas, needed, load))
         self.latest = Recommendation(wanted, reason, problem)
         return self.latest
 
@@ -293,7 +295,7 @@ class ServiceScaler:
         own_work = (t for t in self.policy.targets if t.metric not in TRAFFIC_METRICS)
         return any(_is_at_work(target, load.readings[target.metric]) for target in own_work)
 
-    def _hindrances(self, replicas: int, needed: int, load: ServiceLoad) -> Iterator[str]:
+    def _list_problems(self, replicas: int, needed: int, load: ServiceLoad) -> Iterator[str]:
         """What keeps the service from following its load."""
         for metric, reading in load.readings.items():
             if reading.error:
@@ -335,14 +337,14 @@ class ServiceScaler:
             sign = -1
         step = abs(stable - replicas)
         # The most generous limit counts. By a percentage alone, a small service would hardly grow.
-        allowed = max((self._allowance(x, replicas, sign, now) for x in limits), default=step)
+        allowed = max((self._allowed_step(x, replicas, sign, now) for x in limits), default=step)
         wanted = policy.clamp(replicas + sign * min(step, allowed))
         if wanted == needed:
             return wanted, ""
         rule = "limit" if allowed < step else "window"
         return wanted, f"needs {needed}, but waits for the {direction}-{rule}"
 
-    def _allowance(self, limit: ScalingLimit, replicas: int, sign: int, now: float) -> int:
+    def _allowed_step(self, limit: ScalingLimit, replicas: int, sign: int, now: float) -> int:
         """How many tasks a rate limit allows to add (``sign`` 1) or to remove (-1) now."""
         since = now - limit.period
         if sign < 0 and self._started_at > since:  # the previous leader may have used it up
@@ -352,7 +354,7 @@ class ServiceScaler:
         step = limit.tasks or max(1, math.ceil(start * limit.share - _EPSILON))
         return max(0, step - abs(replicas - start))
 
-    def _manual(self, status: ScalingStatus, now: float) -> int:
+    def _manual_hold(self, status: ScalingStatus, now: float) -> int:
         """1 or -1 if a user scaled up or down within the policy's hold time; otherwise 0."""
         if not status.manual:
             self._hold = None
@@ -361,7 +363,7 @@ class ServiceScaler:
             self._hold = status.manual_at, now + self.policy.hold
         return status.manual if now < self._hold[1] else 0
 
-    def _problem(self, status: ScalingStatus, result: Recommendation, now: float) -> str:
+    def _problem_to_record(self, status: ScalingStatus, result: Recommendation, now: float) -> str:
         """The problem to record, debounced so that a flapping one does not fill the Raft log."""
         self._unrecorded = self._unrecorded + 1 if result.problem != status.problem else 0
         is_early = result.problem and now < self._problem_at + PROBLEM_SPACING
@@ -446,7 +448,7 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
     if policy is None:
         return
     targets = (f"{t.metric} {format_figure(*t)} per task" for t in policy.targets)
-    sleep = [f"sleeps after {_duration(policy.idle)} idle"] if policy.sleeps else []
+    sleep = [f"sleeps after {_format_seconds(policy.idle)} idle"] if policy.sleeps else []
     yield ", ".join((f"{policy.minimum} to {policy.maximum} replicas", *targets, *sleep))
     if view.format < formats.V0_2:
         yield "autoscaling waits until all managers run this release of swarmlet"
@@ -460,7 +462,7 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
     elif status.manual:
         verb = "shrink" if status.manual > 0 else "grow"
         since = format_time(status.manual_at)
-        hold = _duration(policy.hold)
+        hold = _format_seconds(policy.hold)
         yield f"scaled by hand at {since}, so it does not {verb} for {hold}"
     if status.message:
         yield f"last change at {format_time(status.at)}, {status.message}"
@@ -468,7 +470,7 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"problem: {status.problem}"
 
 
-def _duration(seconds: float) -> str:
+def _format_seconds(seconds: float) -> str:
     return format_duration(round(seconds * SECOND))
 
 

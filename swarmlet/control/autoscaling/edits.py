@@ -38,7 +38,7 @@ def initial_spec(requested: ServiceSpec) -> ServiceSpec:
     """The spec of a new service, with replicas within its autoscaling range, or 0 if it sleeps."""
     spec = _without_current(requested)
     policy = scaling_policy(spec)
-    return spec.with_replicas(_allowed(policy, spec.replicas)) if policy else spec
+    return spec.with_replicas(_allowed_replicas(policy, spec.replicas)) if policy else spec
 
 
 def keep_replicas(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
@@ -50,12 +50,12 @@ def keep_replicas(old: ServiceSpec, new: ServiceSpec) -> ServiceSpec:
         return new
     before = scaling_policy(old)
     if before is None:  # a file that has just lost its "replicas" must not shrink the service
-        return new.with_replicas(_allowed(policy, max(old.replicas, new.replicas)))
+        return new.with_replicas(_allowed_replicas(policy, max(old.replicas, new.replicas)))
     if not old.replicas:  # asleep or stopped
         # A new version must run once, or its first client would be the one to test it.
         wakes = not policy.sleeps or not is_same_version(old, new)
         return new.with_replicas(policy.clamp(0) if before.sleeps and wakes else 0)
-    return new.with_replicas(_allowed(policy, old.replicas))
+    return new.with_replicas(_allowed_replicas(policy, old.replicas))
 
 
 def edited_spec(
@@ -98,7 +98,7 @@ def _scaled_by_hand(
     before = service.spec.replicas
     wanted = spec.replicas
     # The autoscaler would not keep a number outside its range. It does keep 0, which is a stop.
-    if wanted and _allowed(policy, wanted) != wanted:
+    if wanted and _allowed_replicas(policy, wanted) != wanted:
         bound = MIN if wanted < policy.minimum else MAX
         raise InvalidInput(
             f"service {spec.name} is autoscaled, and its labels do not allow {wanted} replicas; "
@@ -158,7 +158,7 @@ def edit_warnings(
     return list(replaced_settings(old, stored)) if old else []
 
 
-def _allowed(policy: ScalingPolicy, replicas: int) -> int:
+def _allowed_replicas(policy: ScalingPolicy, replicas: int) -> int:
     is_free = (policy.paused and policy.targets) or (policy.sleeps and not replicas)
     return replicas if is_free else policy.clamp(replicas)
 

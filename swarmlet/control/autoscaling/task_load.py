@@ -86,9 +86,9 @@ class LoadCounter:
 
     def readings(self) -> dict[str, MetricReading]:
         """The service's reading for each metric that has a target."""
-        return {metric: self._reading(metric) for metric in self._targets}
+        return {metric: self._combined_reading(metric) for metric in self._targets}
 
-    def _reading(self, metric: str) -> MetricReading:
+    def _combined_reading(self, metric: str) -> MetricReading:
         """One metric for stable and canary tasks together, by the canaries' traffic share."""
         old = self._readings[metric, False]
         new = self._readings[metric, True]

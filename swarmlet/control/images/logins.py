@@ -21,13 +21,13 @@ def with_login(service: Service, auth: str) -> Service:
     Otherwise a rollback, or an old task during an update, would pull with an expired login. A spec
     with another repository and another account keeps its own login.
     """
-    account = _account(auth)
+    account = _parse_account(auth)
 
     def renewed(spec: ServiceSpec | None, old: str) -> str:
         if spec is None or not account.serveraddress:
             return old
-        is_same_repository = _image(spec).name == _image(service.spec).name
-        return auth if is_same_repository or _account(old) == account else old
+        is_same_repository = _image_of(spec).name == _image_of(service.spec).name
+        return auth if is_same_repository or _parse_account(old) == account else old
 
     status = service.update_status
     if status and status.fallback:
@@ -42,21 +42,21 @@ def with_login(service: Service, auth: str) -> Service:
 
 def login_for(service: Service, spec: ServiceSpec, old: str) -> str:
     """The registry login for an earlier spec: the service's if it fits that image, or ``old``."""
-    is_same_repository = _image(spec).name == _image(service.spec).name
-    is_same_account = bool(old) and _account(old) == _account(service.registry_auth)
+    is_same_repository = _image_of(spec).name == _image_of(service.spec).name
+    is_same_account = bool(old) and _parse_account(old) == _parse_account(service.registry_auth)
     is_renewal = is_same_repository or (is_same_account and is_same_registry(spec, service.spec))
     return service.registry_auth if is_renewal else old
 
 
 def is_same_registry(spec: ServiceSpec, other: ServiceSpec) -> bool:
-    return _image(spec).registry == _image(other).registry
+    return _image_of(spec).registry == _image_of(other).registry
 
 
-def _image(spec: ServiceSpec) -> ImageReference:
+def _image_of(spec: ServiceSpec) -> ImageReference:
     return ImageReference.parse(spec.template.container.image)
 
 
-def _account(auth: str) -> _Account:
+def _parse_account(auth: str) -> _Account:
     try:
         return msgspec.json.decode(base64.urlsafe_b64decode(f"{auth}=="), type=_Account)
     except (ValueError, RecursionError):

@@ -57,16 +57,16 @@ def explain(
     Only rules that cover the other end are quoted, so no third service is named. Raises
     InvalidInput for an address inside an overlay network.
     """
-    found = _publisher(view, target, port) if port and isinstance(source, Service) else None
+    found = _find_publisher(view, target, port) if port and isinstance(source, Service) else None
     if not (port and found):
         return _explain_ends(view, visible, source, target, port)
     service, target_port = found
     report = _explain_ends(view, visible, source, service, (port[0], target_port))
     reasons = [f"{FOREIGN_SERVICE} publishes this port"]
     if visible.service(service.id):
-        reasons = [f"this port leads to {_name(service)}'s port {target_port}", *report.reasons]
+        reasons = [f"this port leads to {_end_name(service)}'s port {target_port}", *report.reasons]
     where = f" at port {_port_text(*port)}"
-    return _report(source, target, where, reasons, allowed=report.allowed)
+    return _connection_report(source, target, where, reasons, allowed=report.allowed)
 
 
 def _explain_ends(
@@ -77,24 +77,24 @@ def _explain_ends(
     port: tuple[str, int] | None,
 ) -> ConnectionReport:
     """Explain a connection. It needs both a way through the networks and the policies' consent."""
-    client = _party(view, source)
-    server = _party(view, target)
+    client = _as_party(view, source)
+    server = _as_party(view, target)
     where = f" at port {_port_text(*port)}" if port else ""
     if dead_end := _dead_end(view, source, target):
         # No policy is quoted: it would suggest that another rule could open the way.
-        return _report(source, target, where, [dead_end], allowed=False)
+        return _connection_report(source, target, where, [dead_end], allowed=False)
 
     reasons: list[str] = []
-    if client.kind is PartyKind.CONTAINER and not _networks(source):
+    if client.kind is PartyKind.CONTAINER and not _network_ids(source):
         # Nodes know a service's tasks by their overlay addresses, so a rule with its name does
         # not let this one in.
         client = Party(PartyKind.ADDRESS, _ON_DEFAULT_BRIDGE)
-        reasons.append(f"{_name(source)} is in no overlay network: it is a client from outside")
+        reasons.append(f"{_end_name(source)} is in no overlay network: it is a client from outside")
     verdict = decide(client, server)
     ports = [port] if port else _candidate_ports(verdict.checks)
     open_ports = [candidate for candidate in ports if verdict.allows(*candidate)]
     is_allowed = bool(open_ports)
-    reasons += (_reason(check, source, target, port) for check in verdict.checks)
+    reasons += (_describe_check(check, source, target, port) for check in verdict.checks)
     if not verdict.checks:
         reasons.append("no policy limits these connections")
     if client is NODE:
@@ -102,11 +102,13 @@ def _explain_ends(
 
     # A policy opens no way by itself. Without this, two services without a policy would seem to
     # reach each other although they are in different networks.
-    is_direct = NODE in (client, server) or _networks(source) & _networks(target)
+    is_direct = NODE in (client, server) or _network_ids(source) & _network_ids(target)
     if is_allowed and isinstance(target, Service) and not is_direct:
         is_allowed = _has_entrance(view, source, target, port, verdict)
         way = "only a published port or a route" if is_allowed else "no published port or route"
-        reasons.append(f"{_name(source)} and {_name(target)} share no network; {way} leads there")
+        reasons.append(
+            f"{_end_name(source)} and {_end_name(target)} share no network; {way} leads there"
+        )
 
     # A refusal is not certain where a policy is not enforced yet. These lines name nodes and count
     # tasks, so they come from the caller's own view.
@@ -115,7 +117,7 @@ def _explain_ends(
             reasons += gaps(visible, end)
     if is_allowed and not port and len(open_ports) < len(ports):
         where = " at some ports"
-    return _report(source, target, where, reasons, allowed=is_allowed)
+    return _connection_report(source, target, where, reasons, allowed=is_allowed)
 
 
 def _has_entrance(
@@ -127,22 +129,22 @@ def _has_entrance(
 ) -> bool:
     """Whether a published port or a route leads to a port of ``target`` that the policies allow."""
     address = "" if isinstance(source, Service) else source
-    for entrance in _entrances(view, target, address):
+    for entrance in _entrance_ports(view, target, address):
         is_asked_for = port is None or port == entrance
         if is_asked_for and verdict.allows(*entrance):
             return True
     return False
 
 
-def _report(
+def _connection_report(
     source: ConnectionEnd, target: ConnectionEnd, where: str, reasons: list[str], *, allowed: bool
 ) -> ConnectionReport:
     verb = "may" if allowed else "may not"
-    summary = f"{_name(source)} {verb} reach {_name(target)}{where}"
+    summary = f"{_end_name(source)} {verb} reach {_end_name(target)}{where}"
     return ConnectionReport(allowed, summary, list(dict.fromkeys(reasons)))
 
 
-def _publisher(
+def _find_publisher(
     view: StoreView, end: ConnectionEnd, port: tuple[str, int]
 ) -> tuple[Service, int] | None:
     """The service that publishes this ingress port, and its target port, if ``end`` is a node."""
@@ -157,7 +159,7 @@ def _publisher(
     return next(matches, None)
 
 
-def _name(end: ConnectionEnd) -> str:
+def _end_name(end: ConnectionEnd) -> str:
     return end if isinstance(end, str) else end.spec.name
 
 
@@ -165,7 +167,7 @@ def _port_text(protocol: str, port: int) -> str:
     return f"{port}/{protocol}".removesuffix("/tcp")
 
 
-def _party(view: StoreView, end: ConnectionEnd) -> Party:
+def _as_party(view: StoreView, end: ConnectionEnd) -> Party:
     if isinstance(end, Service):
         if end.spec.is_in_host_network:
             return NODE
@@ -195,11 +197,11 @@ def _candidate_ports(checks: Sequence[PolicyCheck]) -> list[tuple[str, int]]:
     return [("", 0), *((r.protocol, r.first_port) for c in checks for r in c.rules if r.protocol)]
 
 
-def _reason(
+def _describe_check(
     check: PolicyCheck, source: ConnectionEnd, target: ConnectionEnd, port: tuple[str, int] | None
 ) -> str:
     owner, other = (target, source) if check.side is PolicySide.FROM else (source, target)
-    label = f"swarmlet.policy.{check.side} of {_name(owner)}"
+    label = f"swarmlet.policy.{check.side} of {_end_name(owner)}"
     if check.side is PolicySide.HOST:
         return f"{label} is closed"
     allowing: Sequence[PolicyRule | None] = [check.allowing(*port)] if port else check.rules
@@ -207,10 +209,10 @@ def _reason(
         return f"{label} allows it by the rule {', '.join(map(str, allowing))}"
     missing = f"allows only {', '.join(map(str, check.rules))}" if check.rules else ""
     suffix = "" if check.is_enforced else ", but the policy only counts"
-    return f"{label} {missing or f'has no rule for {_name(other)}'}{suffix}"
+    return f"{label} {missing or f'has no rule for {_end_name(other)}'}{suffix}"
 
 
-def _entrances(view: StoreView, service: Service, address: str) -> Iterator[tuple[str, int]]:
+def _entrance_ports(view: StoreView, service: Service, address: str) -> Iterator[tuple[str, int]]:
     """The target ports that a client ``address`` ("" for any) reaches, published or routed."""
 
     def admits(ranges: Iterable[object] | None) -> bool:
@@ -223,7 +225,7 @@ def _entrances(view: StoreView, service: Service, address: str) -> Iterator[tupl
     yield from (("tcp", route.port) for route in routes if admits(ALLOW.read(route.labels)))
 
 
-def _networks(end: ConnectionEnd) -> set[str]:
+def _network_ids(end: ConnectionEnd) -> set[str]:
     return set() if isinstance(end, str) else {a.network_id for a in end.attachments}
 
 
@@ -233,11 +235,11 @@ def _dead_end(view: StoreView, source: ConnectionEnd, target: ConnectionEnd) -> 
         if isinstance(end, Service) and any(
             n.target == "none" for n in end.spec.effective_networks
         ):
-            return f"{_name(end)} has no network"
-    own = _networks(source)
+            return f"{_end_name(end)} has no network"
+    own = _network_ids(source)
     is_isolated = own and all(n.spec.internal for n in filter(None, map(view.network, own)))
-    if is_isolated and own.isdisjoint(_networks(target)):
-        return f"{_name(source)} is in internal networks only, which have no way out"
+    if is_isolated and own.isdisjoint(_network_ids(target)):
+        return f"{_end_name(source)} is in internal networks only, which have no way out"
     return ""
 
 

@@ -58,7 +58,7 @@ class RunReconciler:
         done = {task.slot_key for task in results if task.status.state is TaskState.COMPLETE}
         wanted = set[SlotKey]()  # a run that is being stopped starts nothing
         if run.state is RunState.RUNNING:
-            wanted = self._slots() - done
+            wanted = self._slots_to_fill() - done
         # A task that was told to stop fills its slot until it has stopped. Otherwise the same work
         # would be done twice at once, or the run would end while it goes on.
         live = [
@@ -75,7 +75,7 @@ class RunReconciler:
         # This comes before the time limit, or a run that completed while the cluster had no leader
         # would count as timed out.
         if not live and not starts:
-            return self._end(run, results)
+            return self._final_record(run, results)
         if run.state is RunState.RUNNING:
             limited = self._apply_time_limit(run)
             if limited is not run:
@@ -102,7 +102,7 @@ class RunReconciler:
                 due.append(key)
             else:  # no change of the state marks the end of a retry delay
                 self.wake_at = earlier(self.wake_at, start)
-        room = self._room(run, live)
+        room = self._room_for_tasks(run, live)
         tasks = tuple(NewTask(id=new_id(), slot=slot, node_id=node) for _, slot, node in due[:room])
         if tasks:
             self.commands.append(
@@ -130,7 +130,7 @@ class RunReconciler:
             message += f" while a task waited: {reason}"
         return replace(run, state=RunState.STOPPING, timed_out=True, message=message)
 
-    def _slots(self) -> set[SlotKey]:
+    def _slots_to_fill(self) -> set[SlotKey]:
         ident = self._service.id
         spec = self._service.spec
         if not spec.is_global:
@@ -177,7 +177,7 @@ class RunReconciler:
             return self._now
         return Instant(max(failures) + restart_policy(self._service.spec.task_template).delay)
 
-    def _room(self, run: JobRun, live: int) -> int:
+    def _room_for_tasks(self, run: JobRun, live: int) -> int:
         """How many more tasks a run may start; 0 while too many earlier runs still have tasks."""
         view = self._view
         service = self._service
@@ -193,7 +193,7 @@ class RunReconciler:
             return self._limit
         return max(0, min(self._limit, self._policy.parallelism - live))
 
-    def _end(self, run: JobRun, results: Sequence[Task]) -> JobRun:
+    def _final_record(self, run: JobRun, results: Sequence[Task]) -> JobRun:
         """The final record of a run, from its last failed task, or else from its last task."""
         failed = [task for task in results if task.status.state is not TaskState.COMPLETE]
         task = max(failed or results, key=lambda task: (task.status.at, task.id), default=None)

@@ -127,10 +127,10 @@ class SchedulePlan:
                 f"{name} is still running, and its overlap policy is {self._policy.overlap}",
                 advice=f"wait for it, or stop it: swarmlet job stop {name}",
             )
-        return self._start(Instant(0))
+        return self._start_run(Instant(0))
 
     def stop(self, reason: str) -> None:
-        for run in self._running():
+        for run in self._running_runs():
             self._runs[run.number] = replace(run, state=RunState.STOPPING, message=reason)
         if not self._policy.restarts:
             self._commands += change_commands([shut_down(t.id) for t in self._unowned_tasks()])
@@ -138,7 +138,7 @@ class SchedulePlan:
     def set_suspended(self, *, suspended: bool) -> None:
         """Suspend or resume the schedule. Raises FailedPrecondition if the spec suspends it."""
         if self._policy.suspended and not suspended:
-            state, advice = _suspension(self._service.spec, self._policy)
+            state, advice = _describe_suspension(self._service.spec, self._policy)
             raise FailedPrecondition(f"{self._service.spec.name} is {state}", advice=advice)
         self._cursor = replace(self._cursor, suspended=suspended)
         self._align_cursor()
@@ -167,7 +167,7 @@ class SchedulePlan:
             return None
         times = self._policy.times
         if (due := times.latest_due(self._cursor.handled_until, self._now)) is not None:
-            self._handle(Instant(due))
+            self._handle_due_time(Instant(due))
         return Instant(times.next_after(max(self._now, self._cursor.handled_until)))
 
     def _complete_update(self) -> None:
@@ -206,7 +206,7 @@ class SchedulePlan:
             cursor = replace(cursor, schedule=schedule, handled_until=handled_until)
         self._cursor = cursor
 
-    def _handle(self, due: Instant) -> None:
+    def _handle_due_time(self, due: Instant) -> None:
         """Run, skip or miss the latest due time. Those before it are missed."""
         policy = self._policy
         is_late = self._now - due > START_DEADLINE
@@ -227,17 +227,19 @@ class SchedulePlan:
         is_missed = is_late and not policy.catch_up
         if is_missed or has_passed_others:  # one record for all, however long the outage was
             until = policy.times.format_time(self._now)
-            self._add(RunState.MISSED, first, f"an outage or a jump of the clock, until {until}")
+            self._add_run(
+                RunState.MISSED, first, f"an outage or a jump of the clock, until {until}"
+            )
         if is_missed:
             return  # a nightly job would run at whatever hour the cluster comes back
 
         has_undecided_update = self._service.release or self._service.is_paused
         if self._is_blocked():
-            self._skip(due, "an earlier run had not ended")
+            self._skip_run(due, "an earlier run had not ended")
         elif policy.restarts and has_undecided_update:
-            self._skip(due, "a restart would go on with an update that is not decided")
+            self._skip_run(due, "a restart would go on with an update that is not decided")
         else:
-            self._start(due)
+            self._start_run(due)
 
     def _has_record(self, due: Instant) -> bool:
         """Whether a run was already started or skipped for this due time."""
@@ -246,7 +248,7 @@ class SchedulePlan:
 
     # --- runs -----------------------------------------------------------------------------------
 
-    def _running(self) -> list[JobRun]:
+    def _running_runs(self) -> list[JobRun]:
         return [run for run in self._runs.values() if run.state is RunState.RUNNING]
 
     def _unowned_tasks(self) -> list[Task]:
@@ -255,25 +257,25 @@ class SchedulePlan:
         return [task for task in tasks if task.job_iteration not in self._runs]
 
     def _is_blocked(self) -> bool:
-        running = len(self._running()) + bool(self._unowned_tasks())
+        running = len(self._running_runs()) + bool(self._unowned_tasks())
         return self._policy.overlap != "replace" and running >= job_runs.max_runs(self._policy)
 
-    def _start(self, due: Instant) -> JobRun:
+    def _start_run(self, due: Instant) -> JobRun:
         if self._policy.restarts:
             self._commands.append(_forced_update(self._view, self._service, self._now))
-            return self._add(RunState.RESTARTED, due)
+            return self._add_run(RunState.RESTARTED, due)
         if self._policy.overlap == "replace":
             self.stop("replaced by the next run")
-        return self._add(RunState.RUNNING, due)
+        return self._add_run(RunState.RUNNING, due)
 
-    def _skip(self, due: Instant, reason: str) -> None:
+    def _skip_run(self, due: Instant, reason: str) -> None:
         last = next(reversed(self._runs.values()), None)
         if last is not None and last.state is RunState.SKIPPED:
             self._runs[last.number] = replace(last, times=last.times + 1)
         else:
-            self._add(RunState.SKIPPED, due, reason)
+            self._add_run(RunState.SKIPPED, due, reason)
 
-    def _add(self, state: RunState, due: Instant, message: str = "") -> JobRun:
+    def _add_run(self, state: RunState, due: Instant, message: str = "") -> JobRun:
         tasks = self._view.tasks_of_service(self._service.id)
         number = 1 + max(self._runs or (task.job_iteration or 0 for task in tasks), default=0)
         run = JobRun(number=number, state=state, due_at=due, started_at=self._now, message=message)
@@ -324,7 +326,7 @@ def _next_run_notes(
     service: Service, policy: SchedulePolicy, status: ScheduleStatus
 ) -> Iterator[str]:
     if policy.suspended or status.cursor.suspended:
-        state, advice = _suspension(service.spec, policy)
+        state, advice = _describe_suspension(service.spec, policy)
         yield f"{policy.expression}, {state}; {advice}"
     elif due := next_run(policy, status):
         action = "restart" if policy.restarts else "run"
@@ -335,7 +337,7 @@ def _next_run_notes(
         yield f"a run is stopped after {format_duration(policy.timeout)}"
 
 
-def _suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
+def _describe_suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
     """Why a job is suspended, and the command that resumes it."""
     if schedules.SUSPEND.read(spec.labels):
         command = f"swarmlet service update --no-schedule-suspend {spec.name}"

@@ -118,11 +118,11 @@ class _SidecarReconciler:
         update_ahead = self._update_ahead()
         for pair in pairs:
             if self._size < limit:
-                self._keep(pair)
+                self._keep_group_whole(pair)
         # Replacing a sidecar takes its group out of service. Beside another update of the same
         # groups, more of them would be out than either parallelism allows.
         if not self._is_paused and update_ahead is None:
-            self._advance([p for p in pairs if p.main.id not in self._old_groups], limit)
+            self._advance_update([p for p in pairs if p.main.id not in self._old_groups], limit)
 
         commands = self._task_commands()
         if not commands:  # otherwise the status would be judged by tasks that are about to change
@@ -148,20 +148,20 @@ class _SidecarReconciler:
 
     # --- one group ------------------------------------------------------------------------------
 
-    def _keep(self, pair: _Pair) -> None:
+    def _keep_group_whole(self, pair: _Pair) -> None:
         """Ensure that a main task has this sidecar's task; start it once its predecessor ends."""
         for task in pair.active:
             if task not in (pair.running, pair.starting):  # two leaders have overlapped
-                self._change(shut_down(task.id))
+                self._change_task(shut_down(task.id))
         version = self._version_for(pair)
         starting = pair.starting
         if starting is None:
             if pair.running is None and self._may_start(pair, version):
-                self._create(pair, version)
+                self._create_task(pair, version)
         elif self._is_useless(pair, starting, version):
-            self._change(shut_down(starting.id))
+            self._change_task(shut_down(starting.id))
         elif starting.desired is TaskState.READY and not self._is_occupied(pair, starting):
-            self._change(TaskChange(id=starting.id, desired=TaskState.RUNNING))
+            self._change_task(TaskChange(id=starting.id, desired=TaskState.RUNNING))
         else:
             self._watch_progress(starting)
         self._give_up_group(pair, version)
@@ -204,7 +204,7 @@ class _SidecarReconciler:
         tasks = tasks_beside(self._view, pair.main, self._service.id)
         return any(task is not beside and may_run(self._view, task) for task in tasks)
 
-    def _create(self, pair: _Pair, version: Service) -> None:
+    def _create_task(self, pair: _Pair, version: Service) -> None:
         main = pair.main
         desired = TaskState.READY if self._is_occupied(pair) else TaskState.RUNNING
         self._size += 1
@@ -218,7 +218,7 @@ class _SidecarReconciler:
             )
         )
 
-    def _change(self, change: TaskChange) -> None:
+    def _change_task(self, change: TaskChange) -> None:
         self._size += 1
         self._changes.append(change)
 
@@ -240,7 +240,7 @@ class _SidecarReconciler:
             self._is_due(starting.late_at)
         elif deadline is not None and not is_prepared and self._is_due(deadline):
             grace = updater.progress_grace(self._service, starting)
-            self._change(TaskChange(id=starting.id, late_at=Instant(self._now + grace)))
+            self._change_task(TaskChange(id=starting.id, late_at=Instant(self._now + grace)))
 
     def _give_up_group(self, pair: _Pair, version: Service) -> None:
         """Fail the main service's update if the sidecar keeps failing beside a new task."""
@@ -256,7 +256,7 @@ class _SidecarReconciler:
         is_final = not pair.active and self._next_start(pair, version) is None
         is_missing = any(member.service_id == self._service.id for member in main.missing_members)
         if is_missing and (is_final or exits >= CRASH_LOOP):
-            self._change(TaskChange(id=main.id, late_at=self._now))
+            self._change_task(TaskChange(id=main.id, late_at=self._now))
 
     # --- the update -----------------------------------------------------------------------------
 
@@ -335,7 +335,7 @@ class _SidecarReconciler:
             return pair.starting is not None or awaits_update(self._view, pair.main)
         return not self._has_failed(pair) and self._next_start(pair, self._service) is not None
 
-    def _advance(self, pairs: list[_Pair], limit: int) -> None:
+    def _advance_update(self, pairs: list[_Pair], limit: int) -> None:
         """Stop the old tasks whose replacements are prepared, and prepare further ones."""
         outdated = list(filter(self._is_outdated, pairs))
         if not outdated:
@@ -354,18 +354,18 @@ class _SidecarReconciler:
             if new is None:
                 others_busy = busy - 1 if self._is_busy(pair) else busy
                 if others_busy < parallelism and self._may_start(pair, self._service):
-                    self._create(pair, self._service)
+                    self._create_task(pair, self._service)
                     busy = others_busy + 1
             elif self._is_prepared(old, new) and not self._is_useless(pair, new, self._service):
                 # Only now: an image that cannot be pulled must not cost the group its sidecar.
                 others_down = down - 1 if awaits_update(self._view, pair.main) else down
-                if others_down < parallelism and self._stop(old):
+                if others_down < parallelism and self._stop_within_budget(old):
                     down = others_down + 1
 
-    def _stop(self, task: Task) -> bool:
+    def _stop_within_budget(self, task: Task) -> bool:
         """Stop a task. Returns False, and tries again later, while a budget forbids that."""
         if change := self._gate.stop(task):
-            self._change(change)
+            self._change_task(change)
         else:
             self._is_due(self._now + RECHECK)
             self._waits_for = (WaitCause.BUDGET, self._gate.waits_for)

@@ -37,7 +37,7 @@ def displayed_main(view: StoreView, task: Task) -> Task:
     is_up = task.status.state is TaskState.RUNNING or (task.group and task.group.is_held)
     if not (task.missing_members and task.is_active and is_up):
         return task
-    failures = filter(None, (_failure(view, task, member) for member in task.missing_members))
+    failures = filter(None, (_sidecar_error(view, task, member) for member in task.missing_members))
     status = replace(
         task.status,
         state=TaskState.STARTING,
@@ -47,7 +47,7 @@ def displayed_main(view: StoreView, task: Task) -> Task:
     return replace(task, status=status)
 
 
-def _failure(view: StoreView, main: Task, member: GroupMember) -> str:
+def _sidecar_error(view: StoreView, main: Task, member: GroupMember) -> str:
     """The error of a sidecar's present task, or of the last one that ended by itself."""
     tasks = reversed(tasks_beside(view, main, member.service_id))
     reasons = (t.status.reason for t in tasks if t.is_active or restart.ended_by_itself(t))

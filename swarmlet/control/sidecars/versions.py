@@ -26,7 +26,7 @@ MAIN_FOLLOWS: Final = 10 * SECOND
 _FORWARD: Final = frozenset({UpdateState.UPDATING, UpdateState.PAUSED})
 
 
-def _state(service: Service) -> UpdateState | None:
+def _update_state(service: Service) -> UpdateState | None:
     return service.update_status.state if service.update_status else None
 
 
@@ -52,7 +52,7 @@ def needs_new_groups(view: StoreView, sidecar: Service, main: Service) -> bool:
 
     A canary release needs new groups as canaries, and a companion must outlive its main task.
     """
-    is_alone = _state(sidecar) is UpdateState.UPDATING and not is_with_main(sidecar)
+    is_alone = _update_state(sidecar) is UpdateState.UPDATING and not is_with_main(sidecar)
     is_possible = view.format >= formats.V0_4 and not (main.spec.is_job or main.is_paused)
     return (
         is_alone and is_possible and bool(steps_of(main.spec) or is_companion(sidecar.spec.labels))
@@ -71,7 +71,7 @@ def replace_groups(view: StoreView, sidecar: Service, main: Service, now: Instan
 def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> AnyCommand | None:
     """The command that joins the two updates, or rolls one back along with the other."""
     status = sidecar.update_status
-    state = _state(main)
+    state = _update_state(main)
     if view.format < formats.V0_4:
         return None
     if state in updater.ROLLBACK_STATES and _came_with_undone(view, sidecar, main):
@@ -91,7 +91,7 @@ def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> An
 
 def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> list[AnyCommand]:
     """The failure action of a main service whose update includes a sidecar that has failed."""
-    if _state(main) is not UpdateState.UPDATING:
+    if _update_state(main) is not UpdateState.UPDATING:
         return []
     step = updater.UpdateStep(main, now, view=view)
     if main.previous_spec and is_same_version(main.previous_spec, main.spec):

@@ -82,15 +82,15 @@ def has_inactive_routes(view: StoreView, service: Service, new: ServiceSpec) -> 
 
 def lacks_routes(view: StoreView, service: Service) -> bool:
     """Whether a route that a service's labels declare is not in effect."""
-    return not set(_declared(view, service)) <= set(view.routes.of(service.id))
+    return not set(_routes_in_labels(view, service)) <= set(view.routes.of(service.id))
 
 
 def is_leftover(view: StoreView, owner: Service, route: RouteRecord) -> bool:
     """Whether a service has a route in effect that its labels do not declare."""
-    return route not in _declared(view, owner)
+    return route not in _routes_in_labels(view, owner)
 
 
-def _declared(view: StoreView, service: Service) -> Routes:
+def _routes_in_labels(view: StoreView, service: Service) -> Routes:
     return declared_routes(as_format_reads(view, service.spec))
 
 
@@ -111,11 +111,11 @@ def route_refusal(
     names = public_wildcards(service.spec) if view.effective_format < formats.V0_4 else ()
     if names:
         return Refusal(InvalidInput.code, f"an older manager cannot order {names[0]}")
-    routes = _declared(view, service)
-    for owner, route, refusal in _conflicts(view, service, routes):
+    routes = _routes_in_labels(view, service)
+    for owner, route, refusal in _conflicting_routes(view, service, routes):
         if not may_displace(owner, route):
             return refusal
-    count = view.routes.name_count - _count(view.routes.of(service.id)) + _count(routes)
+    count = view.routes.name_count - _count_names(view.routes.of(service.id)) + _count_names(routes)
     if count > MAX_CLUSTER_NAMES:
         return Refusal(
             FailedPrecondition.code,
@@ -131,11 +131,11 @@ def _invalid_routes(spec: ServiceSpec) -> Refusal | None:
     return None
 
 
-def _count(routes: Routes) -> int:
+def _count_names(routes: Routes) -> int:
     return sum(len(route.names) for route in routes)
 
 
-def _conflicts(
+def _conflicting_routes(
     view: StoreView, service: Service, routes: Routes
 ) -> Iterator[tuple[Service, RouteRecord, Refusal]]:
     """The routes of other services that conflict with these routes, with owner and refusal."""
@@ -146,7 +146,7 @@ def _conflicts(
                 if owner is None:
                     continue
                 about = _about_service(owner.spec.name)
-                if reason := _conflict(host, route, other, about.words):
+                if reason := _describe_conflict(host, route, other, about.words):
                     start = f"service {service.spec.name} cannot have the route {host}{route.path}"
                     yield owner, other, Refusal(InvalidInput.code, start + reason, about)
 
@@ -155,7 +155,7 @@ def _about_service(name: str) -> About:
     return About("service", (name,), f"service {name}")
 
 
-def _conflict(host: str, route: RouteRecord, other: RouteRecord, owner: str) -> str:
+def _describe_conflict(host: str, route: RouteRecord, other: RouteRecord, owner: str) -> str:
     """The end of the message for two routes of one host name that conflict; else ""."""
     if (broken := conflict(route, other)) is Conflict.PATH:
         return f": it is used by {owner}; remove it there, or use another name or path"
@@ -179,10 +179,10 @@ def assign_routes(
     tls = {host: route.tls for route in routes for host in route.names}
 
     def without_claimed(others: Routes) -> Routes:
-        return tuple(rest for route in others for rest in _remainder(route, claimed, tls))
+        return tuple(rest for route in others for rest in _unclaimed_parts(route, claimed, tls))
 
     # The former owners lose the names in the same step, so a name never has two owners, or none.
-    displaced = {owner.id: owner for owner, _, _ in _conflicts(store, service, routes)}
+    displaced = {owner.id: owner for owner, _, _ in _conflicting_routes(store, service, routes)}
     for _, owner in sorted(displaced.items()):
         _replace_routes(store, owner, without_claimed(store.routes.of(owner.id)))
 
@@ -205,7 +205,7 @@ def settle_routes(store: Store, stack: str) -> None:
     """Give the services of a stack their declared routes, once a deployment has written them."""
     services = _stack_services(store, stack) if store.routes else []
     for service in services:
-        routes = _declared(store, service)
+        routes = _routes_in_labels(store, service)
         if routes != store.routes.of(service.id) and not lacks_routes(store, service):
             _replace_routes(store, service, routes)
     _return_names(store, services)
@@ -216,7 +216,7 @@ def apply_options(store: Store) -> None:
     _return_names(store, list(filter(None, map(store.service, sorted(store.routes)))))
 
 
-def _remainder(
+def _unclaimed_parts(
     route: RouteRecord, claimed: set[tuple[str, str]], tls: Mapping[str, str]
 ) -> Iterator[RouteRecord]:
     """A route without the ``claimed`` names. Names with a new ``tls`` get separate routes."""
@@ -242,7 +242,7 @@ def _return_names(store: Store, services: list[Service]) -> None:
     """Give services the routes that they declare and lack, if these are free."""
     for service in services:
         if lacks_routes(store, service) and route_refusal(store, service) is None:
-            _replace_routes(store, service, _declared(store, service))
+            _replace_routes(store, service, _routes_in_labels(store, service))
 
 
 def _replace_routes(store: Store, service: Service, routes: Routes) -> None:
