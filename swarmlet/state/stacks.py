@@ -237,12 +237,16 @@ def record_write(
     last = latest(store, stack)
     if last is not None and command.deployment and command.deployment == last.id:
         _add_change(store, stack, old, new)
-    elif command.author and command.author != THE_CLUSTER:
-        is_rollback = isinstance(command, PutService) and bool(command.reason)
-        if not (
-            is_rollback and last and last.state.is_open and _service_name(old, new) in last.changes
-        ):
-            _record_unannounced(store, stack, command.author, old, new)
+        return
+    # A new version ends the open deployment. So the cluster's own writes add none, nor does the
+    # rollback of a service that it wrote: it would be superseded before it could count as failed.
+    if not command.author or command.author == THE_CLUSTER:
+        return
+    is_rollback = isinstance(command, PutService) and bool(command.reason)
+    if is_rollback and last is not None and last.state.is_open:
+        if _service_name(old, new) in last.changes:
+            return
+    _record_unannounced(store, stack, command.author, old, new)
 
 
 def _record_unannounced(
