@@ -161,14 +161,18 @@ def _append_deployment(
 
 def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
     """Trim a stack's history to its limits, but keep what a rollback to ``returns_to`` needs."""
-    kept = 2
+    kept = 2  # however large they are, or the latest deployment could not be undone
     size = 0
     versions = 0
     for count, deployment in enumerate(reversed(history), 1):
         size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
+        # Failed atomic deployments and their rollbacks do not count as versions, or a pipeline that
+        # keeps failing would push all working ones out.
+        if not deployment.needs_rollback and deployment.author != THE_CLUSTER:
+            versions += 1
         is_needed = returns_to is not None and deployment.number >= returns_to
-        versions += not (deployment.needs_rollback or deployment.author == THE_CLUSTER)
-        if is_needed or (versions <= KEPT and count <= MAX_ENTRIES and size <= SPEC_BYTES):
+        is_within_limits = versions <= KEPT and count <= MAX_ENTRIES and size <= SPEC_BYTES
+        if is_needed or is_within_limits:
             kept = max(kept, count)
     return history[-kept:]
 
