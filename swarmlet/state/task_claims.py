@@ -80,7 +80,8 @@ class JobSlots:
 # A node's generic resources are assigned when a placement is applied, so no two tasks get the same
 # one, even from two leaders. A task holds its resources until it has ended.
 
-#: The scheduler's message, for a node that it chose on an outdated state.
+#: The scheduler's message, for a node that it chose on an outdated state. Each manager stores it by
+#: itself, so another wording needs a new log format.
 NONE_LEFT: Final = "no suitable node (insufficient resources on 1 node)"
 
 
