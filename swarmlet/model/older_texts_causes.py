@@ -1,6 +1,7 @@
 """Reads the cause of a status from its text, for releases up to 0.4, which stored only the text.
 
 The wording here is what those releases wrote. It must not follow a change of today's messages.
+Managers also write it while one of them runs such a release, if they must read it back.
 """
 
 import re
@@ -45,13 +46,15 @@ def spared_service_name(err: str) -> str:
 
 # --- nodes --------------------------------------------------------------------------------------
 
+#: 0.2 to 0.4: the message of a manager whose state has diverged.
+STATE_DIFFERS_MESSAGE: Final = "the state of this manager differs from that of the other managers"
 #: 0.1 to 0.4, as far as the release knew the cause.
 _NODE_CAUSES: Final = {
     "joining": NodeCause.JOINING,
     "the node shut down": NodeCause.SHUT_DOWN,
     "not heard since this manager began to lead": NodeCause.UNHEARD,
     "heartbeat failure, though other nodes heard it": NodeCause.HEARD_BY_OTHERS,
-    "the state of this manager differs from that of the other managers": NodeCause.STATE_DIFFERS,
+    STATE_DIFFERS_MESSAGE: NodeCause.STATE_DIFFERS,
 }
 
 
@@ -66,6 +69,8 @@ def node_cause(message: str, *, is_ready: bool) -> NodeCause | None:
 
 #: 0.1 to 0.4: Docker's phrase for the failure that ends an update.
 _TASK_FAILED: Final = re.compile(r"due to failure or early termination of task (\w+)")
+#: 0.1 to 0.4: separates an update's message from what the update waits for.
+_UPDATE_WAITS: Final = "; waiting for "
 
 
 def update_cause(message: str) -> UpdateCause:
@@ -93,7 +98,7 @@ def update_reason(message: str, task_name: str = "") -> str:
 
 def update_wait(message: str) -> UpdateWait | None:
     """What an update of 0.1 to 0.4 waits for; None if its message names nothing."""
-    earlier_message, _, subject = message.partition("; waiting for ")
+    earlier_message, _, subject = message.partition(_UPDATE_WAITS)
     if not subject:
         return None
     if subject.endswith(" must serve"):
@@ -103,6 +108,11 @@ def update_wait(message: str) -> UpdateWait | None:
     else:
         cause = WaitCause.GROUP
     return UpdateWait(cause=cause, subject=subject, earlier_message=earlier_message)
+
+
+def message_with_wait(earlier_message: str, subject: str) -> str:
+    """An update's message in the words that :func:`update_wait` reads."""
+    return f"{earlier_message}{_UPDATE_WAITS}{subject}"
 
 
 def is_step_starting(waiting: str) -> bool:

@@ -2,7 +2,8 @@
 
 import trio
 from msgspec.structs import replace
-from swarmlet.model.objects import STATE_DIFFERS
+from swarmlet.model import causes
+from swarmlet.model.objects import NodeCause
 
 from tests.sim.cluster.story import story
 
@@ -62,7 +63,9 @@ async def test_a_manager_that_crashes_while_it_resyncs_its_state_finishes_later(
 @story(managers=2)
 async def test_two_managers_with_different_states_report_it_until_one_is_repaired(world, n2):
     await corrupt_state(world, n2)
-    await world.until(lambda: world.view.node(n2.node_id).status.message == STATE_DIFFERS)
+    await world.until(
+        lambda: causes.of_node(world.view.node(n2.node_id).status) is NodeCause.STATE_DIFFERS
+    )
 
 
 @story(workers=1, reaches=("node-removed",))

@@ -7,7 +7,8 @@ import trio
 from msgspec.structs import replace
 from swarmlet.manager.consistency import INTERVAL, ConsistencyChecker, find_divergence
 from swarmlet.manager.proposer import ManagerConnectionPool
-from swarmlet.model.objects import STATE_DIFFERS, NodeState
+from swarmlet.model import causes
+from swarmlet.model.objects import NodeCause, NodeState
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
     DigestRequest,
@@ -126,7 +127,7 @@ async def test_a_diverged_manager_is_marked_and_reset(others, autojump_clock):
     assert rig
     await compare(others, times=4)
     assert others.resets == ["m3"]  # only once: the fault may recur
-    assert rig.the_node("m3").status.message == STATE_DIFFERS
+    assert causes.of_node(rig.the_node("m3").status) is NodeCause.STATE_DIFFERS
     others.diverged = set()
     await compare(others)
     assert rig.the_node("m3").status.message == ""
@@ -177,7 +178,7 @@ async def test_two_managers_that_differ_are_not_reset(others, autojump_clock):
     await rig.consensus.remove_member("m3")
     await compare(others)
     assert (others.resets, rig.consensus.leadership.is_leader) == ([], True)
-    assert rig.the_node("m2").status.message == STATE_DIFFERS
+    assert causes.of_node(rig.the_node("m2").status) is NodeCause.STATE_DIFFERS
 
 
 async def test_a_manager_of_an_older_version_gets_no_digest_request(others, autojump_clock):
