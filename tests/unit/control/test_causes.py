@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from swarmlet.api.core import shapes
 from swarmlet.control import planned_work
 from swarmlet.control.budgets import Gate
-from swarmlet.control.liveness import has_newer_certificate
+from swarmlet.control.liveness import NodeTransition, has_newer_certificate
 from swarmlet.model import causes
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import (
@@ -31,7 +31,10 @@ OLDER_TIMEOUT = "readiness check failed: no answer within 5s"
 
 
 class BesideOlderManager:
-    """Writes the log format of swarmlet 0.4, which drops all causes."""
+    """Writes the log format of swarmlet 0.4, which drops all causes.
+
+    With it, a test is one of wording: it fails if managers of 0.4 could not read a message.
+    """
 
     def do(self, *commands):
         self.store.format = formats.V0_4
@@ -151,6 +154,12 @@ def test_a_node_that_the_leader_never_heard_may_have_kept_its_certificate(cause,
 )
 def test_the_cause_of_a_node_is_read_from_the_message_of_an_older_release(state, message, cause):
     assert causes.of_node(NodeStatus(state=NodeState(state), message=message)) == cause
+
+
+@pytest.mark.parametrize("cause", ["silent", "unheard", "heard-by-others", "shut-down"])
+def test_the_wording_for_a_down_node_gives_its_cause_to_older_managers(cause):
+    message = NodeTransition("n0", NodeState.DOWN, NodeCause(cause)).message
+    assert causes.of_node(NodeStatus(state=NodeState.DOWN, message=message)) == cause
 
 
 # --- updates ------------------------------------------------------------------------------------

@@ -17,7 +17,8 @@ from swarmlet.agent.tasks import serving
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
-from swarmlet.model.objects import TaskCause, TaskState
+from swarmlet.model import causes
+from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.serving import COMMAND, HTTP, ServingRule
 
 from tests.rig import task
@@ -158,3 +159,17 @@ async def test_an_http_check_without_an_answer_times_out(nursery, autojump_clock
 
     monkeypatch.setattr(serving, "_connect", connect)
     assert await cause_after_a_minute(nursery, {HTTP.name: "/"}) is TaskCause.CHECK_TIMED_OUT
+
+
+@pytest.mark.parametrize("labels", [{COMMAND.name: "check"}, {HTTP.name: "/ready?all"}])
+async def test_the_wording_of_a_timeout_gives_its_cause_to_older_managers(
+    nursery, autojump_clock, monkeypatch, labels
+):
+    """While a manager runs 0.4, the cause is not stored, and budgets have only this text."""
+    monkeypatch.setattr(serving, "http_problem", AsyncMock(side_effect=trio.TooSlowError))
+    assignment = replace(task(labels=labels), serving=ServingRule(http_port=80))
+    handle = TaskHandle(assignment, ObservedTask(container=OWN))
+    watcher(HangingEngine()).watch(handle, nursery)
+    await trio.sleep(60)
+    stored = TaskStatus(state=TaskState.RUNNING, at=0, unready=handle.observed.serving.unready)
+    assert causes.of_task(stored) is TaskCause.CHECK_TIMED_OUT
