@@ -31,8 +31,7 @@ import msgspec
 
 from swarmlet.model import causes
 from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
-from swarmlet.model.naming import NODE_SHUT_DOWN
-from swarmlet.model.objects import HEARD_BY_OTHERS, NodeCause, NodeState, NodeStatus
+from swarmlet.model.objects import NodeCause, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import SECOND, Instant, Seconds, next_tick
 
@@ -71,8 +70,8 @@ _CLOCK_DIFFERENCE: Final = 3600 * SECOND
 _MESSAGES: Final = {
     NodeCause.SILENT: "heartbeat failure",
     NodeCause.UNHEARD: "not heard since this manager began to lead",
-    NodeCause.HEARD_BY_OTHERS: HEARD_BY_OTHERS,
-    NodeCause.SHUT_DOWN: NODE_SHUT_DOWN,
+    NodeCause.HEARD_BY_OTHERS: "heartbeat failure, though other nodes heard it",
+    NodeCause.SHUT_DOWN: "the node shut down",
 }
 
 

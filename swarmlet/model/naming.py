@@ -67,7 +67,3 @@ def without_task_prefix(error: str) -> str:
 def docker_name(field: str) -> str:
     """Docker's spelling of a field: ``nano_cpus`` is ``NanoCPUs``, ``service_id`` ``ServiceID``."""
     return "".join(_WORDS.get(word, word.capitalize()) for word in field.strip("_").split("_"))
-
-
-#: The status message of a node that signed off: it left the cluster, or its host shut down.
-NODE_SHUT_DOWN: Final = "the node shut down"

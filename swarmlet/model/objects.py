@@ -563,10 +563,6 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
         )
 
 
-#: Status message of a node that is down for the leader, but that its peers still reach.
-HEARD_BY_OTHERS: Final = "heartbeat failure, though other nodes heard it"
-
-
 #: Status message of a manager that is healthy, except that its state has diverged.
 STATE_DIFFERS: Final = "the state of this manager differs from that of the other managers"
 
