@@ -160,8 +160,8 @@ class Gate:
             gone = {*self._stopped, *self._drained_before(member), *(m.id for m in members)}
             left = serving_slots(view, budget.service_ids, gone)
             if member.slot_key in left:
-                # Its successor serves, so nothing is lost. To wait would stall a start-first
-                # update.
+                # Its successor serves, so nothing is lost. To wait would stall a start-first update
+                # whenever another member is missing.
                 continue
             if len(left) < budget.minimum:
                 return self._describe_wait(budget, left | {m.slot_key for m in members})

@@ -77,7 +77,7 @@ def update_cause(message: str) -> UpdateCause:
     """The cause of an update's status. It is lost once the message says "rollback completed"."""
     if message.startswith("update rolled back in "):  # 0.2 to 0.4
         return UpdateCause.STEP_FAILED
-    if message.startswith("update rolled back together with "):  # 0.3 and 0.4
+    if message.startswith("update rolled back together with "):  # 0.4
         return UpdateCause.WITH_GROUP
     return UpdateCause.TASK_FAILED if _TASK_FAILED.search(message) else UpdateCause.REQUESTED
 

@@ -255,6 +255,19 @@ def test_a_shared_budget_holds_until_the_last_of_its_services_has_rolled_back():
     assert (world.images(), world.least) == (["app:1"] * 3, 2)
 
 
+def test_a_member_whose_successor_serves_stops_although_the_budget_is_short():
+    options = {"labels": {MIN_AVAILABLE.name: "3"}, "update": UpdateConfig(order="start-first")}
+    world = deployed(members(**options))
+    old, _, missing = sorted(world.wanted(), key=lambda task: task.slot)
+    world.set_unready(missing)
+    world.update(members(image="app:2", **options))
+    world.settle()
+    (successor,) = (t for t in world.wanted() if t.slot == old.slot and t.id != old.id)
+    world.report(successor.id, TaskState.RUNNING)
+    world.settle()
+    assert not world.task(old.id).is_active
+
+
 def test_another_stack_cannot_join_a_budget():
     world = deployed(*map(a_member, "abc"), a_member("d", stack="other"))
     assert budget_of(world.store, world.found("a")) == (("a", "b", "c"), 3, 2)
