@@ -33,7 +33,7 @@ from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks.commands import require_stack_services
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
 from swarmlet.errors import NotSupported
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.dashboard import task_label
 from swarmlet.model.json_types import Json
 from swarmlet.model.logs.lines import REQUESTS, STDERR
@@ -310,10 +310,7 @@ def read_older_logs(
         yield LogPart(
             [_describe_task(app, names, line) for line in new.values()],
             [line for line in lines if line.stream != SYSTEM_ERROR],
-            [
-                {"Message": older_texts_answers.missing_log_reasons(e), "Failed": True}
-                for e in errors
-            ],
+            [{"Message": older_texts.missing_log_reasons(e), "Failed": True} for e in errors],
         )
 
 

@@ -15,7 +15,7 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import quote_segment
 from swarmlet.display.amounts import run_time
 from swarmlet.errors import NotFound
-from swarmlet.model import older_texts_core
+from swarmlet.model import older_texts
 from swarmlet.model.cron import parse_zone
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
@@ -195,7 +195,7 @@ def _has_only_exit_code(record: Json) -> bool:
     """Whether the message of a run would only repeat the column of its exit code."""
     if "OnlyExitCode" in record:
         return bool(record["OnlyExitCode"])
-    return older_texts_core.run_has_only_exit_code(record["Message"], record["ExitCode"])
+    return older_texts.run_has_only_exit_code(record["Message"], record["ExitCode"])
 
 
 def _format_time(stamp: str, zone: str) -> str:

@@ -29,7 +29,7 @@ from swarmlet.client.dial import (
 )
 from swarmlet.client.duplex import CHUNK, DuplexStream
 from swarmlet.errors import UNKNOWN_ROUTE, About, NoQuorum, SwarmletError
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 
 T = TypeVar("T")
@@ -72,7 +72,7 @@ class RemoteError(SwarmletError):
     def missing_name(self, kind: str, names: Iterable[str]) -> str:
         """The one of these objects that was not found; "" if the error is about something else."""
         if self.about is None:
-            return older_texts_answers.name_not_found(self.message, kind, names)
+            return older_texts.name_not_found(self.message, kind, names)
         missing = self.about.names if self.about.kind == kind else ()
         return next((name for name in names if name in missing), "")
 
@@ -80,7 +80,7 @@ class RemoteError(SwarmletError):
 def is_unknown_route(error: SwarmletError) -> bool:
     """Whether the daemon is too old for a route. A missing object has the same status and code."""
     if error.about is None:
-        return older_texts_answers.is_unknown_route(error.message)
+        return older_texts.is_unknown_route(error.message)
     return error.about == UNKNOWN_ROUTE
 
 
@@ -357,7 +357,7 @@ def _errors_by_code(cls: type[SwarmletError]) -> dict[str, type[SwarmletError]]:
 def _lacks_leader(response: HTTPResponse) -> bool:
     if code := response.getheader(_STALE_CODE_HEADER):
         return code == NoQuorum.code
-    return older_texts_answers.is_stale_without_leader(response.getheader(STALE_HEADER, ""))
+    return older_texts.is_stale_without_leader(response.getheader(STALE_HEADER, ""))
 
 
 def _refusal(status: int, raw: bytes) -> RemoteError:

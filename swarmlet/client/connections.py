@@ -24,7 +24,7 @@ from swarmlet.client.dial import (
 )
 from swarmlet.client.duplex import DuplexStream
 from swarmlet.client.error_record import find_error_record
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 
 #: TCP keepalive settings that detect a dead host within a minute.
 _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPCNT": 3}
@@ -102,8 +102,8 @@ class _SshConnection(http.client.HTTPConnection):
             is_denied = record.code == SocketDenied.code
         else:
             last_line = output.splitlines()[-1].strip()
-            reason = older_texts_answers.why_of_printed_error(output) or last_line
-            is_denied = older_texts_answers.is_socket_denied(reason)
+            reason = older_texts.why_of_printed_error(output) or last_line
+            is_denied = older_texts.is_socket_denied(reason)
         error = DaemonUnreachable(self._address, reason)
         if is_denied:
             with_sudo = self._address._replace(sudo=True)

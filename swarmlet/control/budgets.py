@@ -15,7 +15,7 @@ from swarmlet.control.access.confinement import bars
 from swarmlet.control.decision import shut_down
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.filters import is_eligible
-from swarmlet.model import causes, older_texts_causes
+from swarmlet.model import causes, older_texts
 from swarmlet.model.budgets import MIN_AVAILABLE, NAME
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.specs import Labels
@@ -109,7 +109,7 @@ def blocks_preemption(view: StoreView, service: Service, pending: Task) -> bool:
     """Whether the budget of a service keeps a pending task from preempting one of its tasks."""
     if pending.status.cause:
         return pending.status.spared_service == service.id
-    name = older_texts_causes.spared_service_name(pending.status.err)
+    name = older_texts.spared_service_name(pending.status.err)
     return name == _name_for(view, service, pending)
 
 

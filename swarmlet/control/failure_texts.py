@@ -8,7 +8,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from swarmlet.control.evictions import slot_name
-from swarmlet.model import causes, older_texts_problems
+from swarmlet.model import causes, older_texts
 from swarmlet.model.naming import without_task_prefix
 from swarmlet.model.objects import Revision, Task, UpdateState, UpdateStatus
 from swarmlet.state.store import StoreView
@@ -41,7 +41,7 @@ def of_rollback(view: StoreView, revision: Revision) -> str:
 
 def of_older_text(view: StoreView, message: str) -> str:
     """A failure for which only the message is stored, as in formats before 9."""
-    return older_texts_problems.plain_failure(message, partial(_task_name, view))
+    return older_texts.plain_failure(message, partial(_task_name, view))
 
 
 def _task_name(view: StoreView, task_id: str) -> str:

@@ -22,7 +22,7 @@ from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model import causes, older_texts_causes, serving
+from swarmlet.model import causes, older_texts, serving
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.budgets import budget_labels
 from swarmlet.model.defaults import (
@@ -413,7 +413,7 @@ class UpdateStep:
         if self._view.format < formats.V0_5:
             # Only the message is stored. If the wait could not be found in it again, each decision
             # would append it once more.
-            message = older_texts_causes.message_with_wait(earlier_message, subject)
+            message = older_texts.message_with_wait(earlier_message, subject)
         else:
             message = causes.with_wait(earlier_message, subject)
         return self._wait_command(wait, message)

@@ -15,7 +15,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.manager.membership import MembershipServer
 from swarmlet.manager.proposer import ManagerConnectionPool, Proposer
 from swarmlet.manager.replica import Replica
-from swarmlet.model import causes, older_texts_causes
+from swarmlet.model import causes, older_texts
 from swarmlet.model.objects import STATE_DIFFERS, NodeCause, NodeState
 from swarmlet.rpc.calls import DigestRequest, DigestResponse, ResetStateRequest
 from swarmlet.runtime.polling import coarse_deadline
@@ -139,7 +139,7 @@ class ConsistencyChecker:
             message = STATE_DIFFERS
             if self._replica.view.format < formats.V0_5:
                 # Only the message is stored. If it were not recognised, it would never be cleared.
-                message = older_texts_causes.STATE_DIFFERS_MESSAGE
+                message = older_texts.STATE_DIFFERS_MESSAGE
             status = replace(node.status, cause=NodeCause.STATE_DIFFERS, message=message)
         else:
             status = replace(node.status, cause=None, message="")

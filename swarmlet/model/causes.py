@@ -4,7 +4,7 @@ A status has no cause if a node of 0.4 or earlier reported it, or if it was stor
 or earlier. Only then is the cause taken from its text.
 """
 
-from swarmlet.model import older_texts_causes
+from swarmlet.model import older_texts
 from swarmlet.model.objects import (
     NodeCause,
     NodeState,
@@ -25,12 +25,12 @@ def of_task(status: TaskStatus) -> TaskCause | None:
     """Why a task is pending, takes no clients or has failed; None if no cause is known."""
     if status.cause or not (status.err or status.unready):
         return status.cause
-    return older_texts_causes.task_cause(status.err, status.unready)
+    return older_texts.task_cause(status.err, status.unready)
 
 
 def lacks_room(status: TaskStatus) -> bool:
     """Whether a node was refused to a pending task because of the tasks that run there."""
-    return status.lacks_room if status.cause else older_texts_causes.lacks_room(status.err)
+    return status.lacks_room if status.cause else older_texts.lacks_room(status.err)
 
 
 def lacks_only_node(status: TaskStatus) -> bool:
@@ -39,7 +39,7 @@ def lacks_only_node(status: TaskStatus) -> bool:
         return False
     if status.cause:
         return not status.spared_service
-    return not older_texts_causes.spared_service_name(status.err)
+    return not older_texts.spared_service_name(status.err)
 
 
 def is_plain_exit(status: TaskStatus) -> bool:
@@ -54,7 +54,7 @@ def of_node(status: NodeStatus) -> NodeCause | None:
     """Why a node is not ready, or what is wrong with a ready one; None if nothing is."""
     if status.cause:
         return status.cause
-    return older_texts_causes.node_cause(status.message, is_ready=status.state is NodeState.READY)
+    return older_texts.node_cause(status.message, is_ready=status.state is NodeState.READY)
 
 
 # --- updates ------------------------------------------------------------------------------------
@@ -62,19 +62,19 @@ def of_node(status: NodeStatus) -> NodeCause | None:
 
 def of_update(status: UpdateStatus) -> UpdateCause:
     """Why an update has begun, paused or turned into a rollback."""
-    return status.cause or older_texts_causes.update_cause(status.message)
+    return status.cause or older_texts.update_cause(status.message)
 
 
 def failed_task(status: UpdateStatus) -> str:
     """The ID of the task whose failure paused or rolled back an update; "" if there is none."""
-    return status.failed_task if status.cause else older_texts_causes.failed_task(status.message)
+    return status.failed_task if status.cause else older_texts.failed_task(status.message)
 
 
 def update_wait(status: UpdateStatus) -> UpdateWait | None:
     """What holds up an update or a rollback; None if nothing does."""
     if status.cause or status.wait:
         return status.wait
-    return older_texts_causes.update_wait(status.message)
+    return older_texts.update_wait(status.message)
 
 
 def update_reason(status: UpdateStatus, task_name: str = "") -> str:
@@ -83,7 +83,7 @@ def update_reason(status: UpdateStatus, task_name: str = "") -> str:
     The failed task is called ``task_name``, or else "task" with its ID.
     """
     if status.cause is None:
-        return older_texts_causes.update_reason(status.message, task_name)
+        return older_texts.update_reason(status.message, task_name)
     if status.cause is UpdateCause.REQUESTED:
         return status.message
     reason = status.reason
@@ -108,4 +108,4 @@ def is_blocked(release: Release) -> bool:
         return False
     if release.wait_cause:
         return release.wait_cause is not WaitCause.STARTING
-    return not older_texts_causes.is_step_starting(release.waiting)
+    return not older_texts.is_step_starting(release.waiting)

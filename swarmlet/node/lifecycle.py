@@ -34,7 +34,7 @@ from swarmlet.errors import (
 )
 from swarmlet.host import probe
 from swarmlet.host.core import checks
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.encryption import encryption_of
 from swarmlet.model.networks import DEFAULT_DATA_PORT
 from swarmlet.net.kernel.commands import CommandRunner
@@ -443,7 +443,7 @@ async def _require_may_continue(membership: Membership) -> None:
     halted = membership.role_manager.halted
     lacks_state = membership.file.halted_without_state
     if lacks_state is None:
-        lacks_state = older_texts_answers.is_halted_without_state(halted)
+        lacks_state = older_texts.is_halted_without_state(halted)
     if halted and lacks_state:
         raise FailedPrecondition(
             f"this manager has stopped: {halted}",

@@ -6,7 +6,7 @@ from typing import Final
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE
 from swarmlet.control.access.ownership import SERVICE, Owners
 from swarmlet.errors import About, SwarmletError
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.access.roles import Caller
 from swarmlet.state.store import StoreView
 
@@ -42,12 +42,12 @@ def without_foreign_names(view: StoreView, caller: Caller, text: str) -> str:
     Such are the refusals of formats up to 8, and the stored failures of deployments, which any
     client may have written. ``view`` is unfiltered.
     """
-    text = older_texts_answers.replace_users_in_refusal(
+    text = older_texts.replace_users_in_refusal(
         text, lambda users: _without_foreign_users(view, caller, users)
     )
-    for name in older_texts_answers.services_in_refusal(text):
+    for name in older_texts.services_in_refusal(text):
         if _is_foreign(view, caller, name):
-            text = older_texts_answers.replace_service_in_refusal(text, name, FOREIGN_SERVICE)
+            text = older_texts.replace_service_in_refusal(text, name, FOREIGN_SERVICE)
 
     # Whatever the wording is, no word may remain that is a hidden name. This also hides a plain
     # word after which a service is named, which does less harm than showing the service.

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import field
 
 from swarmlet.cli.errors import CliError
-from swarmlet.model import older_texts_causes
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import docker_name
 from swarmlet.model.service_health import HealthReport
@@ -227,7 +227,7 @@ class ApiNode(_Part, frozen=True):
         if self.status.cause:
             return self.status.cause
         is_ready = self.status.state == "ready"
-        return older_texts_causes.node_cause(self.status.message, is_ready=is_ready)
+        return older_texts.node_cause(self.status.message, is_ready=is_ready)
 
 
 #: The dashboard runs commands in threads, and msgspec can crash if two are the first to use a type.

@@ -8,7 +8,7 @@ from pathlib import Path
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import notices_from_json, texts_of
 from swarmlet.runtime import durable
@@ -69,7 +69,7 @@ def print_warnings(app: App, answer: Json) -> None:
     if notices is None:
         shown = texts_of(app.explained)
         texts = answer.get("Warnings") or ()
-        new = [text for text in texts if not older_texts_answers.repeats_warning(text, shown)]
+        new = [text for text in texts if not older_texts.repeats_warning(text, shown)]
     else:
         new = [notice.text for notice in notices if not any(map(notice.repeats, app.explained))]
     for text in new:

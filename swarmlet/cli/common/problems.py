@@ -10,7 +10,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
-from swarmlet.model import older_texts_causes
+from swarmlet.model import older_texts
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.problems import ProblemKind
 from swarmlet.runtime import console
@@ -42,7 +42,7 @@ class ApiProblem(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         """Whether the problem is a manager whose state differs from that of the others."""
         cause: str | msgspec.UnsetType | None = self.node_cause
         if cause is msgspec.UNSET:
-            cause = older_texts_causes.node_cause(self.reason, is_ready=True)
+            cause = older_texts.node_cause(self.reason, is_ready=True)
         return cause == NodeCause.STATE_DIFFERS
 
 

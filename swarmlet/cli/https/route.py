@@ -15,7 +15,7 @@ from swarmlet.client.api import is_unknown_route
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import NOTE, OK, PROBLEM, WARNING
 from swarmlet.host.core.network_checks import CheckResult
-from swarmlet.model import older_texts_problems
+from swarmlet.model import older_texts
 from swarmlet.model.https.reports import (
     InactiveLabels,
     NameState,
@@ -178,7 +178,7 @@ def _unlisted_findings(report: RoutesReport, listed: ProblemReport) -> Iterator[
 def _inactive_labels(report: RoutesReport) -> Sequence[InactiveLabels]:
     if report.inactive_labels:
         return report.inactive_labels
-    service_in = older_texts_problems.service_with_inactive_routes
+    service_in = older_texts.service_with_inactive_routes
     return [InactiveLabels(service_in(line), line) for line in report.inactive]
 
 

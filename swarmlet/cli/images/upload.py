@@ -22,7 +22,7 @@ from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.client.api import DaemonUnreachable, RemoteError
 from swarmlet.client.duplex import DuplexStream
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.images import manifests
 from swarmlet.model.images.store import MAX_NAME, ImageReference
 from swarmlet.model.json_types import Json
@@ -229,5 +229,5 @@ class ImageUpload:
 def _store_error(status: int, error: Json) -> RemoteError:
     if detail := error.get("detail"):
         return RemoteError(status, detail["message"], code="", advice=detail["advice"])
-    message, advice = older_texts_answers.split_registry_error(error["message"])
+    message, advice = older_texts.split_registry_error(error["message"])
     return RemoteError(status, message, code="", advice=advice)

@@ -32,7 +32,7 @@ from swarmlet.cli.node.change import NODES, set_spec, wait_until_drained
 from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model import older_texts_commands
+from swarmlet.model import older_texts
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.reboots import GapKind, Outlook
 from swarmlet.runtime.plain_text import one_line
@@ -217,7 +217,7 @@ def _gaps_of_removal(outlook: Outlook) -> list[str]:
     """
     if outlook.gaps:
         return [gap.text for gap in outlook.gaps if gap.kind != GapKind.UNTIL_RETURN]
-    is_until_return = older_texts_commands.is_gap_until_return
+    is_until_return = older_texts.is_gap_until_return
     return [text for text in outlook.interrupted if not is_until_return(text)]
 
 

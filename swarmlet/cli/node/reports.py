@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.client.api import quote_segment
-from swarmlet.model import older_texts_commands
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.node_reports import DrainBudgets, ImageCopies, ImageLoss
 from swarmlet.model.reboots import Outlook
@@ -25,7 +25,7 @@ def moving_volumes(app: App, node_id: str) -> list[DrainWait]:
     waits = []
     for entry in decode(answer, list[DrainWait | str]):
         if isinstance(entry, str):
-            waits.append(DrainWait(entry, older_texts_commands.volume_lacks_target(entry)))
+            waits.append(DrainWait(entry, older_texts.volume_lacks_target(entry)))
         else:
             waits.append(entry)
     return waits

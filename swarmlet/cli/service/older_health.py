@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.client.api import Client, encode_filters
-from swarmlet.model import older_texts_causes, older_texts_commands
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import UpdateCause, UpdateState, UpdateStatus
 from swarmlet.model.service_health import HealthReport, ServiceVerdict, SlotProblemCause, SlotReport
@@ -62,7 +62,7 @@ def _update_status(service: ApiService) -> UpdateStatus | None:
         return None
     is_aborted = service.health.release_aborted
     if is_aborted is None:  # swarmlet 0.2
-        is_aborted = older_texts_causes.update_cause(update.message) is UpdateCause.STEP_FAILED
+        is_aborted = older_texts.update_cause(update.message) is UpdateCause.STEP_FAILED
     state = UpdateState(update.state)
     return UpdateStatus(
         state=state, started_at=Instant(0), message=update.message, aborted=is_aborted
@@ -72,6 +72,6 @@ def _update_status(service: ApiService) -> UpdateStatus | None:
 def _complete_slot(slot: SlotReport) -> SlotReport:
     return replace(
         slot,
-        lacks_room=older_texts_causes.lacks_room(slot.message),
-        check_errors=older_texts_commands.errors_of_slot(slot.message),
+        lacks_room=older_texts.lacks_room(slot.message),
+        check_errors=older_texts.errors_of_slot(slot.message),
     )

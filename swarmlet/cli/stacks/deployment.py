@@ -18,7 +18,7 @@ from swarmlet.cli.stacks.idempotent import Created
 from swarmlet.client.api import RemoteError, encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model import older_texts_commands, older_texts_problems
+from swarmlet.model import older_texts
 from swarmlet.model.objects import UpdateState
 from swarmlet.model.paths import name_first
 from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport, RollbackPlan
@@ -106,7 +106,7 @@ class RecordedDeployment:
 
     def _failed_service(self, record: DeploymentReport) -> str:
         if record.failed_service is None:
-            return older_texts_problems.service_blamed_by_deployment(record.message, self._services)
+            return older_texts.service_blamed_by_deployment(record.message, self._services)
         return record.failed_service
 
     def mark_sent(self) -> None:
@@ -311,7 +311,7 @@ def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:
 def _warnings_with_guards_kept(plan: RollbackPlan) -> list[str]:
     """A plan's warnings for an automatic rollback, which keeps the guards that the plan drops."""
     if plan.dropped_guards is None:
-        return list(map(older_texts_commands.warning_with_guard_kept, plan.warnings))
+        return list(map(older_texts.warning_with_guard_kept, plan.warnings))
     kept = {g.warning: f"{g.route} stays guarded by {g.guard}" for g in plan.dropped_guards}
     return [kept.get(warning, warning) for warning in plan.warnings]
 

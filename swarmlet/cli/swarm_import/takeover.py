@@ -21,7 +21,7 @@ from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_form
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
 from swarmlet.client.api import RemoteError, quote_segment
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, notices_from_json
@@ -220,7 +220,7 @@ def _lasting_warnings(answer: Json) -> list[str]:
     notices = notices_from_json(answer)
     if notices is None:
         texts = answer["Warnings"]
-        return [text for text in texts if not older_texts_answers.is_settled_by_import(text)]
+        return [text for text in texts if not older_texts.is_settled_by_import(text)]
     return [notice.text for notice in notices if not _is_settled_by_import(notice)]
 
 

@@ -19,7 +19,7 @@ from swarmlet.control.decision import (
     shut_down,
 )
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.model import causes, older_texts_core
+from swarmlet.model import causes, older_texts
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
 from swarmlet.model.quantities import format_duration
@@ -243,7 +243,7 @@ def max_runs(policy: SchedulePolicy) -> int:
 def has_only_exit_code(run: JobRun) -> bool:
     """Whether the message of a run says no more than its exit code."""
     if run.only_exit_code is None:
-        return older_texts_core.run_has_only_exit_code(run.message, run.exit_code)
+        return older_texts.run_has_only_exit_code(run.message, run.exit_code)
     return run.only_exit_code
 
 

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from swarmlet.control import failure_texts
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.model import older_texts_problems
+from swarmlet.model import older_texts
 from swarmlet.model.objects import Service
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import main_name
@@ -100,7 +100,7 @@ def failed_service(deployment: Deployment) -> str:
         return deployment.failed_service
     # Formats before 9 do not store the name, and older clients do not send it.
     names = (*deployment.services, *deployment.changes)
-    return older_texts_problems.service_blamed_by_deployment(deployment.message, names)
+    return older_texts.service_blamed_by_deployment(deployment.message, names)
 
 
 def _judge_service(view: StoreView, service: Service, change: ServiceChange | None) -> Verdict:

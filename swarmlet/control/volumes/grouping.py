@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import operations, settings
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
-from swarmlet.model import older_texts_volumes
+from swarmlet.model import older_texts
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.defaults import failure_timeouts
 from swarmlet.model.naming import STACK_LABEL
@@ -305,7 +305,7 @@ def _backups_of_format_6(
     last = group.result(Kind.BACKUP)
     if not repository or last is None or last.failures:
         return ()
-    if not older_texts_volumes.is_backup_to(last.message, repository):
+    if not older_texts.is_backup_to(last.message, repository):
         return ()
     return (BackupRecord(repository=repository),)
 

@@ -14,7 +14,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.https.options import MAINTENANCE
 from swarmlet.model.https.reports import ProxyState
 from swarmlet.model.https.requests import RouteLoads
@@ -116,7 +116,7 @@ class NodeSurvey:
             stale = node_problem(ProblemKind.RESTART_NEEDED, node, reason)
             is_removed = findings.cannot_start
             if is_removed is None:
-                is_removed = older_texts_answers.cannot_start_again(reason)
+                is_removed = older_texts.cannot_start_again(reason)
             found.append(replace(stale, advice="swarmlet upgrade") if is_removed else stale)
         if findings.policy_problem:
             found.append(node_problem(ProblemKind.POLICY_UNENFORCED, node, findings.policy_problem))

@@ -10,7 +10,7 @@ from swarmlet.engine.core.versions import OLDEST_API
 from swarmlet.errors import LET_THROUGH, UNLOCK
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.host.core.network_checks import REOPEN_NETWORKS
-from swarmlet.model import older_texts_problems
+from swarmlet.model import older_texts
 from swarmlet.model.allowed_clients import ALLOW
 from swarmlet.model.diagnostics import TrafficKind
 from swarmlet.model.encryption import Encryption
@@ -653,7 +653,7 @@ def _peers(context: CheckContext) -> CheckOutcome:
         return PROBLEM, detail, f"{fix}; swarmlet network doctor, on a manager, says more"
     faults: dict[str, str] = {}
     for name, why in reach.obstacles.items():
-        kind = reach.obstacle_kinds.get(name) or older_texts_problems.peer_obstacle_kind(why)
+        kind = reach.obstacle_kinds.get(name) or older_texts.peer_obstacle_kind(why)
         # No installation connects two nodes behind NAT, so that is a limit and not a fault.
         if kind is not ObstacleKind.BOTH_BEHIND_NAT:
             faults[name] = why

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.engine.core.networks import NETWORK_LABEL
 from swarmlet.errors import LET_THROUGH
-from swarmlet.model import older_texts_problems
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import (
     GIVE_IPV4,
@@ -324,7 +324,7 @@ def _tried_directions(views: Sequence[NodePair], probe: str) -> list[NodePair]:
 
 def _obstacle_finding(subject: str, peer: Json) -> CheckResult:
     reason = peer["Obstacle"]
-    kind = peer.get("ObstacleKind") or older_texts_problems.peer_obstacle_kind(reason)
+    kind = peer.get("ObstacleKind") or older_texts.peer_obstacle_kind(reason)
     detail = f"they do not reach each other: {reason}"
     if kind == ObstacleKind.NO_IPV4:
         return CheckResult(subject, VXLAN, PROBLEM, detail, GIVE_IPV4)

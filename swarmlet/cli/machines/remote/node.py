@@ -36,7 +36,7 @@ from swarmlet.config import DEFAULT_FILE
 from swarmlet.errors import SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
-from swarmlet.model import older_texts_answers
+from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable, systemd
@@ -196,8 +196,8 @@ def install_failure(output: str, log: str) -> SwarmletError:
         has_failed_to_start = record.about == DAEMON_START.kind
         why = f"{record.message}: {record.why}" if record.why else record.message
     else:
-        has_failed_to_start = older_texts_answers.install_failed_to_start(output)
-        why = older_texts_answers.install_failure(output) or last_line(output)
+        has_failed_to_start = older_texts.install_failed_to_start(output)
+        why = older_texts.install_failure(output) or last_line(output)
     if has_failed_to_start:
         return _start_failure(log)
     advice = "correct that, then repeat the command"
