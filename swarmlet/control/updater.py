@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control import fallback, restart
+from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling.edits import keep_replicas
 from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
@@ -497,8 +498,17 @@ def _rollback_command(view: StoreView, service: Service, failure: UpdateFailure)
 
 def _route_refusal(view: StoreView, service: Service, restored: Service) -> str:
     """Why a service cannot have the routes of its earlier spec; "" if it can, or if it had none."""
-    routes = resolve_routes(view, restored, service) if has_routes(restored.spec) else ()
-    return routes.message if isinstance(routes, Refusal) else ""
+    if not has_routes(restored.spec):
+        return ""
+    refusal = resolve_routes(view, restored, service)
+    if not isinstance(refusal, Refusal):
+        return ""
+    # The text goes into the status of the update, which the stack's deployer can read.
+    rivals = refusal.about.names if refusal.about else ()
+    for name in rivals:
+        if is_hidden_from(view, service, view.service_by_name(name)):
+            return f"they conflict with {FOREIGN_SERVICE}"
+    return refusal.message
 
 
 def tasks_to_retain(

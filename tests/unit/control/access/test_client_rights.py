@@ -1,14 +1,16 @@
-"""The scheduler's messages name no service that a client of the task's stack must not see."""
+"""Stored messages name no service that a client of the task's stack must not see."""
 
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import ApiClient
+from swarmlet.model.objects import ApiClient, TaskState
+from swarmlet.model.specs import UpdateConfig
 from swarmlet.state.commands import PutCluster
 
 from tests.fakes.placement import PlacementWorld, policy
-from tests.fakes.world import a_service
+from tests.fakes.routes import route_labels
+from tests.fakes.world import a_network, a_service
 
 SHOP = {STACK_LABEL: "shop"}
 
@@ -49,3 +51,20 @@ def test_a_preemption_event_hides_the_name_of_a_service_outside_the_stack(world)
     world.settle()
     [event] = world.events()
     assert event.endswith("is preempted on host-n0 by a service outside this stack")
+
+
+@pytest.mark.parametrize(("labels", "is_named"), [({}, False), (SHOP, True)])
+def test_a_rollback_hides_the_service_outside_the_stack_that_took_its_route(
+    world, labels, is_named
+):
+    world.networks(a_network("ingress"))
+    world.fates = {"bad": TaskState.FAILED}
+    update = UpdateConfig(parallelism=1, failure_action="rollback")
+    world.service(a_service(labels=SHOP | route_labels("old.test"), update=update))
+    world.run()
+    world.update(a_service(image="bad", labels=SHOP | route_labels("new.test"), update=update))
+    world.service(a_service("api", labels=labels | route_labels("old.test")))
+    world.finish()
+    reason = world.store.history("web")[-1].reason
+    assert "its routes were not rolled back" in reason
+    assert ("name-api" in reason) is is_named
