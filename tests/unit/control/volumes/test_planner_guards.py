@@ -2,15 +2,34 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control.volumes import grouping, node_requests, operations, planner, settings
+from swarmlet.control.volumes import (
+    grouping,
+    node_requests,
+    operations,
+    planner,
+    protection,
+    settings,
+)
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeCopy, VolumeGroup
+from swarmlet.model.volumes.records import (
+    BackupSpec,
+    OperationResult,
+    StaleData,
+    VolumeCopy,
+    VolumeGroup,
+)
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import NodeVolume, VolumeReply
 from swarmlet.state import volumes
-from swarmlet.state.commands import DeleteNode, ReplaceVolumeGroups, ReportTasks, TaskReport
+from swarmlet.state.commands import (
+    CreateTasks,
+    DeleteNode,
+    ReplaceVolumeGroups,
+    ReportTasks,
+    TaskReport,
+)
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import START, a_node, a_secret
@@ -28,6 +47,10 @@ COPIES = {"volumes_copies": "2"}
 
 def request(world, kind, target, name="data"):
     change_group(world, name, requested=operation(kind, target, (name,), request_id="r"))
+
+
+def failure(kind, target, at, failures=1):
+    return OperationResult(kind=kind, target=target, at=at, message="failed", failures=failures)
 
 
 def remove_node(world, node_id):
@@ -100,6 +123,64 @@ def test_a_surplus_copy_is_kept_while_the_primary_is_down():
     world.service(with_volumes("web", "data", **COPIES))
     world.rest()
     assert {copy.node_id for copy in world.group().copies} == {"n2", "n3"}
+
+
+def test_the_surplus_copy_that_could_not_take_over_goes_first():
+    world = deployed(volumes_copies="3")
+    older, newer = sorted(world.group().copies, key=lambda copy: copy.snapshot)
+    world.availability(newer.node_id, Availability.DRAIN)
+    world.service(with_volumes("web", "data", **COPIES))
+    world.rest()
+    assert world.group().copies == (older,)
+
+
+def test_an_older_copy_takes_over_if_the_node_of_the_newest_cannot_get_the_image():
+    world = deployed(volumes_copies="3")
+    older, newer = sorted(world.group().copies, key=lambda copy: copy.snapshot)
+    change_group(world, copies=(older, replace(newer, image_error="denied")))
+    lose(world)
+    assert world.group().primary == older.node_id
+
+
+def test_no_failover_while_a_users_restore_fetches_its_backup():
+    world = deployed(**COPIES)
+    world.hanging = {Kind.RESTORE}
+    request(world, Kind.RESTORE, "n3")
+    lose(world)
+    assert (world.group().primary, world.group().operation) == ("n1", None)
+
+
+def test_a_copy_on_a_down_node_is_replaced_only_when_it_has_missed_a_round():
+    world = deployed(**COPIES)
+    lose(world, "n2")
+    assert [copy.node_id for copy in world.group().copies] == ["n2"]
+    wait(world, 900)
+    assert [copy.node_id for copy in world.group().copies] == ["n3"]
+
+
+def test_the_last_copy_does_not_wait_for_the_backoff_of_earlier_copies():
+    world = deployed(**COPIES)
+    change_group(world, results=(failure(Kind.COPY, "n2", world.now, failures=9),))
+    world.service(with_volumes("web", "data", replicas=0, **COPIES))
+    wait(world, 10)
+    assert any(protection.has_all_writes(world.group(), copy) for copy in world.group().copies)
+
+
+def test_a_copy_keeps_counting_as_complete_if_its_primary_is_drained_while_it_is_down():
+    world = deployed(**COPIES)
+    world.service(with_volumes("web", "data", replicas=0, **COPIES))
+    wait(world, 10)
+    world.node_state("n1", NodeState.DOWN)
+    world.availability("n1", Availability.DRAIN)
+    world.rest()
+    assert any(protection.has_all_writes(world.group(), copy) for copy in world.group().copies)
+
+
+@pytest.mark.parametrize(("failures", "target"), [(1, "n2"), (2, "n3")])
+def test_a_move_tries_another_node_after_two_failures(failures, target):
+    world = deployed()
+    group = replace(world.group(), results=(failure(Kind.MOVE, "n2", world.now, failures),))
+    assert settings.choose_target(world.store, group, Kind.MOVE, lambda _: True) == target
 
 
 def test_a_copy_that_lacks_a_new_volume_is_refreshed_at_once():
@@ -349,6 +430,28 @@ def test_an_outdated_volume_is_cleaned_up_only_after_its_task_has_stopped():
     assert [(op.kind, op.target) for op in runnable(world)] == [(Kind.CLEANUP, "n1")]
 
 
+def test_the_old_primarys_data_is_cleaned_up_only_after_a_first_copy_was_tried():
+    world = deployed(**COPIES)
+    change_group(world, copies=(), stale=(StaleData("n3", ("data",)),))
+    assert [op.kind for op in runnable(world)] == [Kind.COPY]
+
+
+def test_the_files_of_a_failed_move_stay_for_its_next_try():
+    world = deployed()
+    world.failing = {Kind.MOVE}
+    request(world, Kind.MOVE, "n2")
+    world.rest()
+    assert world.group().stale == (StaleData("n2"),)
+
+
+def test_a_node_whose_cleanup_fails_does_not_hold_up_the_others():
+    world = deployed()
+    results = (failure(Kind.CLEANUP, "n2", world.now),)
+    change_group(world, stale=(StaleData("n2"), StaleData("n3")), results=results)
+    world.pass_time(10)
+    assert [op.target for op in runnable(world)] == ["n3"]
+
+
 def test_a_cleanup_waits_for_a_restore_that_fetches_to_the_same_node():
     world = deployed()
     world.hanging = {Kind.RESTORE}
@@ -359,6 +462,40 @@ def test_a_cleanup_waits_for_a_restore_that_fetches_to_the_same_node():
 
 
 # --- groups ---------------------------------------------------------------------------------------
+
+
+def test_a_group_without_data_stays_for_a_while_to_show_its_failed_restore():
+    world = VolumeWorld()
+    results = (failure(Kind.RESTORE, "n1", world.now),)
+    world.ok(operations.write(VolumeGroup(names=("data",), results=results)))
+    wait(world, 600)
+    assert world.group().results == results
+    wait(world, 600)
+    assert world.group() is None
+
+
+@pytest.mark.parametrize("target", ["n1", "removed"])
+def test_a_move_to_the_primary_or_to_a_removed_node_is_dropped(target):
+    world = deployed()
+    world.hanging = {Kind.MOVE}
+    request(world, Kind.MOVE, target)
+    world.rest()
+    assert world.group().requested is None
+
+
+def test_a_stopped_task_gets_no_successor_if_its_slot_has_another_task():
+    world = deployed()
+    (task,) = world.store.active_tasks("web")
+    for stopped, is_replaced in [(task, True), (replace(task, id="earlier"), False)]:
+        commands = planner.stop_tasks(world.store, [stopped], world.new_id)
+        assert any(isinstance(command, CreateTasks) for command in commands) == is_replaced
+
+
+def test_the_keep_of_the_labels_does_not_apply_to_a_backup_to_another_place():
+    world = deployed(backup_to="/b", backup_secret="key", backup_keep="2")
+    world.secrets(a_secret("key"))
+    assert settings.backup_spec(world.store, world.group(), {}).keep == 2
+    assert settings.backup_spec(world.store, world.group(), {"swarmlet.backup.to": "/c"}).keep == 0
 
 
 def test_locating_a_volume_ignores_snapshots_and_volumes_with_other_names():
