@@ -384,7 +384,8 @@ def _client_details(old: Cluster, new: Cluster) -> Iterator[str]:
     for client in set(new.api_clients) - set(old.api_clients):
         yield from (f"Role={client.role}", f"ExpiresAt={format_time(client.expires_at)}")
         yield from (f"Stacks={stack}" for stack in client.stacks)
-        yield from ["DeployOnly=True"] * client.deploy_only
+        if client.deploy_only:
+            yield "DeployOnly=True"
 
 
 def _cluster_fields(old: Cluster, new: Cluster) -> list[str]:

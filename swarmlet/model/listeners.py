@@ -73,9 +73,13 @@ class PortConflict(NamedTuple):
 
     def __str__(self) -> str:
         where = f"at {self.address}" if self.address else "there"
-        lost = f"clients that connect to it {where} reach the service instead"
-        kept = "IPv6 clients do not reach the service there while that program has the port"
-        effects = [lost] * self.loses_ipv4 + [kept] * self.keeps_ipv6
+        effects: list[str] = []
+        if self.loses_ipv4:
+            effects.append(f"clients that connect to it {where} reach the service instead")
+        if self.keeps_ipv6:
+            effects.append(
+                "IPv6 clients do not reach the service there while that program has the port"
+            )
         return (
             f"port {self.port}/{self.protocol} is in use by {self.program} on {self.node_list}: "
             + ", but ".join(effects)

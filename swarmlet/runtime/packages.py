@@ -34,7 +34,12 @@ def detect_package_manager() -> str:
 
 
 def install_command(programs: Iterable[str], package_manager: str) -> str:
-    names = dict.fromkeys(_PACKAGES[program][package_manager == DNF] for program in programs)
+    names = dict.fromkeys(_package_of(program, package_manager) for program in programs)
     needs_epel = package_manager == DNF and "restic" in names
     first = "sudo dnf install epel-release && " if needs_epel else ""
     return f"{first}sudo {package_manager} install {' '.join(names)}"
+
+
+def _package_of(program: str, package_manager: str) -> str:
+    apt_package, dnf_package = _PACKAGES[program]
+    return dnf_package if package_manager == DNF else apt_package

@@ -89,8 +89,10 @@ class Diagnostic:
         first = 0 if fits else mark.col - _BEFORE
         part = one_line(line[first : first + LINE_LIMIT])
         column = mark.col - first
-        excerpt = "…" * (first > 0) + part + "…" * (first + len(part) < len(line))
-        blanks = " " * ((first > 0) + _width(part[:column]))
+        left_cut = "…" if first > 0 else ""
+        right_cut = "…" if first + len(part) < len(line) else ""
+        excerpt = left_cut + part + right_cut
+        blanks = " " * (len(left_cut) + _width(part[:column]))
         carets = "^" * max(1, _width(part[column : column + mark.length]))
         number = f"{mark.line + 1:>5}"
         gutter = " " * len(number)

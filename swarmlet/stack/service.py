@@ -104,8 +104,11 @@ class ServiceConverter:
         networks = self._reader.fields.get("networks")
         is_named = bool(networks and (networks.fields or networks.items))
         if self._reader.text("network_mode") == "none":
-            for key in ["networks"] * is_named + ["ports"] * bool(self._reader.items("ports")):
-                self._reader.refuse(key, "network_mode: none leaves no network; remove one of them")
+            conflict = "network_mode: none leaves no network; remove one of them"
+            if is_named:
+                self._reader.refuse("networks", conflict)
+            if self._reader.items("ports"):
+                self._reader.refuse("ports", conflict)
             return [{"Target": "none"}]
         if is_sidecar and not is_named:
             return []

@@ -40,11 +40,12 @@ def _values(options: Mapping[str, Json]) -> dict[str, list[str]]:
     values = {}
     for name, kind in KINDS.items():
         given = options[name.replace("-", "_")]
-        texts = given if kind.metavar else ["true"] * given
+        if not given:
+            continue
+        texts = given if kind.metavar else ["true"]
         if kind.is_single and len(texts) > 1:
             raise BadValue(f"--{name} can be given only once")
-        if texts:
-            values[name] = [parse_option(f"--{name}", kind.canonical, text) for text in texts]
+        values[name] = [parse_option(f"--{name}", kind.canonical, text) for text in texts]
     return values
 
 

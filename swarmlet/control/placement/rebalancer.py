@@ -170,8 +170,10 @@ class _ClusterModel:
         """Add a task to a node's load, or subtract it if ``sign`` is -1."""
         policy = self.policies.policy(task.service_id)
         load.add_task(task, sign)
-        self.spread[load.node.id] += sign * (not policy.pack)
-        self.measured[load.node.id] += sign * policy.measured
+        if not policy.pack:
+            self.spread[load.node.id] += sign
+        if policy.measured:
+            self.measured[load.node.id] += sign
 
     def move(self, task: Task, source: str, target: str) -> None:
         self.add(self.loads[source], task, -1)

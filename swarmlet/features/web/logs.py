@@ -39,7 +39,11 @@ class PageLine(NamedTuple):
         match = self.text.lower().find(search.lower())
         start = match - _BEFORE_MATCH if match + len(search) > _LINE_CHARS else 0
         end = start + _LINE_CHARS
-        text = "… " * (start > 0) + self.text[start:end] + " …" * (len(self.text) > end)
+        text = self.text[start:end]
+        if start > 0:
+            text = f"… {text}"
+        if end < len(self.text):
+            text = f"{text} …"
         return self._replace(text=text)
 
 

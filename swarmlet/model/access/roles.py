@@ -60,7 +60,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     def describe_stacks(self) -> str:
         """The caller's stacks in a message: ``stack shop``, or ``stacks blog, shop``."""
-        return f"stack{'s' * (len(self.stacks) > 1)} {', '.join(self.stacks)}"
+        noun = "stacks" if len(self.stacks) > 1 else "stack"
+        return f"{noun} {', '.join(self.stacks)}"
 
     def has(self, permission: Permission) -> bool:
         if self.is_admin or permission is Permission.VIEW:

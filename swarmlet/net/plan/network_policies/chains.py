@@ -289,8 +289,9 @@ class ChainBuilder:
             is_open = service.id in self._inputs.local if is_host_port else bool(address)
             if not is_open or not service.policy or service.policy.sources is None:
                 continue
-            counter, name = counter_name(service, PolicySide.FROM), f"port_{index}"
-            refusal = ["goto refuse"] * _is_enforced(service, PolicySide.FROM)
+            counter = counter_name(service, PolicySide.FROM)
+            name = f"port_{index}"
+            refusal = ["goto refuse"] if _is_enforced(service, PolicySide.FROM) else []
             chains[counter] = NftChain(("ct status and confirmed == 0 counter", *refusal))
             ranges = _ranges(_at_port(service.policy.sources, port), version=6)
             allowed = (f"ip6 saddr {_literal(texts)} return" for texts in ranges.values())

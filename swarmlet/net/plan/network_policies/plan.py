@@ -150,18 +150,20 @@ def _member(
 
 
 def _node_sets(topology: Topology) -> dict[str, NftSet]:
-    by_version = defaultdict[bool, dict[str, str]](dict)
+    enforcers: dict[str, str] = {}
+    older_nodes: dict[str, str] = {}
     for number, peer in topology.peers.items():
         addresses = (
             node_address(number),
             node_address(number, NodeAddressKind.ENCRYPTED),
             *([] if peer.behind_nat else [peer.addr]),
         )
-        by_version[bool(peer.network_version)] |= dict.fromkeys(addresses, "")
+        group = enforcers if peer.network_version else older_nodes
+        group.update(dict.fromkeys(addresses, ""))
     gateways = {network.gateway: "" for network in topology.networks.values()}
     return {
-        chains.NODES_SET: NftSet(_ADDRESS, by_version[True] | by_version[False] | gateways),
-        chains.ENFORCERS_SET: NftSet(_ADDRESS, by_version[True]),
+        chains.NODES_SET: NftSet(_ADDRESS, enforcers | older_nodes | gateways),
+        chains.ENFORCERS_SET: NftSet(_ADDRESS, enforcers),
     }
 
 
