@@ -259,8 +259,9 @@ async def http_problem(address: str, port: int, path: str, seconds: float) -> st
 
 def _status_code(http: h11.Connection, answer: bytes) -> int | None:
     """The status of an HTTP answer, also of one that is incomplete; None if it is no HTTP."""
-    # Only the first line counts: a check is often answered by a line of shell, with no valid head.
-    status_line = answer.partition(b"\n")[0].rstrip()
+    # Only the version and the status count. A check is often answered by a line of shell, with no
+    # valid head, and such a task would never be ready.
+    status_line = answer[: len(b"HTTP/1.1 200")]
     http.receive_data(status_line + b"\r\n\r\n")
     try:
         head = http.next_event()

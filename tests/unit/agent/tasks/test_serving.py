@@ -44,6 +44,11 @@ def test_only_listening_sockets_are_read_and_only_from_the_right_process(monkeyp
         (b"HTTP/1.0 302 Found\r\nLocation: /elsewhere\r\n\r\n", ""),
         (b"HTTP/1.1 200 OK\nready\n", ""),
         (b"HTTP/1.1 200", ""),
+        (rb"HTTP/1.1 200\r\n\r\nready", ""),  # from an echo that does not expand escapes
+        (b"HTTP/1.1 200 OK\r\rready", ""),
+        (b"HTTP/1.1 200\tOK\r\n\r\n", ""),
+        (rb"HTTP/1.1 503\n\n", "answered 503"),
+        (b"HTTP/1.1 20\r\n\r\n", "gave no HTTP answer"),
         (b"HTTP/1.1 100 Continue\r\n\r\n", "answered 100"),
         (b"", "gave no HTTP answer"),
         (b"HTTP/1.1 503 Busy\r\n\r\n", "answered 503"),
