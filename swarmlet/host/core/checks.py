@@ -53,9 +53,6 @@ WIREGUARD: Final = ("wg", "wireguard-go")
 #: The programs for managed volumes, and the purpose of each.
 VOLUME_PROGRAMS: Final = {"rsync": "moves and copies", "restic": "backups"}
 
-#: The commands that install further kernel modules, with apt-get and with dnf.
-
-
 _MIB: Final = 1024 * 1024
 
 #: Below the first size an image may not fit any more; below the second, a log will not.

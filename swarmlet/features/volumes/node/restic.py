@@ -222,7 +222,7 @@ class Repository:
                 ids.append(snapshot.id)
         if not ids:
             return
-        # A prune is slow, and each backup leaves a warm-up, whose data it mostly shares.
+        # A prune is slow. A leftover alone is not worth one: it mostly shares a backup's data.
         options = ["--prune"] if expired else []
         await self._run("forget", *options, *ids)
 
