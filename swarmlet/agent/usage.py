@@ -278,9 +278,8 @@ class UsageCollector:
             if counted.memory_kills > (before.memory_kills if before else 0):
                 # The first count may be as old as the container.
                 self.memory_kills[ident] = self._clock() if before else running[ident][1].started_at
-        self._record_snapshot(
-            snapshot, {ident: task.service_id for ident, (task, _) in running.items()}
-        )
+        owners = {ident: task.service_id for ident, (task, _) in running.items()}
+        self._record_snapshot(snapshot, owners)
 
     async def totals(self) -> dict[str, UsageCounters]:
         """The cumulative counters of the running tasks, by task name without the ID.

@@ -87,9 +87,8 @@ class RoleChanger:
         while True:
             view = self._replica.view
             voters = self.voters()
-            refusal = roles.demotion_refusal(
-                view, node_id, voters, self._members_answering(started_at)
-            )
+            answering = self._members_answering(started_at)
+            refusal = roles.demotion_refusal(view, node_id, voters, answering)
             if refusal is None:
                 return
             limit = ROLE_CHANGE_TIMEOUT if roles.awaits_promotion(view, voters) else ANSWER_TIMEOUT

@@ -202,20 +202,19 @@ class LogArchive:
                 await self._evict(limit)
             lacking = await trio.to_thread.run_sync(self.lacking_space)
             if lacking > 0 and self.logs:
-                await self._delete(
-                    await self._choose_logs_to_evict(lacking, 0), GapReason.DISK_FULL
-                )
+                chosen = await self._choose_logs_to_evict(lacking, 0)
+                await self._delete(chosen, GapReason.DISK_FULL)
                 lacking = await trio.to_thread.run_sync(self.lacking_space)
             return lacking <= 0
 
     async def _evict(self, limit: int) -> None:
         """Delete logs for the limit of bytes, then for the limit of files."""
-        await self._delete(
-            await self._choose_logs_to_evict(self.size - limit, 0), GapReason.EVICTED
-        )
+        chosen = await self._choose_logs_to_evict(self.size - limit, 0)
+        await self._delete(chosen, GapReason.EVICTED)
         if len(self.logs) > MAX_LOGS:  # a hundredth more, so that not each new log needs a choice
             excess = len(self.logs) - MAX_LOGS + MAX_LOGS // 100
-            await self._delete(await self._choose_logs_to_evict(excess, 1), GapReason.EVICTED)
+            chosen = await self._choose_logs_to_evict(excess, 1)
+            await self._delete(chosen, GapReason.EVICTED)
 
     async def _choose_logs_to_evict(self, excess: int, fixed_size: int) -> list[str]:
         if excess <= 0:

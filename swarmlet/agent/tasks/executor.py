@@ -537,17 +537,13 @@ def mismatched_options(mount: Mount, volume: Json) -> list[str]:
         return []
     driver = options.driver_config or Driver()
     actual_options = volume.get("Options") or {}
-    different = (
-        []
-        if _normalized_driver(driver.name) == _normalized_driver(volume.get("Driver", ""))
-        else ["driver"]
-    )
-    names = sorted(driver.options.keys() | actual_options.keys())
-    return different + [
-        name
-        for name in names
-        if _comparable_option(driver.options, name) != _comparable_option(actual_options, name)
-    ]
+    different = []
+    if _normalized_driver(driver.name) != _normalized_driver(volume.get("Driver", "")):
+        different.append("driver")
+    for name in sorted(driver.options.keys() | actual_options.keys()):
+        if _comparable_option(driver.options, name) != _comparable_option(actual_options, name):
+            different.append(name)
+    return different
 
 
 def _normalized_driver(name: str) -> str:

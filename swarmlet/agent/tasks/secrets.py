@@ -171,15 +171,11 @@ class PayloadStore:
 
     def _render(self, task: Assignment, file: ContainerFile, context: TemplateContext) -> bytes:
         """Render a templated secret or config. Raises PreparationFailed."""
+        text = _decode_for_template(self._data[file.ident])
         try:
-            template = templates.Template(
-                _decode_for_template(self._data[file.ident]), templates.LOOKUPS
-            )
-            rendered = template.render(
-                templates.TemplateScope(
-                    context.fields, self._template_functions(task.spec.container)
-                )
-            )
+            template = templates.Template(text, templates.LOOKUPS)
+            functions = self._template_functions(task.spec.container)
+            rendered = template.render(templates.TemplateScope(context.fields, functions))
         except templates.BadTemplate as exc:
             self.release(task.task_id)
             raise PreparationFailed(f"{file.kind} {file.name}: {exc}") from exc

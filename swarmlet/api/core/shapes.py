@@ -401,12 +401,9 @@ class TaskSerializer:
             **({"AssignedGenericResources": resources} if resources else {}),
             "Status": _task_status(task.status, task.ports),
             "DesiredState": task.api_desired_state.api_name,
-            **(
-                {}
-                if task.job_iteration is None
-                else {"JobIteration": _index_to_json(task.job_iteration)}
-            ),
         }
+        if task.job_iteration is not None:
+            document["JobIteration"] = _index_to_json(task.job_iteration)
         attachments = [self._attachment_to_json(a) for a in task.attachments if a.address]
         return document | ({"NetworksAttachments": attachments} if attachments else {})
 

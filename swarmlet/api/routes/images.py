@@ -82,9 +82,8 @@ async def _pin_without_registry(
     template = spec.task_template
     container = replace(template.container, image=before if keeps_digest else pinned)
     spec = replace(spec, task_template=replace(template, container_spec=container))
-    return spec, [
-        SpecNotice(f"image {image} could not be accessed on a registry: {effect} ({reason})")
-    ]
+    text = f"image {image} could not be accessed on a registry: {effect} ({reason})"
+    return spec, [SpecNotice(text)]
 
 
 async def preview_platform(call: ApiCall) -> ApiResponse:

@@ -96,28 +96,25 @@ class NetworkChecker(NodePart):
             limit = trio.CapacityLimiter(PARALLEL_PROBES)
             for peer in filter(lambda peer: peer.addr, peers):
                 nursery.start_soon(self._probe, peer, limit, control)
-        return replace(
-            check,
-            began=started_at,
-            ended=self._now(),
-            peers=tuple(
-                PeerCheck(
-                    id=peer.id,
-                    hostname=tables.peers[peer.id].hostname if peer.id in tables.peers else "",
-                    addr=peer.addr,
-                    control=control.get(peer.id, Connectivity.UNTRIED),
-                    overlay=overlay.round_trip.get(peer.id, Connectivity.UNKNOWN),
-                    heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
-                    encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
-                    tunnelled=bool(own and record and needs_tunnel(own, record)),
-                    obstacle=why,
-                    obstacle_kind=kind,
-                )
-                for peer in peers
-                for record in (tables.peers.get(peer.id),)
-                for kind, why in (_obstacle_between(own, record),)
-            ),
-        )
+
+        def result_for(peer: Peer) -> PeerCheck:
+            record = tables.peers.get(peer.id)
+            kind, why = _obstacle_between(own, record)
+            return PeerCheck(
+                id=peer.id,
+                hostname=record.hostname if record else "",
+                addr=peer.addr,
+                control=control.get(peer.id, Connectivity.UNTRIED),
+                overlay=overlay.round_trip.get(peer.id, Connectivity.UNKNOWN),
+                heard=overlay.inbound.get(peer.id, Connectivity.UNKNOWN),
+                encrypted=encrypted.round_trip.get(peer.id, Connectivity.UNTRIED),
+                tunnelled=bool(own and record and needs_tunnel(own, record)),
+                obstacle=why,
+                obstacle_kind=kind,
+            )
+
+        ended_at = self._now()
+        return replace(check, began=started_at, ended=ended_at, peers=tuple(map(result_for, peers)))
 
     async def _ping(
         self, addresses: Mapping[str, str], mtu: int, results: PingResults, device: str, tries: int

@@ -185,9 +185,8 @@ class ChangeLog:
             rows = self._rows_between(cursor, self.end)
         else:
             pages = list(filter(None, map(self._page_from, starts)))
-            rows = self._rows_between(cursor, starts[0]) + self._rows_between(
-                starts[-1] + MAX_RECORDS, self.end
-            )
+            rows = self._rows_between(cursor, starts[0])
+            rows += self._rows_between(starts[-1] + MAX_RECORDS, self.end)
         self.skip(subscriber)
         return pages, rows
 
@@ -429,9 +428,8 @@ class ForwardingSync:
         records = self._table.records
         deleted = idents.difference(records)
         others = _rows_by_field([records[ident] for ident in idents - deleted], self._topics)
-        return chain(
-            whole_pages, _split_into_pages(chain(logged.items(), [(_GONE, list(deleted))], others))
-        )
+        rows = chain(logged.items(), [(_GONE, list(deleted))], others)
+        return chain(whole_pages, _split_into_pages(rows))
 
     def _shared_pages(self) -> list[_Page]:
         """The node's unsent changes, built once for all nodes that need the same ones."""
@@ -533,8 +531,8 @@ def _split_into_pages(fields: Iterable[_Rows]) -> Iterator[_Page]:
                 room = MAX_RECORDS
             part = rows[start : start + room]
             page.setdefault(field, []).extend(part)
-            start = start + len(part)
-            room = room - len(part)
+            start += len(part)
+            room -= len(part)
     yield _Page(page)
 
 

@@ -182,16 +182,14 @@ class VolumeStorage:
         """One entry for each volume that has snapshots here, with their folder."""
         found = []
         for folder in await _folder_entries(await self.root()):
+            entries = await _folder_entries(folder)
             # A snapshot that was installed has no ``data`` any more, and is no copy.
-            paths = [
-                p for p in await _folder_entries(folder) if await trio.Path(p, "data").is_dir()
-            ]
+            paths = [p for p in entries if await trio.Path(p, "data").is_dir()]
             is_own_folder = folder.name.startswith(".")  # work folders, and restic's cache
             if paths and not is_own_folder:
                 times = await _completion_times(paths)
-                found.append(
-                    (NodeVolume(name=folder.name, is_snapshot=True, snapshots=times), folder)
-                )
+                volume = NodeVolume(name=folder.name, is_snapshot=True, snapshots=times)
+                found.append((volume, folder))
         return found
 
     # --- snapshots ------------------------------------------------------------------------------

@@ -273,9 +273,8 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     _require_allowed(call, name, body=body)
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
     backup = _backup_spec(view, group, body)
-    backups = await _read_backups(
-        call, _reading_node(call, group, body), name, backup, _LIST_TIMEOUT
-    )
+    reader = _reading_node(call, group, body)
+    backups = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT)
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
     entries = [
         {
@@ -400,9 +399,8 @@ async def _restore_as(
     backup = replace(backup, sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        return user_requests.restore(
-            view, group, _restore_operation(target, list(sources), backup, ident)
-        )
+        op = _restore_operation(target, list(sources), backup, ident)
+        return user_requests.restore(view, group, op)
 
     return await _submit(call, body.name, change, creates=True)
 
@@ -438,8 +436,7 @@ async def _restore_from_volume(
     backup = BackupSpec(repository="", sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        return user_requests.restore(
-            view, group, _restore_operation(holders[0], [name], backup, ident)
-        )
+        op = _restore_operation(holders[0], [name], backup, ident)
+        return user_requests.restore(view, group, op)
 
     return await _submit(call, name, change, creates=True)

@@ -209,9 +209,9 @@ defaults
 
 
 def _frontend(scheme: str, layout: ProxyLayout, port: int, host: ProxyHost) -> Iterator[str]:
-    tls = (
-        ' ssl crt-list certificates.list strict-sni alpn "$PROTOCOLS"' if scheme == "https" else ""
-    )
+    tls = ""
+    if scheme == "https":
+        tls = ' ssl crt-list certificates.list strict-sni alpn "$PROTOCOLS"'
     yield f"frontend {scheme}"
     # With one socket for both families, IPv4 clients would have addresses such as ::ffff:192.0.2.1.
     ipv6 = f",:::{port} v6only" if host.has_ipv6 else ""
