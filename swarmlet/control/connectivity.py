@@ -99,9 +99,8 @@ def _without_path(
 
 
 def _describe_silence(first: PeerRecord, second: PeerRecord, data_port: int) -> str:
-    return _describe_silent_ports(
-        lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,)
-    )
+    ports = lane_ports(data_port) if paths.needs_tunnel(first, second) else (data_port,)
+    return _describe_silent_ports(ports)
 
 
 def _describe_silent_ports(ports: tuple[int, ...]) -> str:

@@ -185,9 +185,8 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         tasks = view.tasks_of_service(service.id)
         reasons = list(_last_failure(t for t in tasks if t.spec_version == service.spec_version))
 
-    updated, since, warnings = yield from _survey_serving_tasks(
-        TaskTemplate(view, service), steady, slots
-    )
+    template = TaskTemplate(view, service)
+    updated, since, warnings = yield from _survey_serving_tasks(template, steady, slots)
     unreachable = yield from _unreachable_tasks(view, service)
     failing_checks = yield from _failing_checks([*task_batches(steady), *slots])
     completed = others["complete"]

@@ -254,9 +254,8 @@ class FailureDetector:
                 probes.append(node_id)
             record.silent |= state is not NodeState.READY
             if _needs_transition(record, nodes[node_id], state):
-                transitions.append(
-                    NodeTransition(node_id, state, _cause_of_state(record, state, now))
-                )
+                cause = _cause_of_state(record, state, now)
+                transitions.append(NodeTransition(node_id, state, cause))
         self._expected = wake_at
         return LivenessResult(tuple(transitions), tuple(probes), Seconds(wake_at), unreached)
 

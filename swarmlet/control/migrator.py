@@ -216,9 +216,8 @@ class Migrator:
         if deadline is not None and deadline <= self._now:
             # A successor that hangs would hold up all later moves.
             self._stop(successor)
-            self._fail_move(
-                task, self._obstacle_to_stop(task) or "its successor did not start in time"
-            )
+            reason = self._obstacle_to_stop(task) or "its successor did not start in time"
+            self._fail_move(task, reason)
             return
         self.wake_at = earlier(self.wake_at, deadline)
         # Even stop-first waits until the successor's container exists. Otherwise a node that cannot

@@ -207,10 +207,8 @@ class ServiceReconciler(BaseReconciler):
     def _is_untried(self) -> bool:
         """Whether all slots were skipped as unschedulable, so that the new version never ran."""
         skipped = self._count_slots(SlotCondition.SKIPPED)
-        return (
-            0 < skipped == self._count_slots(SlotCondition.IN_SCOPE)
-            and self.service.fallback is not None
-        )
+        are_all_skipped = 0 < skipped == self._count_slots(SlotCondition.IN_SCOPE)
+        return are_all_skipped and self.service.fallback is not None
 
     def _is_complete(self) -> bool:
         """Whether the update has reached every slot, and watched it for long enough."""

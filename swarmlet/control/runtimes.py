@@ -34,10 +34,8 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     if runtime := service.spec.task_template.container.runtime:
         nodes = _open_nodes(view, service.spec, service)
         names = sorted(node.display_name for node in nodes if has_runtime(runtime, node))
-        yield (
-            _missing_runtime_message(view, service.spec, service)
-            or f"{runtime} is on {name_some(names)}"
-        )
+        lack = _missing_runtime_message(view, service.spec, service)
+        yield lack or f"{runtime} is on {name_some(names)}"
 
 
 def _open_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> list[Node]:

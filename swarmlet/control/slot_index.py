@@ -136,9 +136,9 @@ class SlotIndex:
         self._service = service
         old_sidecars = self._sidecars
         self._sidecars = sidecars
-        if [*map(_status_inputs, (old, *old_sidecars))] != [
-            *map(_status_inputs, (service, *sidecars))
-        ]:
+        old_inputs = [_status_inputs(member) for member in (old, *old_sidecars)]
+        new_inputs = [_status_inputs(member) for member in (service, *sidecars)]
+        if old_inputs != new_inputs:
             self.stale.update(self._slots)
             if service.spec.is_global:
                 self.stale.update((service.id, 0, node.id) for node in view.nodes())

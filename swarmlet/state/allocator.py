@@ -137,11 +137,8 @@ def _first_user(store: Store, network_id: str) -> tuple[About, int] | None:
         task = min(tasks, key=lambda task: task.name)
         return About("service", (task.service_name,), f"task {task.name}"), len(tasks)
     containers = [
-        (
-            f"container {container.name} on node {node_name(store, container.node_id)}",
-            container.name,
-        )
-        for container in filter(None, map(store.container, holders))
+        (f"container {c.name} on node {node_name(store, c.node_id)}", c.name)
+        for c in filter(None, map(store.container, holders))
     ]
     if containers:
         words, name = min(containers)

@@ -134,8 +134,8 @@ def _trim_outbox(store: Store) -> None:
             receiver for receiver in store.receivers.values() if message.is_due_for(receiver)
         ]
         if waiting:
-            messages = messages + 1
-            entries = entries + len(message.entries)
+            messages += 1
+            entries += len(message.entries)
             if messages <= OUTBOX_MESSAGES and entries <= OUTBOX_ENTRIES:
                 continue
         store.delete(store.outbox, str(message.number))

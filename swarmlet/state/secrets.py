@@ -24,16 +24,15 @@ def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
     """Names of the services that refer to a secret or a config, and so prevent its removal."""
     secret = view.secrets.get(ident) if kind == "secret" else None
     name = secret.spec.name if secret else ""
-    return sorted(
-        service.spec.name
-        for service in view.services()
-        if ident
-        in dict(_file_references(kind, service.spec) + _file_references(kind, service.stable.spec))
-        or any(
-            r.tls == TLS_SECRET + name or PASSWORD.read(r.labels) == name
-            for r in view.routes.of(service.id)
-        )
-    )
+
+    def refers_to_it(service: Service) -> bool:
+        files = _file_references(kind, service.spec) + _file_references(kind, service.stable.spec)
+        if ident in dict(files):
+            return True
+        routes = view.routes.of(service.id)
+        return any(r.tls == TLS_SECRET + name or PASSWORD.read(r.labels) == name for r in routes)
+
+    return sorted(service.spec.name for service in view.services() if refers_to_it(service))
 
 
 def missing_references(view: StoreView, new: Service, old: Service | None) -> Refusal | None:

@@ -115,9 +115,8 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
     earlier = store.deployments[command.stack][:-1]
     is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
-        _put_history(
-            store, command.stack, earlier
-        )  # repeated deployments must not push out real versions
+        # Repeated deployments must not push out real versions.
+        _put_history(store, command.stack, earlier)
     else:
         _replace_latest(store, command.stack, new)
     if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
@@ -242,8 +241,8 @@ def record_write(
     if last is not None and command.deployment and command.deployment == last.id:
         _add_change(store, stack, old, new)
         return
-    # A new version ends the open deployment. So the cluster's own writes add none, nor does the
-    # rollback of a service that it wrote: it would be superseded before it could count as failed.
+    # A new version supersedes the open deployment, which could then no longer count as failed. So
+    # the cluster's own writes add none, nor does the rollback of a service of that deployment.
     if not command.author or command.author == THE_CLUSTER:
         return
     is_rollback = isinstance(command, PutService) and bool(command.reason)

@@ -37,9 +37,9 @@ def latest_nodes(view: StoreView, service: Service) -> Iterable[str]:
 
 def needs_workers(view: StoreView, service: Service | None) -> bool:
     """Whether the new tasks of a service, with their sidecars, go to workers only."""
-    return (
-        service is not None and _is_limited(view, service) and not _exemption_reason(view, service)
-    )
+    if service is None:
+        return False
+    return _is_limited(view, service) and not _exemption_reason(view, service)
 
 
 def bars(view: StoreView, service: Service, node: Node) -> bool:

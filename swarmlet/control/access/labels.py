@@ -151,47 +151,31 @@ def _same_rule_for(rule: LabelRule, prefix: str, names: str) -> dict[str, LabelR
     return {prefix + name: rule for name in names.split()}
 
 
+def _free_labels(prefix: str, names: str) -> dict[str, LabelRule]:
+    return _same_rule_for(_always_allowed, prefix, names)
+
+
 #: The rule for each label that swarmlet reads from a service or its containers, or writes there.
 RULES: Final[Mapping[str, LabelRule]] = {
     STACK_LABEL: _own_stack,
     IMAGE_LABEL: _always_allowed,
-    **_same_rule_for(
-        _always_allowed, "swarmlet.", "shm-size job.rerun schedule min-available budget"
-    ),
-    **_same_rule_for(_always_allowed, "swarmlet.lb.", "sticky weight drain shutdown-delay"),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.ready.", "command http interval timeout listen expose"
-    ),
-    **_same_rule_for(_always_allowed, "swarmlet.schedule.", "zone missed overlap suspend timeout"),
-    **_same_rule_for(_always_allowed, "swarm.cronjob.", "enable schedule replicas skip-running"),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.scale.", "min max current cpu memory connections rate tolerance"
-    ),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.scale.", "interval warmup up-window down-window hold idle paused"
-    ),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.scale.", "up-limit down-limit requests query query-target"
-    ),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.update.", "steps max-errors max-latency query query-max promote"
-    ),
-    **_same_rule_for(_always_allowed, "swarmlet.placement.", "strategy prefer resources rebalance"),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.http.", "port path strip-path protocol canary-header"
-    ),
-    **_same_rule_for(
-        _always_allowed,
-        "swarmlet.http.",
-        "allow login-headers log request-headers response-headers",
-    ),
-    **_same_rule_for(
-        _always_allowed, "swarmlet.http.", "hsts compress sticky-cookie http2 max-body rate-limit"
-    ),
+    **_free_labels("swarmlet.", "shm-size job.rerun schedule min-available budget"),
+    **_free_labels("swarmlet.lb.", "sticky weight drain shutdown-delay"),
+    **_free_labels("swarmlet.ready.", "command http interval timeout listen expose"),
+    **_free_labels("swarmlet.schedule.", "zone missed overlap suspend timeout"),
+    **_free_labels("swarm.cronjob.", "enable schedule replicas skip-running"),
+    **_free_labels("swarmlet.scale.", "min max current cpu memory connections rate tolerance"),
+    **_free_labels("swarmlet.scale.", "interval warmup up-window down-window hold idle paused"),
+    **_free_labels("swarmlet.scale.", "up-limit down-limit requests query query-target"),
+    **_free_labels("swarmlet.update.", "steps max-errors max-latency query query-max promote"),
+    **_free_labels("swarmlet.placement.", "strategy prefer resources rebalance"),
+    **_free_labels("swarmlet.http.", "port path strip-path protocol canary-header"),
+    **_free_labels("swarmlet.http.", "allow login-headers log request-headers response-headers"),
+    **_free_labels("swarmlet.http.", "hsts compress sticky-cookie http2 max-body rate-limit"),
     http_options.MAINTENANCE.name: _always_allowed,
     **_same_rule_for(_host_name_denials, "swarmlet.http.", "hosts redirect-from"),
     # These only take away what a service could do without them.
-    **_same_rule_for(_always_allowed, "swarmlet.policy.", "from mode"),
+    **_free_labels("swarmlet.policy.", "from mode"),
     network_policy.TO.name: _destination_denials,
     network_policy.HOST.name: _open_host,
     **_same_rule_for(_route_secret, "swarmlet.http.", "tls password"),
@@ -203,12 +187,10 @@ RULES: Final[Mapping[str, LabelRule]] = {
     **{label.name: _affinity_denials for label in placement.AFFINITY_LABELS},
     "swarmlet.prometheus": _prometheus_denials,
     volume_labels.POLICY.name: _volume_policy,
-    **_same_rule_for(
-        _own_volumes, "swarmlet.volumes.", "copies every failover-after max-age max-pause"
-    ),
-    **_same_rule_for(
-        _own_volumes, "swarmlet.backup.", "schedule command pause keep verify verify-command"
-    ),
+    **_same_rule_for(_own_volumes, "swarmlet.volumes.", "copies every max-pause"),
+    **_same_rule_for(_own_volumes, "swarmlet.volumes.", "failover-after max-age"),
+    **_same_rule_for(_own_volumes, "swarmlet.backup.", "schedule command pause keep"),
+    **_same_rule_for(_own_volumes, "swarmlet.backup.", "verify verify-command"),
     volume_labels.REPOSITORY.name: _backup_place,
     volume_labels.SECRET.name: _backup_secret,
     runtimes.RUNTIME.name: _runtime_denials,

@@ -180,11 +180,14 @@ def failed(row: HostCertificate, problem: AcmeProblem, attempt: OrderFailure) ->
     if problem.is_refusal:
         pauses = MISDIRECTED_PAUSES if attempt.misdirected else REFUSAL_PAUSES
         pause = pauses[min(refusals, len(pauses) - 1)]
-        refusals = refusals + 1
+        refusals += 1
         outages = 0
     else:
         pause = min(OUTAGE_PAUSES[0] << min(old.outages, 20), OUTAGE_PAUSES[1])
-    pause = max(pause, min(problem.retry_after or UNDATED_LIMIT_PAUSE * problem.is_rate_limit, DAY))
+    demanded_pause = problem.retry_after
+    if not demanded_pause and problem.is_rate_limit:
+        demanded_pause = UNDATED_LIMIT_PAUSE
+    pause = max(pause, min(demanded_pause, DAY))
     failure = replace(
         attempt,
         message=problem.message,

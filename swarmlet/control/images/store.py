@@ -98,8 +98,6 @@ def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
             yield None
         for image in map(view.images.resolve, names):
             yield (image.id, service.spec.name) if image else None
-    if not view.images:
-        return
     for stack in list(view.deployments):
         for spec in earlier_specs(view, stack):
             image = view.images.resolve(spec.task_template.container.image)

@@ -90,11 +90,8 @@ class Preemptor:
 
     def choose(self, candidates: list[NodeInfo]) -> Preemption | None:
         """The cheapest preemption for one more task. Removes hopeless nodes from ``candidates``."""
-        return min(
-            islice(self._possible_preemptions(candidates), _COMPARED),
-            key=self._preemption_cost,
-            default=None,
-        )
+        compared = islice(self._possible_preemptions(candidates), _COMPARED)
+        return min(compared, key=self._preemption_cost, default=None)
 
     def _possible_preemptions(self, candidates: list[NodeInfo]) -> Iterator[Preemption]:
         for load in candidates[: self._trials]:
@@ -141,9 +138,8 @@ class Preemptor:
         """The tasks on a node that may be preempted, highest slot first."""
         taken = Counter[str]()  # the replicas that each service has lost in this decision
         if self._takes_spares:
-            taken.update(
-                task.service_id for task in filter(None, map(self._view.task, self._evicted))
-            )
+            evicted = filter(None, map(self._view.task, self._evicted))
+            taken.update(task.service_id for task in evicted)
         own_priority = self._priority_of(self._needs.service_id)
         for task in sorted(self._view.tasks_on_node(load.node.id), key=lambda t: (-t.slot, t.id)):
             if not task.is_active or task.id in self._evicted or not task.is_placed:

@@ -29,14 +29,14 @@ class Affinities(NamedTuple):
 
     def cost(self, service_id: str, counts: Mapping[str, int]) -> tuple[int, int]:
         """Rank a node for a task: the changes in unmet required, then preferred, affinities."""
-        soft = sum(other not in counts for other in self.preferred) + _count_tasks_of(
-            self.avoided, counts
-        )
+        soft = sum(other not in counts for other in self.preferred)
+        soft += _count_tasks_of(self.avoided, counts)
         if service_id in counts:
             return 0, soft
-        return -_count_tasks_of(self.required_by, counts), soft - _count_tasks_of(
-            self.preferred_by, counts
-        )
+        # The service's first task on a node also meets the affinities of others that run there.
+        hard = -_count_tasks_of(self.required_by, counts)
+        soft -= _count_tasks_of(self.preferred_by, counts)
+        return hard, soft
 
 
 NO_AFFINITIES: Final = Affinities()

@@ -499,11 +499,9 @@ def _hanging_task(
     for key in view.unsteady_slots(service.id):
         for task in view.tasks_in_slot(key):
             node = view.node(task.node_id)
-            if (
-                node is None
-                or node.id in view.down_nodes()
-                or not _is_hanging(view, service, task, now)
-            ):
+            if node is None or node.id in view.down_nodes():
+                continue
+            if not _is_hanging(view, service, task, now):
                 continue
             reason = f"it is still {_state_in_words(task)} on {node.display_name}"
             if task.status.reason:

@@ -145,9 +145,8 @@ class _DirectClients:
     def add(self, new_tasks: Iterable[str], nodes: int, now: float) -> None:
         """Check the latest counts, with the canaries whose port may still be tested."""
         self._new_tasks.update(new_tasks)
-        if self._connections_beyond_requests() - self._surplus_before <= nodes * len(
-            self._new_tasks
-        ):
+        surplus = self._connections_beyond_requests() - self._surplus_before
+        if surplus <= nodes * len(self._new_tasks):
             self._since = None
         elif self._since is None:
             self._since = now
@@ -188,9 +187,8 @@ class ReleaseAnalysis:
             return ""
         self._queried_at = now
         old, new = _serving_tasks(view, service)
-        return query.replace(NEW_TASKS, _pattern_for_tasks(new)).replace(
-            OLD_TASKS, _pattern_for_tasks(old)
-        )
+        query = query.replace(NEW_TASKS, _pattern_for_tasks(new))
+        return query.replace(OLD_TASKS, _pattern_for_tasks(old))
 
     def observe(
         self, view: StoreView, service: Service, now: float, result: float | str | None
@@ -416,9 +414,8 @@ class ReleaseAnalysis:
 
     def _all_figures(self, service: Service) -> str:
         parts = [self._requests.figures()] if self._is_routed else []
-        if service.attachments and (
-            not self._is_routed or _sum_connections(self._new.samples).failed
-        ):
+        shows_connections = not self._is_routed or _sum_connections(self._new.samples).failed
+        if service.attachments and shows_connections:
             parts.append(self._connection_figures())
         if _query_of(service):
             result = self._result

@@ -227,9 +227,8 @@ class SchedulePlan:
         is_missed = is_late and not policy.catch_up
         if is_missed or has_passed_others:  # one record for all, however long the outage was
             until = policy.times.format_time(self._now)
-            self._add_run(
-                RunState.MISSED, first, f"an outage or a jump of the clock, until {until}"
-            )
+            reason = f"an outage or a jump of the clock, until {until}"
+            self._add_run(RunState.MISSED, first, reason)
         if is_missed:
             return  # a nightly job would run at whatever hour the cluster comes back
 
