@@ -79,9 +79,9 @@ class _SshConnection(http.client.HTTPConnection):
             if self.sock is None:
                 raise ConnectionResetError  # the daemon closed the connection
         except http.client.HTTPException as exc:
-            raise self._remote_error() or DaemonUnreachable(
-                self._address, failure_reason(exc)
-            ) from exc
+            if error := self._remote_error():
+                raise error from exc
+            raise DaemonUnreachable(self._address, failure_reason(exc)) from exc
         except OSError as exc:
             if error := self._remote_error():
                 raise error from exc

@@ -244,9 +244,10 @@ def _problems_in_rows(cluster: ClusterModel) -> Iterator[ClusterProblem]:
                 id=node.id, kind=kind, object=node.name, reason=node.message, node_ids=(node.id,)
             )
     for row in cluster.services.values():
-        reason = (
-            row.message if is_update_the_problem(cluster, row) else blocking_reason(cluster, row)
-        )
+        if is_update_the_problem(cluster, row):
+            reason = row.message
+        else:
+            reason = blocking_reason(cluster, row)
         if reason:
             is_failing = row.update in HALTED or service_health(cluster, row).cause in _FAILURES
             yield ClusterProblem(

@@ -189,17 +189,13 @@ class Dashboard:
         try:
             async with trio.open_nursery() as nursery:
                 self._nursery = nursery
-                await nursery.start(
-                    self._watch_signals
-                )  # from here on, no signal skips the clean-up
+                # From here on, no signal skips the clean-up.
+                await nursery.start(self._watch_signals)
                 self._terminal.enter()
-                for task in (
-                    self._subscription.run,
-                    self._read_keys,
-                    self._send_ticks,
-                    self._repaint_loop,
-                ):
-                    nursery.start_soon(task)
+                nursery.start_soon(self._subscription.run)
+                nursery.start_soon(self._read_keys)
+                nursery.start_soon(self._send_ticks)
+                nursery.start_soon(self._repaint_loop)
                 await self._handle_messages()
         finally:
             self._terminal.leave()

@@ -46,9 +46,7 @@ def describe_service(service: ApiService) -> list[str]:
         "Max per node": str(placement.max_replicas or ""),
         "Limits": _format_resources(template.limits),
         "Reserved": _format_resources(template.reservations),
-        "Restart": _format_restart_policy(template.restart_policy)
-        if template.restart_policy
-        else "",
+        "Restart": _format_restart_policy(template.restart_policy),
         "Ports": services.format_ports(service),
         "Routes": services.format_routes(service),
     }
@@ -97,7 +95,9 @@ def _format_resources(resources: Resources) -> str:
     return ", ".join(parts)
 
 
-def _format_restart_policy(policy: RestartPolicy) -> str:
+def _format_restart_policy(policy: RestartPolicy | None) -> str:
+    if policy is None:
+        return ""
     parts: list[str] = [policy.condition or "any"]
     if policy.delay is not None:
         parts.append(f"after {quantities.format_duration(policy.delay)}")

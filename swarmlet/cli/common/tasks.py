@@ -102,10 +102,9 @@ def print_tasks(app: App, tasks: Sequence[ApiTask], *, no_resolve: bool) -> None
     """List tasks. The earlier tasks of a slot are indented below its current one."""
     names = NameCache(app, resolve=not no_resolve)
     tasks = sort_tasks(tasks, names)
-    is_detailed = app.no_trunc and not app.quiet
-    errors = (
-        _log_tails(app, tasks, names) | _errors_with_shortages(app, tasks) if is_detailed else {}
-    )
+    errors: dict[str, str] = {}
+    if app.no_trunc and not app.quiet:
+        errors = _log_tails(app, tasks, names) | _errors_with_shortages(app, tasks)
     cells = []
     before = ""
     for task in tasks:

@@ -69,8 +69,8 @@ class LiveRegion:
 
 
 def _follow(app: App, read: Callable[[], object]) -> None:
-    style = app.style  # so that the rows are captured
-    app.style = "json"
+    style = app.style
+    app.style = "json"  # so that the rows are captured
     compiled = (
         None if style.startswith("table") or style == "json" else template.FormatTemplate(style)
     )

@@ -90,9 +90,8 @@ def _print_findings(app: App, reports: Sequence[RoutesReport], listed: ProblemRe
         app.warn(f"not everything was checked: {listed.doubt}")
     # Only a problem that was printed stands for a finding, or the finding would appear nowhere.
     printed = ProblemReport(shown)
-    for line in dict.fromkeys(
-        line for report in reports for line in _unlisted_findings(report, printed)
-    ):
+    findings = (line for report in reports for line in _unlisted_findings(report, printed))
+    for line in dict.fromkeys(findings):
         app.note(one_line(line))
 
 

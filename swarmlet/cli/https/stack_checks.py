@@ -116,7 +116,7 @@ def _conflicts(specs: Sequence[ServiceSpec], deployed: Sequence[ApiService]) -> 
                 owners.setdefault(host, []).append((other, route))
     for spec in specs:
         name = spec.name
-        (declared, own_port) = _routes_and_proxy_port(spec)
+        declared, own_port = _routes_and_proxy_port(spec)
         conflicts = [c for route in declared for c in _name_conflicts(name, route, owners)]
         for other, port in publishers if declared else ():
             message = f"port {port}, which the routes of {name} need, is published by {other}"

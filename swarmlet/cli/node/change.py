@@ -249,12 +249,10 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
             elif app.monotonic() - last_hope > polling.SILENCE:
                 raise obstacle
         elif app.monotonic() - start > limit:
-            raise DidNotConverge(
-                "; ".join(
-                    (f"{name} still runs {drain.left} tasks", *map(one_line, budget_lines[:1]))
-                ),
-                advice=f"swarmlet node ps {name}",
-            )
+            message = f"{name} still runs {drain.left} tasks"
+            if budget_lines:
+                message += f"; {one_line(budget_lines[0])}"
+            raise DidNotConverge(message, advice=f"swarmlet node ps {name}")
 
 
 def _drain_obstacle(name: str, drain: _Drain, *, patient: bool) -> DidNotConverge | None:

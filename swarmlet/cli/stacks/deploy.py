@@ -232,9 +232,8 @@ def resolve_externals(
     for file in files:
         if file.body is None:
             if existing := app.client.find(f"{file.kind.path}/{quote_segment(file.name)}"):
-                references[file.kind, file.stack_key] = file.reference(
-                    decode(existing, ApiObject).id
-                )
+                file_id = decode(existing, ApiObject).id
+                references[file.kind, file.stack_key] = file.reference(file_id)
             else:
                 noun = file.kind.noun
                 missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"

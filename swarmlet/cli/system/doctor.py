@@ -296,11 +296,9 @@ def _manager_findings(
         check = _CHECK_BY_KIND.get(problem.kind, _PROBLEMS)
         if problem.is_state_differing:
             check = _STATE
-        # A manager of 0.3 sends no severity.
-        is_bad = (
-            problem.severity in {"outage", "degraded"} or problem.kind == ProblemKind.ROUTE_UNSERVED
-        )
-        result = PROBLEM if is_bad else WARNING
+        is_severe = problem.severity in {"outage", "degraded"}
+        is_unserved = problem.kind == ProblemKind.ROUTE_UNSERVED  # 0.3 sends no severity
+        result = PROBLEM if is_severe or is_unserved else WARNING
         yield CheckResult(
             "cluster", check, result, f"{problem.title}; {problem.reason}", problem.advice
         )

@@ -71,9 +71,8 @@ def task_state(cluster: ClusterModel, task: TaskRow) -> Span:
     if task.desired in ("shutdown", "remove"):
         return Span("stopping", "busy")
     style = task_severity(cluster, task) or ("good" if task.state == "running" else "busy")
-    is_unserved = any(
-        problem.severity is Severity.OUTAGE for problem in _service_problems(cluster, task)
-    )
+    problems = _service_problems(cluster, task)
+    is_unserved = any(problem.severity is Severity.OUTAGE for problem in problems)
     return Span(task.state, "bad" if is_unserved else style)
 
 

@@ -161,13 +161,11 @@ def dispatch_action(
         rows = _services_of(state, rows)
     if not rows:
         return _refuse(state, "no row is selected")
-    if table in {"events", "problems"}:
-        return (
-            _open_event(state, rows[0])
-            if table == "events"
-            else _open_problem(state, rows[0].problem)
-        )
     first = rows[0]
+    if table == "events":
+        return _open_event(state, first)
+    if table == "problems":
+        return _open_problem(state, first.problem)
     if verb == "logs" or (verb == "open" and table == "tasks"):
         page = navigation.log_page(table, first, state.displayed_cluster, state.pager_count + 1)
         kind, ident, _ = page.scope

@@ -66,12 +66,9 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
     if current.pager:
         return _render_pager(state, current.pager, width, height)
     if current.name == "overview":
-        is_large = width >= WIDE and height >= TALL
-        return (
-            _render_overview(state, width, height)
-            if is_large
-            else _small_overview(state, width, height)
-        )
+        if width >= WIDE and height >= TALL:
+            return _render_overview(state, width, height)
+        return _small_overview(state, width, height)
     head = (
         _raft_lines(state.displayed_cluster)
         if current.name == "raft"
