@@ -652,7 +652,7 @@ def _peers(context: CheckContext) -> CheckOutcome:
     for name, why in reach.obstacles.items():
         kind = reach.obstacle_kinds.get(name) or older_texts.peer_obstacle_kind(why)
         # No installation connects two nodes behind NAT, so that is a limit and not a fault.
-        if kind is not ObstacleKind.BOTH_BEHIND_NAT:
+        if kind != ObstacleKind.BOTH_BEHIND_NAT:
             faults[name] = why
     if faults:
         detail = f"this node does not reach {name_some(faults)}: {faults[min(faults)]}"

@@ -8,7 +8,6 @@ import msgspec
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
-from swarmlet.model.paths import ObstacleKind
 from swarmlet.runtime.clock import Instant
 
 
@@ -118,8 +117,9 @@ class ReachFacts(_Facts, frozen=True, kw_only=True):
     silent: tuple[str, ...] = ()
     silent_tunnels: tuple[str, ...] = ()
     obstacles: dict[str, str] = {}
-    #: The facts that ``obstacles`` describes, by the same names. Nodes up to 0.4 send none.
-    obstacle_kinds: dict[str, ObstacleKind] = {}
+    #: For each of ``obstacles``, a :class:`.paths.ObstacleKind` or one that only a newer node
+    #: knows. Nodes up to 0.4 send none.
+    obstacle_kinds: dict[str, str] = {}
     public: tuple[str, ...] = ()
     not_ready: tuple[str, ...] = ()
     outdated: tuple[str, ...] = ()

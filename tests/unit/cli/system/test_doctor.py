@@ -36,6 +36,12 @@ def test_doctor_passes_on_a_healthy_machine(api, cli):
     assert done.err == "24 checks, no problem. Nothing was changed.\n"
 
 
+def test_doctor_reports_an_obstacle_of_a_kind_that_only_a_newer_node_knows(api, cli):
+    reach = replace(HERE.reach, peers=1, obstacles={"w1": "why"}, obstacle_kinds={"w1": "new-kind"})
+    api.on("GET /swarmlet/host", shaped(replace(HERE, reach=reach)))
+    assert "this node does not reach w1: why" in cli("doctor", "--only", "peers").out
+
+
 def test_doctor_prints_the_fix_below_a_problem_and_exits_with_1(api, cli):
     api.on("GET /swarmlet/host", shaped(replace(HERE, ip_forward=False, clock_synchronized=False)))
     done = cli("doctor", "--only", "ip-forward", "--only", "clock")
