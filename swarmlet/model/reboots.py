@@ -27,7 +27,8 @@ class Gap(msgspec.Struct, frozen=True, rename="pascal"):
     """An interruption of the service with this name. ``text`` names the service too."""
 
     service: str
-    kind: GapKind
+    #: A :class:`GapKind`, or one that only a newer manager knows.
+    kind: str
     text: str
 
 

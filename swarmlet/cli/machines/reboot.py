@@ -142,12 +142,12 @@ class RollingReboot:
     def _effects(self, node: ClusterNode) -> list[str]:
         """The lines of the plan for one node."""
         outlook = self._outlook(node)
-        lines = [f"interrupts {text}" for text in outlook.interrupted] or ["interrupts no service"]
-        if _is_in_turn(node):
-            if not outlook.serving:
-                # The earlier run has drained it, so "no service" would hide what is down already.
-                del lines[0]
-            lines.insert(0, "goes on where an earlier run stopped")
+        lines = ["goes on where an earlier run stopped"] if _is_in_turn(node) else []
+        lines += (f"interrupts {text}" for text in outlook.interrupted)
+        # After the drain of an earlier run, "no service" would hide what is down already.
+        is_drained = _is_in_turn(node) and not outlook.serving
+        if not outlook.interrupted and not is_drained:
+            lines.append("interrupts no service")
         lines += outlook.waiting
         lines += outlook.warnings
         managers = sum(bool(other.manager_address) for other in self._nodes)

@@ -129,6 +129,26 @@ def test_a_dry_or_unconfirmed_reboot_prints_its_plan_and_changes_nothing(cli, ap
     assert {request.method for request in api.requests} == {"GET"}
 
 
+def test_the_plan_shows_an_interruption_of_a_kind_that_only_a_newer_manager_knows(cli, make):
+    [worker] = make("wrk-1")
+    gap = {"Service": "db", "Kind": "new-kind", "Text": "db, somehow"}
+    worker.outlook |= {"Gaps": [gap], "Interrupted": [gap["Text"]]}
+    assert cli(*ALL, "--dry-run").out == "wrk-1: interrupts db, somehow\n"
+
+
+@pytest.mark.parametrize("gaps", [[], ["db, which cannot wake meanwhile"]])
+def test_the_plan_of_a_continued_reboot_keeps_its_interruptions_and_never_says_none(
+    cli, make, gaps
+):
+    [worker] = make("wrk-1")
+    worker.document["Spec"]["Labels"] = {PROGRESS.name: Reboot(availability="active").encode()}
+    worker.outlook["Interrupted"] = gaps
+    assert cli(*ALL, "--dry-run").out.splitlines() == [
+        "wrk-1: goes on where an earlier run stopped",
+        *(f"wrk-1: interrupts {gap}" for gap in gaps),
+    ]
+
+
 @pytest.mark.parametrize("words", [[], ["--all", "wrk-1"], ["--all", "--timeout", "soon"]])
 def test_wrong_arguments_are_refused_before_any_request(cli, api, make, words):
     assert cli("node", "reboot", *words).status == 2
