@@ -42,14 +42,14 @@ gc.set_threshold(20_000)
 
 #: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
+    "tests/e2e/test_setup.py",
+    "tests/e2e/test_tutorial.py",
     "tests/e2e/test_failures.py",
     "tests/e2e/access/test_viewer_socket.py",
     "tests/e2e/test_updates.py",
     "tests/e2e/test_stack.py",
     "tests/e2e/test_membership.py",
     "tests/e2e/test_leave.py",
-    "tests/e2e/test_tutorial.py",
-    "tests/e2e/test_setup.py",
     "tests/e2e/test_events.py",
     "tests/e2e/test_schedules.py",
     "tests/e2e/test_audit.py",
