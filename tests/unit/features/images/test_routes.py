@@ -14,5 +14,5 @@ async def test_an_image_is_lost_only_with_the_last_node_that_has_it(monkeypatch)
     world.ok(put(A, "1", holders=("n1",)))
     monkeypatch.setattr(feature, "fresh_view", AsyncMock(return_value=world.store))
     [loss] = (await feature.list_losses(Mock(params={"id": "n1"}))).body
-    assert loss["Message"].endswith("has the image app:1")
+    assert loss.message.endswith("has the image app:1")
     assert (await feature.list_losses(Mock(params={"id": "n2"}))).body == []
