@@ -249,7 +249,7 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
             elif app.monotonic() - last_hope > polling.SILENCE:
                 raise obstacle
         elif app.monotonic() - start > limit:
-            message = f"{name} still runs {drain.left} tasks"
+            message = f"{name} still runs {count_of(drain.left, 'task')}"
             if budget_lines:
                 message += f"; {one_line(budget_lines[0])}"
             raise DidNotConverge(message, advice=f"swarmlet node ps {name}")

@@ -255,6 +255,14 @@ def test_drain_can_wait_until_the_node_is_empty(cli, api):
     assert result.out == "Node wrk-1 is empty.\n"
 
 
+def test_a_drain_that_times_out_counts_the_tasks_that_are_left(cli, api):
+    _node_routes(api, "wrk-1")
+    api.on("GET /tasks", [swarm.task(swarm.service("web"), 1)])
+    result = cli("node", "drain", "--wait", "--timeout=1s", "wrk-1")
+    assert result.status == 9
+    assert "error: wrk-1 still runs 1 task" in result.err.splitlines()
+
+
 def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, api):
     _node_routes(api, "wrk-1")
     node = swarm.node("wrk-1")
