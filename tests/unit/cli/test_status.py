@@ -5,7 +5,6 @@ import json
 import msgspec
 import pytest
 from msgspec.structs import replace
-from swarmlet.errors import NoQuorum
 from swarmlet.model.https.reports import (
     CertificateReport,
     InactiveLabels,
@@ -19,7 +18,8 @@ from tests.unit.cli.https.test_routes import WORKING, deployed, report, routed
 from tests.unit.cli.system.test_doctor import HERE, shaped
 
 DIFFERS_IN_0_4 = "the state of this manager differs from that of the other managers"
-NO_LEADER = NoQuorum(reachable=1, needed=2).message
+#: A daemon of 0.4 sends no code beside this reason.
+NO_LEADER = "the swarm has no leader: 1 of 2 needed managers answer"
 UNREPORTED = "the leader has not reported on disks, managers and routes"
 
 

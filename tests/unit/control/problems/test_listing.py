@@ -262,6 +262,9 @@ def test_a_failed_atomic_deployment_is_listed_as_a_single_rollback_problem():
     assert problem.reason.startswith("version 2 failed: web: ")
 
 
+FAILURE_IN_0_4 = "due to failure or early termination of task"
+
+
 class OlderFormat(StackWorld):
     """A cluster whose managers write the format of 0.4, which stores no causes."""
 
@@ -276,13 +279,16 @@ def test_a_failed_update_names_its_task_by_slot_whatever_its_message_says(
     monkeypatch, action, atomic, is_older
 ):
     world = OlderFormat() if is_older else StackWorld()
-    if not is_older:
-        recorded_in = UpdateFailure.recorded_in
-        monkeypatch.setattr(
-            UpdateFailure,
-            "recorded_in",
-            lambda *args: replace(recorded_in(*args), message="other words"),
-        )
+    recorded_in = UpdateFailure.recorded_in
+
+    def reworded(failure, status, headline):
+        message = "other words"
+        if is_older:
+            ending = "paused" if action == "pause" else "rolled back"
+            message = f"update {ending} {FAILURE_IN_0_4} {failure.task_id}"
+        return replace(recorded_in(failure, status, headline), message=message)
+
+    monkeypatch.setattr(UpdateFailure, "recorded_in", reworded)
     update = UpdateConfig(parallelism=1, failure_action=action)
     world.deploy(member("web", replicas=1, update=update))
     world.deploy(member("web", "bad", replicas=1, update=update), atomic=atomic)
