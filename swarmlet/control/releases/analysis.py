@@ -439,8 +439,11 @@ def _serving_tasks(view: StoreView, service: Service) -> tuple[list[Task], list[
     stable_tasks: list[Task] = []
     canaries: list[Task] = []
     for task in view.active_tasks(service.id):
+        if not task.serves:
+            # It may have no figures. A step without clients would wait for them for ever.
+            continue
         group = canaries if task.spec_version >= first else stable_tasks
-        if len(group) < MAX_TASKS and task.serves:
+        if len(group) < MAX_TASKS:  # or the query, which names each task, would have no bound
             group.append(task)
     return stable_tasks, canaries
 

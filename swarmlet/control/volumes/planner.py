@@ -320,7 +320,7 @@ class _Planner:
                 continue  # a new task would bring back a slot that was scaled away
             attempts = self._view.tasks_in_slot(key)
             if any(task.is_active for task in attempts):
-                continue
+                continue  # not given up: it has a task, or its restart policy has yet to decide
             last = restart.newest_attempt(attempts)
             if last and last.status.state in {TaskState.FAILED, TaskState.REJECTED}:
                 yield last

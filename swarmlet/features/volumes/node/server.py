@@ -193,7 +193,8 @@ class VolumeServer(NodePart):
 
     async def _install_or_remove(self, request: rpc.FencedRequest) -> VolumeReply:
         """Install, clean up or remove volumes."""
-        # A sender that is late must not write into folders that are renamed or removed now.
+        # A late sender must not write into folders that are renamed or removed now. Its fencing
+        # token refuses it already; this is a second guard.
         self._receiver.forget_incoming(request.names)
         # A backup has a lock of its own. It would go on, and save half of the files as complete.
         replaced = request.volumes if isinstance(request, rpc.CleanVolumes) else request.names
