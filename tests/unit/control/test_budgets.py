@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import evictions, lost_nodes, planned_work
-from swarmlet.control.budgets import budget_of
+from swarmlet.control.budgets import Gate, budget_of
 from swarmlet.model.budgets import GROUP, MIN_AVAILABLE, NAME, Minimum
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
@@ -282,6 +282,22 @@ def test_a_budget_does_not_block_an_update_that_replaces_unready_members(broken)
     world.update(members(image="app:2", update=UpdateConfig(parallelism=1)))
     world.finish()
     assert (world.images(), world.least) == (["app:2"] * 3, 3 - broken)
+
+
+@pytest.mark.parametrize("absence", ["starting", "node down"])
+def test_a_budget_does_not_hold_a_member_that_is_missing_already(absence):
+    world = deployed(members(placement=ONE_PER_NODE))
+    if absence == "starting":
+        world.fates["app:1"] = TaskState.STARTING
+        world.report(world.wanted()[0].id, TaskState.FAILED)
+        world.go_on(seconds=20)
+    missing, unready, serving = sorted(world.wanted(), key=lambda task: task.slot)
+    if absence == "node down":
+        world.node_state(missing.node_id, NodeState.DOWN)
+    world.set_unready(unready)
+    gate = Gate(world.store, world.now)
+    assert gate.obstacle(serving)
+    assert not gate.obstacle(world.task(missing.id))
 
 
 def test_a_drain_waits_minutes_before_it_stops_a_member_whose_check_times_out():

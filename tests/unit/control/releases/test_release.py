@@ -436,3 +436,12 @@ def test_health_reports_a_failure_of_the_old_version_during_a_release():
     world.run()
     health = result_of(evaluate_health(world.store, world.found()))
     assert [reason.message for reason in health.reasons] == ["out of memory"]
+
+
+def test_a_query_names_no_task_that_does_not_serve():
+    world = Releasing("10%:manual,100%", labels=QUERY_LABELS).deploy()
+    unready, *serving = (task for task in world.wanted() if task.spec.container.image == OLD)
+    world.report(unready.id, TaskState.RUNNING, unready="it warms up")
+    world.tick(1)
+    (query,) = world.queries
+    assert [task.id in query for task in (unready, *serving)] == [False, True, True]

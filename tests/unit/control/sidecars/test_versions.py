@@ -129,6 +129,18 @@ def test_a_client_that_rolls_back_a_sidecar_has_time_to_write_the_main_service_i
     assert (groups(world), is_at_rest(world)) == ([OLD, OLD], True)
 
 
+def test_a_sidecar_that_fails_at_once_takes_its_main_service_back_without_delay(world):
+    world.deploy(log(action="rollback"), web())
+    world.write(log("bad", action="rollback"))
+    world.write(web("web:2"))
+    for _ in range(60):
+        world.tick(1)
+        if world.images()["shop_log"] == "log:1":
+            break
+    world.tick(1)
+    assert (world.images()["shop_web"], world.images()["shop_log"]) == OLD
+
+
 @pytest.mark.parametrize("images", [("bad", "log:2"), ("web:2", "bad")])
 @pytest.mark.parametrize("actions", [("rollback", "pause"), ("rollback", "rollback")])
 def test_a_failure_of_the_main_service_or_its_sidecar_rolls_both_back(world, images, actions):

@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.decision import shut_down
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import grouping, operations, protection, user_requests
 from swarmlet.control.volumes import notes as volume_notes
@@ -25,7 +26,7 @@ from swarmlet.model.volumes.requests import (
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
-from swarmlet.state.commands import DeleteSecret
+from swarmlet.state.commands import ChangeTasks, DeleteSecret
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_node, a_secret, a_service, result_of
@@ -310,6 +311,19 @@ def test_a_restore_starts_a_service_that_has_used_up_its_attempts_on_bad_data():
     assert places(world) == ["n1"]
 
 
+def test_a_restore_starts_no_task_in_a_failed_slot_that_was_scaled_away():
+    world = backed_up()
+    world.service(with_volumes("web", "data", replicas=2, **BACKUPS))
+    world.rest()
+    (second,) = (task for task in world.wanted() if task.slot == 2)
+    world.report(second.id, TaskState.FAILED)
+    world.ok(ChangeTasks(changes=(shut_down(second.id),)))
+    world.service(with_volumes("web", "data", replicas=1, **BACKUPS))
+    ask_restore(world)
+    assert [task.id for task in world.store.tasks_in_slot(second.slot_key)] == [second.id]
+    assert places(world) == ["n1"]
+
+
 def test_a_failover_waits_for_the_image_and_says_so_beforehand():
     world = deployed(**COPIES)
     note_copy(world, is_there=True, image_error="No such image")
@@ -450,6 +464,15 @@ def test_a_blocked_failover_is_named_before_the_older_backup():
     )
     world.node_state("n2", NodeState.DOWN)
     assert "still takes over" not in problems(world)
+
+
+def test_no_advice_is_to_start_a_lost_node_whose_machine_has_joined_again():
+    world = deployed(volumes_policy="stay")
+    lose(world)
+    assert "start host-n1 again" in problems(world)
+    world.ok(operations.write(replace(world.group(), found_on="n3")))
+    assert "host-n3" in problems(world)
+    assert "start host-n1 again" not in problems(world)
 
 
 @pytest.mark.parametrize("source", ["data1", "data{{.Task.Slot}}"])

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, operations, protection
+from swarmlet.model.objects import NodeState
 from swarmlet.model.volumes.records import (
     BackupRecord,
     BackupSpec,
@@ -14,6 +15,7 @@ from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups
 
 from tests.fakes.volumes import VolumeWorld
@@ -107,3 +109,12 @@ def test_a_merge_does_not_let_the_backups_of_an_earlier_volume_expire(dates):
 def test_a_copy_that_is_dated_far_in_the_future_does_not_take_over_automatically():
     copy = VolumeCopy("n2", ("data",), 9, START + 86_400 * SECOND)
     assert protection.needs_decision(VolumeWorld().store, GROUP, copy, START)
+
+
+def test_in_format_6_the_record_of_a_lost_primary_is_written_only_once():
+    world = deployed(volumes_copies="2")
+    world.node_state("n1", NodeState.DOWN)
+    world.store.format = formats.V0_2
+    refreshed = grouping.refresh(world.store, world.group(), world.now)
+    world.ok_in_format(formats.V0_2, operations.write(refreshed))
+    assert grouping.refresh(world.store, world.group(), world.now) == world.group()

@@ -207,6 +207,12 @@ async def test_a_volume_that_a_container_writes_is_no_source_for_a_restore(node)
 # --- snapshots ------------------------------------------------------------------------------------
 
 
+async def test_installed_data_gets_a_stamp_above_that_of_the_old_primary(node):
+    node.add_snapshots(2)
+    reply = await node.handle(rpc.InstallVolumes, snapshot=2, labels={}, stamp=500)
+    assert reply.stamp > 500
+
+
 async def test_nothing_is_installed_if_the_snapshot_lacks_one_volume(node):
     node.add_snapshots(5)
     with pytest.raises(NotFound, match="snapshot of volume wal is missing"):
