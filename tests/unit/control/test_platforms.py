@@ -40,3 +40,11 @@ def test_an_update_is_accepted_if_the_image_was_already_wrong_for_the_volumes_no
     world = with_arm_node("stay")
     stuck = replace(world.found(), spec=only_for_arm(world.found().spec))
     assert not check_platform(world.store, stuck.spec, stuck)
+
+
+def test_an_image_is_not_blamed_if_no_node_meets_the_constraints():
+    world = deployed(volumes_policy="none")
+    spec = world.found().spec
+    placement = Placement(platforms=(ARM,), constraints=("node.labels.disk==ssd",))
+    spec = replace(spec, task_template=replace(spec.task_template, placement=placement))
+    assert check_platform(world.store, spec, world.found()) == []

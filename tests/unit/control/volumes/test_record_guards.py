@@ -118,3 +118,14 @@ def test_in_format_6_the_record_of_a_lost_primary_is_written_only_once():
     refreshed = grouping.refresh(world.store, world.group(), world.now)
     world.ok_in_format(formats.V0_2, operations.write(refreshed))
     assert grouping.refresh(world.store, world.group(), world.now) == world.group()
+
+
+def test_a_failure_that_repeats_makes_only_one_event():
+    store = VolumeWorld().store
+    group = GROUP
+    has_event = []
+    for reason in ("no room", "no room", "no answer"):
+        command = operations.fail(store, group, operation(Kind.COPY, "n2"), reason, START)
+        (group,) = command.groups
+        has_event.append(bool(command.event))
+    assert has_event == [True, False, True]
