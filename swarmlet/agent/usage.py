@@ -35,6 +35,7 @@ from swarmlet.model.dashboard import (
 )
 from swarmlet.rpc.core.messages import Assignment, UsageRequest, UsageResponse
 from swarmlet.runtime.clock import SECOND, Instant, Nanos, Seconds, WallClock
+from swarmlet.runtime.setbacks import Setbacks
 from swarmlet.runtime.wakeup import Wakeup
 
 log = structlog.get_logger(__name__)
@@ -252,6 +253,8 @@ class UsageCollector:
         self._sampled = Wakeup()
         self._watchers = 0
         self._requested = Wakeup()
+        #: The failed attempts to count, for the list of problems.
+        self.setbacks = Setbacks()
 
     async def run(self) -> None:
         warned = False
@@ -259,10 +262,13 @@ class UsageCollector:
             started_at = trio.current_time()
             try:
                 await self.collect()
-            except Exception:  # an unexpected kernel file must not stop the agent
+            except Exception as exc:  # an unexpected kernel file must not stop the agent
                 if not warned:
                     log.exception("usage-not-counted")
                 warned = True
+                self.setbacks.failed(f"autoscaling and the dashboard lack its figures: {exc!r}")
+            else:
+                self.setbacks.succeeded()
             min_interval = Nanos(round((trio.current_time() - started_at) * PAUSE_FACTOR * SECOND))
             step = LIVE_STEP if self._watchers else PAST_STEP
             with trio.move_on_after(delay_until_next_step(self._clock(), step, min_interval)):

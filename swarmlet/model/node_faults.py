@@ -25,6 +25,7 @@ class Fault(enum.StrEnum):
     TUNNEL_KEY = "tunnel-key"
     OLD_NETWORKS = "old-networks"
     TRAFFIC_COUNTS = "traffic-counts"
+    USAGE_COUNTS = "usage-counts"
     STATE_FILES = "state-files"
     AUDIT_LOG = "audit-log"
     IMAGE_STORE = "image-store"
@@ -67,6 +68,10 @@ _OF_DAEMON: Final = {
     Fault.TUNNEL_KEY: ("node {} keeps an old tunnel key", _NETWORK_DOCTOR),
     Fault.OLD_NETWORKS: ("node {} cannot update the networks of its engine", _DOCTOR),
     Fault.TRAFFIC_COUNTS: ("node {} cannot watch the traffic of its tasks", _DOCTOR),
+    Fault.USAGE_COUNTS: (
+        "node {} cannot measure the usage of its tasks",
+        "on {}: journalctl -u swarmletd has the details, at usage-not-counted",
+    ),
     Fault.STATE_FILES: (
         "node {} cannot save its state",
         "on {}: df -h, ls -l, lsattr and sudo dmesg show why the file cannot be written",

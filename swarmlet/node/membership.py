@@ -205,6 +205,7 @@ class Membership:
     def _faults(self) -> Faults:
         return {
             **self.agent.traffic_faults(),
+            Fault.USAGE_COUNTS: self.agent.usage_collector.setbacks.lasting,
             Fault.CERTIFICATE: self._renewer.problem,
             Fault.DAEMON_PORT: self._ports.problem,
             Fault.ADDRESS: self.advertiser.problem or self.role_manager.addresses.problem,

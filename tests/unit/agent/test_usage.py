@@ -185,6 +185,18 @@ async def test_collector_survives_unparsable_kernel_files(bench, nursery, autoju
         await next_usage()
 
 
+async def test_counting_that_keeps_failing_is_a_fault_until_it_works(
+    bench, nursery, autojump_clock
+):
+    bench.kernel.write("proc/stat", "nothing\n")
+    nursery.start_soon(bench.collector.run)
+    await trio.sleep(60)
+    assert "lack its figures" in bench.collector.setbacks.lasting
+    bench.kernel.host()
+    await trio.sleep(20)
+    assert bench.collector.setbacks.lasting == ""
+
+
 async def test_totals_are_of_the_newest_task_of_a_slot(bench):
     """Two tasks share a name during a replacement, but a metric has one value."""
     bench.tasks = [running("t1", "web", 1, began=9), running("t2", "web", 2, began=3)]
