@@ -607,8 +607,8 @@ def was_already_unschedulable(view: StoreView, task: Task) -> bool | None:
         last.spec_version < attempt.spec_version < task.spec_version for attempt in attempts
     )
     if not was_emptied_earlier:
-        # This update has emptied the slot. If it went on, a version that fits nowhere would stop
-        # one replica after the other.
+        # This update has emptied the slot. If it went on because the version fits on some other
+        # node, it would stop further replicas, and complete with fewer than there were.
         return False
     was_tried_in_freed_room = 0 < last.ended_at <= task.status.at
     if not was_tried_in_freed_room:
