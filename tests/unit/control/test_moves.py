@@ -100,6 +100,17 @@ def test_a_rebalance_stops_and_keeps_all_replicas_if_the_target_lacks_the_image(
     ]
 
 
+def test_a_stop_first_move_waits_while_another_replica_starts():
+    world = lopsided(4, update=UpdateConfig(parallelism=1))
+    plan = world.plan()
+    world.fates["app:1"] = TaskState.STARTING
+    world.update(a_service(replicas=5, update=UpdateConfig(parallelism=1)))
+    world.run()
+    world.ok(*plan.commands())
+    world.run()
+    assert sum(task.serves for task in world.wanted()) == 4
+
+
 def test_a_move_whose_room_was_taken_is_cancelled():
     world = lopsided(2, cpus=1)
     plan = world.plan()

@@ -985,6 +985,18 @@ def test_an_update_completes_though_another_service_took_resources_freed_by_a_fa
     assert images(world) == [NEW, NEW]
 
 
+def test_an_update_whose_version_fits_only_on_another_node_stops_no_second_replica():
+    world = World()
+    world.nodes(a_node("n0", cpus=4))
+    deployed(world, replicas=1, cpus=3)
+    world.nodes(a_node("n1", cpus=8))
+    world.update(a_service(replicas=2, cpus=3))
+    world.run()
+    world.update(a_service(replicas=2, image=NEW, cpus=6))
+    world.run()
+    assert images(world) == [OLD]
+
+
 def test_repeated_updates_that_need_too_many_resources_stop_only_one_replica(world):
     """Each version would fit on an empty node, but no node is empty."""
     world.service(a_service("base", replicas=None, cpus=2))
