@@ -478,6 +478,15 @@ def test_a_blocked_failover_is_named_before_the_older_backup():
     assert "still takes over" not in problems(world)
 
 
+def test_a_failed_failover_is_no_problem_once_the_primary_is_back():
+    world = deployed(**COPIES)
+    world.failing = {Kind.FAILOVER}
+    lose(world)
+    assert "failover to node host-n2 failed" in problems(world)
+    world.node_state("n1", NodeState.READY)
+    assert "failover to node" not in problems(world)
+
+
 def test_no_advice_is_to_start_a_lost_node_whose_machine_has_joined_again():
     world = deployed(volumes_policy="stay")
     lose(world)
