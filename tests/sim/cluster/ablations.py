@@ -169,7 +169,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (certificate_orders, "next_step", _without_order(certificate_orders.next_step))
     ],
     "only-ended-tasks-are-missed": [(service_problems, "_slow_task", lambda *_, **__: None)],
-    "only-failed-runs-count": [(service_problems, "_overdue_job", lambda *_: ())],
+    "only-failed-runs-count": [(service_problems, "_overdue_job", lambda *_: iter(()))],
     "cause-hides-outage": [(tracker, "_with_covering_causes", lambda problem, *_: problem)],
     "stop-without-budget": [(gates, "budget_of", lambda *_: None)],
     "stop-without-second-count": [(budgets, "overdraws", lambda *_: False)],
