@@ -168,7 +168,10 @@ def is_backup_to(result_message: str, repository: str) -> bool:
     0.2.0 kept no other record of it, and neither do later releases while they write its format.
     The text is "backed up as ID to PLACE on node NAME", perhaps with a remark after ID or PLACE.
     """
-    return any(f" to {repository}{end}" in result_message for end in (" ", ", "))
+    # The name must end there, or /srv/backup would also match /srv/backup2.
+    is_before_node = f" to {repository} " in result_message
+    is_before_remark = f" to {repository}, " in result_message
+    return is_before_node or is_before_remark
 
 
 # --- drains, reboots and plans ------------------------------------------------------------------
