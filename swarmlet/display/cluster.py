@@ -229,7 +229,7 @@ def _problems_by_object(cluster: ClusterModel) -> dict[tuple[str, str], list[Clu
 
 
 def is_update_the_problem(cluster: ClusterModel, row: ServiceRow) -> bool:
-    """Whether the message of a paused update stands for a problem that the manager cannot list."""
+    """Whether a paused update is shown as a service's problem. Managers up to 0.2 list none."""
     return not cluster.has_list and row.update in HALTED and not blocking_reason(cluster, row)
 
 

@@ -340,7 +340,10 @@ class Fanout:
             self._to_withdraw[record.exposure].append(task.id)
 
     def _has_leftover_record(self, view: StoreView, service_id: str) -> bool:
-        """Whether a removed service may have a record: its policy holds while it has tasks."""
+        """Whether a service that was removed may still have a forwarding record.
+
+        It keeps one while it has tasks, so that its network policy still applies to them.
+        """
         if has_policy(view.removed_labels(service_id) or {}):
             return True
         return service_id in self._table.records and view.service(service_id) is None

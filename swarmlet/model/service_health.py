@@ -88,7 +88,7 @@ class Note(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class ServiceVerdict(msgspec.Struct, frozen=True, rename="pascal"):
-    """What a manager concludes about a service, in words to show; each "" if it does not apply."""
+    """A manager's verdict on a service, as sentences. A field that does not apply is empty."""
 
     #: Why the service will not converge unless somebody changes it.
     failure: str = ""

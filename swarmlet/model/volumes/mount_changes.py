@@ -28,7 +28,7 @@ class _Storage(NamedTuple):
 
     @property
     def place(self) -> tuple[str, str, PurePosixPath | None]:
-        """What tells this storage from another, apart from its driver."""
+        """Where the data lies: the mount's type, source and subpath. The driver is left out."""
         has_subpath = self.source and self.subpath.name
         return self.type, self.source, self.subpath if has_subpath else None
 
