@@ -91,7 +91,7 @@ class WireGuard:
                 "tunnel-created", device=name, by="kernel" if self._kernel_support else _PROGRAM
             )
         peer_args = [["peer", key, "remove"] for key in change.gone]
-        peer_args += [_peer_arguments(key, peer) for key, peer in change.peers.items()]
+        peer_args += [_peer_arguments(key, change) for key in change.peers]
         queue = iter(peer_args)
         while batch := list(islice(queue, _PEERS_PER_COMMAND)):
             await self._wg("set", name, *(word for args in batch for word in args))
@@ -175,13 +175,17 @@ class WireGuard:
         return output.status == 0
 
 
-def _peer_arguments(key: str, peer: TunnelPeer) -> list[str]:
-    return [
-        *("peer", key),
-        *(("endpoint", peer.endpoint) if peer.endpoint else ()),
-        *("allowed-ips", f"{peer.address}/32"),
-        *("persistent-keepalive", str(peer.keepalive)),
-    ]
+def _peer_arguments(key: str, change: TunnelChange) -> list[str]:
+    peer = change.peers[key]
+    arguments = ["peer", key]
+    if peer.endpoint:
+        arguments += ["endpoint", peer.endpoint]
+    # WireGuard removes a peer's addresses before it sets them, even the same ones, and drops the
+    # packets in between. Each key rotation changes the keepalive of peers that carry traffic.
+    if key not in change.same_address:
+        arguments += ["allowed-ips", f"{peer.address}/32"]
+    arguments += ["persistent-keepalive", str(peer.keepalive)]
+    return arguments
 
 
 def _peer(fields: list[str]) -> tuple[str, TunnelPeer]:

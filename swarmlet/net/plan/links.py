@@ -177,7 +177,8 @@ LinkCommand = str | RouteCommand | EnableHairpin | SetNeighbour | PinMac
 class TunnelChange(msgspec.Struct, frozen=True, kw_only=True):
     """A change to a WireGuard interface. ``recreate`` replaces it.
 
-    ``peers`` are new or changed; ``gone`` has the keys of the peers to remove.
+    ``peers`` are new or changed; ``same_address`` has the keys of those that keep their inner
+    address, and ``gone`` the keys of the peers to remove.
     """
 
     name: str
@@ -185,6 +186,7 @@ class TunnelChange(msgspec.Struct, frozen=True, kw_only=True):
     exists: bool
     recreate: bool = False
     peers: dict[str, TunnelPeer] = {}
+    same_address: frozenset[str] = frozenset()
     gone: tuple[str, ...] = ()
 
 
@@ -301,13 +303,18 @@ def _tunnels(actual: LinkState, desired: LinkState) -> tuple[list[TunnelChange],
         if recreate:
             actual = without_device(actual, name)
         old_peers = {} if existing is None or recreate else existing.peers
+        peers = {key: peer for key, peer in tunnel.peers.items() if old_peers.get(key) != peer}
+        same_address = frozenset(
+            key for key in peers.keys() & old_peers if peers[key].address == old_peers[key].address
+        )
         changed.append(
             TunnelChange(
                 name=name,
                 wanted=tunnel,
                 exists=existing is not None,
                 recreate=recreate,
-                peers={k: peer for k, peer in tunnel.peers.items() if old_peers.get(k) != peer},
+                peers=peers,
+                same_address=same_address,
                 gone=tuple(key for key in old_peers if key not in tunnel.peers),
             )
         )
