@@ -43,6 +43,9 @@ gc.set_threshold(20_000)
 #: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
     "tests/e2e/test_setup.py",
+    "tests/e2e/test_upgrade_by_ssh.py",
+    "tests/e2e/test_traffic_check.py",
+    "tests/e2e/test_reboots.py",
     "tests/e2e/test_tutorial.py",
     "tests/e2e/test_failures.py",
     "tests/e2e/access/test_viewer_socket.py",

@@ -13,10 +13,11 @@ from typing import Protocol
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.playground import machine, provision
+from swarmlet.playground import empty_hosts, machine, provision
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
+from tests.e2e.laptop import Laptop
 from tests.e2e.quick_playground import QuickPlayground
 from tests.e2e.sharing import SharedCluster, sharers_of
 
@@ -97,6 +98,23 @@ def make_playground(capable):
     """Make playgrounds for one test."""
     with ExitStack() as stack:
         yield _maker(stack)
+
+
+@pytest.fixture
+def make_laptop(make_playground, tmp_path):
+    """Make a laptop, with this number of empty hosts."""
+    try:
+        machine.check_requirements(empty_hosts.PROGRAMS)
+    except machine.CannotRunHere as exc:
+        pytest.skip(exc.message)
+    if not Path("/usr/bin/sudo").exists():
+        pytest.skip("needs sudo")
+
+    def make(hosts: int) -> Laptop:
+        options = PlaygroundOptions(ssh=True)
+        return Laptop(make_playground(managers=hosts, workers=0, options=options), tmp_path)
+
+    return make
 
 
 @pytest.fixture(scope="module")
