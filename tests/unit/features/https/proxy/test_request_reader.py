@@ -109,7 +109,9 @@ async def test_a_request_that_a_task_closes_is_one_error(rig, method, is_reused,
 
 
 @pytest.mark.parametrize("fault", ["refuses", "closes"])
-async def test_a_request_that_another_task_answers_instead_is_no_error(rig, fault):
+async def test_a_request_that_another_task_answers_instead_is_no_error(rig, fault, monkeypatch):
+    # A reading between an attempt and its repetition would count the attempt as started.
+    monkeypatch.setattr(request_reader, "READ_EVERY", 3600)
     await start_release(rig)
     await rig.add_task("web.3", weight=0, canary_weight=1)
     await rig.settle()
