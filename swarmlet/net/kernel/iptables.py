@@ -65,6 +65,10 @@ _CALLED_BY: Final = {ISOLATION_CHAIN: FORWARD_CHAIN, TAILSCALE_CHAIN: INPUT_CHAI
 
 _ENGINE_JUMP: Final = f"-A {FORWARD_CHAIN} -j {ENGINE_CHAIN}"
 
+#: Matches a jump to any chain of the engine. Its jump to DOCKER-USER alone proves too little:
+#: the engine deletes that one and inserts it again whenever it creates a network.
+_ANY_ENGINE_JUMP: Final = re.compile(r" -j DOCKER(-\S+)?$")
+
 #: Matches the engine's rule that drops packets to one of our bridges from other devices.
 _CLOSED_BRIDGE: Final = re.compile(rf"! -i {BRIDGE_PREFIX}\S+ -j DROP$")
 
@@ -149,7 +153,9 @@ def evaluate_chains(rules_by_chain: dict[str, list[str]]) -> IptablesChains:
             if _refuses(chain, rules_by_chain)
         ),
         drops_forwarded=drops,
-        calls_engine=_ENGINE_JUMP in rules_by_chain.get(FORWARD_CHAIN, ()),
+        calls_engine=any(
+            _ANY_ENGINE_JUMP.search(rule) for rule in rules_by_chain.get(FORWARD_CHAIN, ())
+        ),
     )
 
 

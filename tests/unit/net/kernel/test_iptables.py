@@ -44,6 +44,13 @@ def test_chains_of_the_engine_that_a_flush_has_emptied_do_not_count_as_its_rules
     assert not evaluate_chains(flushed).calls_engine
 
 
+@pytest.mark.parametrize(
+    "jump", ["-j DOCKER-ISOLATION-STAGE-1", "-o docker0 -j DOCKER", "-j DOCKER-FORWARD"]
+)
+def test_the_engine_has_its_rules_while_it_moves_the_jump_to_docker_user(jump):
+    assert evaluate_chains({"FORWARD": ["-P FORWARD DROP", f"-A FORWARD {jump}"]}).calls_engine
+
+
 INNER = "-A FORWARD -m connmark --mark 0x10000000/0x31000000 -j ACCEPT"
 OUTER = f"-A FORWARD {OURS}"
 JUMP = "-A FORWARD -j DOCKER-USER"
