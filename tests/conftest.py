@@ -43,9 +43,6 @@ gc.set_threshold(20_000)
 #: Modules that take long. They start first, so that all processes end at about the same time.
 LONGEST = (
     "tests/e2e/test_setup.py",
-    "tests/e2e/test_upgrade_by_ssh.py",
-    "tests/e2e/test_traffic_check.py",
-    "tests/e2e/test_reboots.py",
     "tests/e2e/test_tutorial.py",
     "tests/e2e/test_failures.py",
     "tests/e2e/access/test_viewer_socket.py",
@@ -66,6 +63,14 @@ LONGEST = (
     "tests/netns/test_changes_add_up.py",
     "tests/unit/net/test_resolver.py",
     "tests/unit/tui/test_terminal.py",
+)
+
+#: Modules that install swarmlet by ssh. They take turns, because together they starve each other.
+BY_SSH = (
+    "tests/e2e/test_setup.py",
+    "tests/e2e/test_traffic_check.py",
+    "tests/e2e/test_upgrade_by_ssh.py",
+    "tests/e2e/test_reboots.py",
 )
 
 
@@ -91,10 +96,10 @@ def pytest_collection_modifyitems(items):
     places = {}
     for item in items:
         path = item.nodeid.partition("::")[0]
-        sharers = sharers_of(path)
-        item.add_marker(pytest.mark.xdist_group(sharers[0].replace("/", "-")))
-        rank = LONGEST.index(sharers[0]) if sharers[0] in LONGEST else len(LONGEST)
-        places[item] = (rank, sharers[0], sharers.index(path))
+        group = BY_SSH if path in BY_SSH else sharers_of(path)
+        item.add_marker(pytest.mark.xdist_group(group[0].replace("/", "-")))
+        rank = LONGEST.index(group[0]) if group[0] in LONGEST else len(LONGEST)
+        places[item] = (rank, group[0], group.index(path))
     yield
     items.sort(key=places.get)
 
