@@ -76,6 +76,7 @@ def peer_record(node: Node, encryption: Encryption = Encryption.OFF) -> PeerReco
         network_version=description.network_version if description else 0,
         behind_nat=node.behind_nat,
         encryption=encryption,
+        awaited=node.is_awaited,
     )
 
 

@@ -20,6 +20,11 @@ states are in the store. Rules (docs/design/manager.md):
   all, not even from its own working node.
 * When most nodes of a large cluster are silent at once, they have a minute more. The last ones keep
   that time while others still return.
+* When all other nodes are silent at once, the leader's own network is the likelier cause. They go
+  down only after half the time of the longest stall.
+* A down node is *awaited* until its silence is longer than a stall (:mod:`.stalls`).
+
+The last two rules do not apply if a user has set the time after which a node is down.
 """
 
 import enum
@@ -30,7 +35,13 @@ from typing import Final
 import msgspec
 
 from swarmlet.model import causes
-from swarmlet.model.defaults import HEARTBEAT, cluster_size, failure_timeouts, heartbeat_period
+from swarmlet.model.defaults import (
+    HEARTBEAT,
+    cluster_size,
+    failure_timeouts,
+    heartbeat_period,
+    longest_stall,
+)
 from swarmlet.model.objects import NodeCause, NodeState, NodeStatus
 from swarmlet.model.specs import ClusterSpec
 from swarmlet.runtime.clock import SECOND, Instant, Seconds, next_tick
@@ -79,18 +90,19 @@ class LivenessTimeouts(msgspec.Struct, frozen=True):
     """Silence in seconds after which a node is suspect, and down.
 
     ``stretch`` is the factor by which the cluster's size slows heartbeats and probes down.
+    ``longest_stall`` is the silence for which a down node is still awaited.
     """
 
     suspect_after: float
     down_after: float
     stretch: float = 1.0
+    longest_stall: float = 0.0
 
     @classmethod
     def for_cluster(cls, spec: ClusterSpec, nodes: int = 0) -> "LivenessTimeouts":
         suspect, down = failure_timeouts(spec, nodes)
-        return cls(
-            suspect / SECOND, down / SECOND, heartbeat_period(ClusterSpec(), nodes) / HEARTBEAT
-        )
+        stretch = heartbeat_period(ClusterSpec(), nodes) / HEARTBEAT
+        return cls(suspect / SECOND, down / SECOND, stretch, longest_stall(spec) / SECOND)
 
 
 class SessionState(enum.Enum):
@@ -129,12 +141,13 @@ class LivenessResult(msgspec.Struct, frozen=True):
 
 
 class _NodeLiveness:
-    __slots__ = ("heard_at", "probed_at", "reachable_until", "session", "silent")
+    __slots__ = ("heard_at", "probed_at", "reachable_until", "session", "silent", "silent_with_all")
 
     def __init__(self, heard_at: float) -> None:
         self.heard_at = heard_at
         self.session = SessionState.NONE
         self.silent = False  # suspect or down since its last heartbeat
+        self.silent_with_all = False  # in this silence, the leader once heard no other node either
         self.probed_at = float("-inf")  # when peers last probed it
         self.reachable_until = float("-inf")  # when the last successful probe expires
 
@@ -182,7 +195,7 @@ class FailureDetector:
             self._recovers_until = now + self.settings.suspect_after
         record.heard_at = max(record.heard_at, now)
         record.session = SessionState.CONNECTED
-        record.silent = False
+        record.silent = record.silent_with_all = False
         record.probed_at = record.reachable_until = float("-inf")
 
     def on_disconnect(self, node_id: str, now: float) -> None:
@@ -201,7 +214,7 @@ class FailureDetector:
         record = self._record(node_id, now)
         record.heard_at = max(record.heard_at, now)
         record.session = SessionState.RESTARTING if restart else SessionState.GONE
-        record.silent = False
+        record.silent = record.silent_with_all = False
         record.probed_at = record.reachable_until = float("-inf")
 
     def on_probe_result(self, node_id: str, now: float, *, reachable: bool) -> None:
@@ -214,6 +227,13 @@ class FailureDetector:
         """Whether a node has become suspect or down since its last heartbeat."""
         record = self._records.get(node_id)
         return record is not None and record.silent
+
+    def is_awaited(self, node_id: str, now: float) -> bool:
+        """Whether a node's silence is still short enough to be a stall."""
+        record = self._records.get(node_id)
+        if record is None or record.session is SessionState.GONE:
+            return False
+        return now < record.heard_at + self.settings.longest_stall
 
     def is_isolated(self) -> bool:
         """Whether the leader has other nodes, and none of them is responsive."""
@@ -245,6 +265,7 @@ class FailureDetector:
         probe_interval = ASK_AGAIN * self.settings.stretch
         candidates = sorted(self._nodes_to_evaluate(nodes, wake_at))
         self._defer_mass_silence(candidates, nodes, now)
+        self._note_total_silence(nodes)
         for node_id in candidates:
             record = self._record(node_id, now)
             state, deadline = self._evaluate(record, now)
@@ -325,6 +346,23 @@ class FailureDetector:
             self._majority_heard_at = now
             self._recovers_until = float("-inf")
 
+    def _note_total_silence(self, nodes: Mapping[str, NodeState]) -> None:
+        """Mark the other nodes that are not down, if all of them are silent.
+
+        Each keeps its mark until it is heard. After a fault of the leader's network they return one
+        by one, and the first would otherwise bring all the others down.
+        """
+        if not self.is_isolated():
+            return
+        living = [
+            record
+            for node_id, record in self._records.items()
+            if node_id != self._own_id and nodes[node_id] is not NodeState.DOWN
+        ]
+        if all(record.silent for record in living):
+            for record in living:
+                record.silent_with_all = True
+
     def _defer_down(self, records: Iterable[_NodeLiveness], now: float) -> None:
         """Postpone marking silent nodes as down. They stay suspect, and are still probed."""
         for record in records:
@@ -393,6 +431,9 @@ class FailureDetector:
             down += max(down, queued)
         if _is_reachable_by_peer(record, now):
             down = max(down, 2 * self.settings.down_after)
+        if record.silent_with_all:
+            # Not the whole stall: if the nodes are really lost, no replica of theirs serves.
+            down = max(down, self.settings.longest_stall / 2)
         return record.heard_at + suspect, record.heard_at + down
 
 

@@ -7,7 +7,8 @@ one of the two is stopped (docs/design/manager.md):
 * The one that runs stays. If both run, the older one stays: it has its data.
 * But once a successor has run for :data:`SETTLED_AFTER`, its predecessor is given up.
 
-A job's task should run only once, so it gets a successor only after :data:`JOB_GRACE`.
+A job's task should run only once, so it gets a successor only after :data:`JOB_GRACE`, and
+not while its node is awaited. A service's only task may wait as well (:mod:`.stalls`).
 
 No wrong clock decides any of this: a successor is recorded as the younger task, and waits count
 only time for which this leader's clock has not jumped (``steady_since``).
@@ -93,7 +94,7 @@ def wait_start(stamp: Instant, now: Instant, steady_since: Instant) -> Instant:
 def awaits_reconnect(node: Node, task: Task, now: Instant, steady_since: Instant) -> bool:
     """Whether a task on a down node stays active, until a successor has run long enough."""
     down_since = wait_start(node.status.since, now, steady_since)
-    in_time = task.job_iteration is None or now < down_since + JOB_GRACE
+    in_time = task.job_iteration is None or node.is_awaited or now < down_since + JOB_GRACE
     return in_time and may_resume(node, task)
 
 

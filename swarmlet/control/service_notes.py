@@ -12,6 +12,7 @@ from swarmlet.control import (
     planned_work,
     runtimes,
     serving,
+    stalls,
 )
 from swarmlet.control.access import confinement
 from swarmlet.control.autoscaling.autoscaler import scaling_notes
@@ -60,6 +61,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "eviction": placement_notes.eviction_notes,
     "stopping": external_proxies.notes,
     "reboot": host_shutdown.notes,
+    "stall": stalls.notes,
     "clients": allowed_clients.notes,
     "policy": network_policies.notes,
 }

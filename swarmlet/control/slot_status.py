@@ -10,7 +10,7 @@ from functools import cache, cached_property
 
 import msgspec
 
-from swarmlet.control import fallback, host_shutdown, lost_nodes, restart, updater
+from swarmlet.control import fallback, host_shutdown, lost_nodes, restart, stalls, updater
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
@@ -192,8 +192,9 @@ class SlotEvaluator:
         return None if fallback.is_taken(self._view, version, tasks) else version
 
     def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
-        """Whether a slot has a task besides ``retained`` that may still run on a live node."""
-        running = (t for t in self._stable_tasks(key) if may_run(self._view, t))
+        """Whether a slot has a task besides ``retained`` that may still run, and is waited for."""
+        tasks = self._stable_tasks(key)
+        running = (t for t in tasks if may_run(self._view, t) or self._holds_slot(t))
         others = (t for t in running if t not in retained and not self._makes_way(t))
         return any(t.desired < TaskState.REMOVE or not self._wakes_first for t in others)
 
@@ -322,7 +323,7 @@ class SlotEvaluator:
         """Whether an active task gets a successor, because its node is down or shuts down."""
         view = self._view
         node = self._view.node(task.node_id)
-        if node is None:
+        if node is None or self._holds_slot(task):
             return False
         if not node.is_shutting_down:
             return lost_nodes.may_resume(node, task)
@@ -331,6 +332,9 @@ class SlotEvaluator:
             if not self._is_due(slot, deadline):
                 return False
         return lost_nodes.may_resume(node, task) or self._makes_way(task)
+
+    def _holds_slot(self, task: Task) -> bool:
+        return task.node_id in self._down and stalls.holds_slot(self._view, self._service, task)
 
     def _makes_way(self, task: Task) -> bool:
         return host_shutdown.makes_way(self._view, self._service, task)

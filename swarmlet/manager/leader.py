@@ -246,6 +246,7 @@ class Leader:
                 result = self._detector.tick(now, states, has_link=has_link)
                 if self._reachability.can_detect_failures():
                     self._record_transitions(result)
+                    self._end_waits(now)
                 if self._reachability.record(unreached=result.unreached):
                     nursery.start_soon(self._reachability.step_down)
                 self._warn_of_lost_logs()
@@ -260,12 +261,12 @@ class Leader:
         changes = []
         for transition in result.transitions:
             node = self._replica.view.node(transition.node_id)
-            recorded = self._transition_recorded.get(transition.node_id)
-            if node is None or (recorded is not None and not recorded.is_set()):
-                continue  # removed, or its last transition is not committed yet
+            if node is None or self._is_being_recorded(node.id):
+                continue
             found = transition
             if transition.state is NodeState.DOWN and self.dispatcher.shutdowns.get(node.id):
                 found = replace(transition, cause=NodeCause.SHUT_DOWN)  # its goodbye may be lost
+            is_silent = found.state is NodeState.DOWN and found.cause is not NodeCause.SHUT_DOWN
             status = NodeStatus(
                 state=transition.state,
                 cause=found.cause,
@@ -273,9 +274,29 @@ class Leader:
                 addr=self.dispatcher.hosts.get(node.id, node.status.addr),
                 since=self._now(),
                 shutdown=self._shutdown_of(node),
+                awaited=is_silent and self._detector.is_awaited(node.id, trio.current_time()),
             )
             changes.append(NodeChange(id=node.id, status=status))
             log.info("node-state", node=node.id, hostname=node.hostname, state=transition.state)
+        self._record_statuses(changes)
+
+    def _end_waits(self, now: float) -> None:
+        """Record which down nodes have been silent for too long to be awaited."""
+        view = self._replica.view
+        changes = []
+        for node in filter(None, map(view.node, sorted(view.down_nodes()))):
+            if not node.status.awaited or self._is_being_recorded(node.id):
+                continue
+            if not self._detector.is_awaited(node.id, now):
+                changes.append(NodeChange(id=node.id, status=replace(node.status, awaited=False)))
+        self._record_statuses(changes)
+
+    def _is_being_recorded(self, node_id: str) -> bool:
+        """Whether the last change of a node's status is not committed yet."""
+        recorded = self._transition_recorded.get(node_id)
+        return recorded is not None and not recorded.is_set()
+
+    def _record_statuses(self, changes: Sequence[NodeChange]) -> None:
         if changes:
             # Not awaited: the detector would take a slow commit for a stall of the leader.
             recorded = self._committer.submit(ChangeNodes(changes=tuple(changes)))

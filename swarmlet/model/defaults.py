@@ -45,6 +45,9 @@ HEALTH_PERIOD: Final = Nanos(30 * SECOND)
 #: (docs/design/manager.md). Labels of the cluster change them, in seconds.
 SUSPECT_AFTER: Final = Nanos(17 * SECOND // 10)
 DOWN_AFTER: Final = Nanos(33 * SECOND // 10)
+#: Silence that may still be a stall: rented machines stand still for up to 20 s. Until then, a down
+#: node is awaited, and nothing is done that would harm an only task.
+LONGEST_STALL: Final = Nanos(30 * SECOND)
 #: The shortest failure timeout, in heartbeat periods: a heartbeat may be half a period late.
 MIN_SILENT_PERIODS: Final = 1.5
 
@@ -178,6 +181,12 @@ def failure_timeouts(cluster: ClusterSpec, nodes: int = 0) -> tuple[Nanos, Nanos
     down = basic_labels.DOWN_AFTER.get(cluster.labels, int(DOWN_AFTER * scale))
     suspect = max(suspect, int(MIN_SILENT_PERIODS * beat))
     return Nanos(suspect), Nanos(max(suspect, down))
+
+
+def longest_stall(cluster: ClusterSpec) -> Nanos:
+    """Silence for which a node is awaited; 0 if a user has set when its tasks are replaced."""
+    is_set = basic_labels.DOWN_AFTER.read(cluster.labels) is not None
+    return Nanos(0) if is_set else LONGEST_STALL
 
 
 def normalize_spec(spec: ServiceSpec) -> ServiceSpec:

@@ -24,7 +24,10 @@ class ForwardingRecord(
 
 
 class Reachability(enum.StrEnum):
-    """A node's state for load balancing: no new connections if suspect, none at all if lost."""
+    """A node's state for load balancing: no new connections if suspect, none at all if lost.
+
+    Tasks for which nothing stands in are an exception: see :attr:`PeerRecord.may_be_stalled`.
+    """
 
     READY = "ready"
     SUSPECT = "suspect"
@@ -52,6 +55,17 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     trusted_proxies: tuple[str, ...] = ()
     #: The address ranges from which it expects the PROXY protocol.
     balancers: tuple[str, ...] = ()
+    #: Whether the node is lost, but has not been silent for longer than a stall lasts.
+    awaited: bool = False
+
+    @property
+    def may_be_stalled(self) -> bool:
+        """Whether the node is silent, and may soon continue.
+
+        Its tasks keep their clients and names, unless a task of their service serves on a ready
+        node. To give them up would gain nothing, and end connections that outlast a stall.
+        """
+        return self.reach is Reachability.SUSPECT or self.awaited
 
 
 class NetworkRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
@@ -191,6 +205,11 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     def is_plain(self) -> bool:
         """Whether the record is of a plain container rather than a task."""
         return not self.service_id
+
+    @property
+    def takes_clients(self) -> bool:
+        """Whether the task gets its service's new connections, whatever becomes of a release."""
+        return self.serving and self.weight > 0
 
     @property
     def service_name(self) -> str:

@@ -656,7 +656,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
 
     ``shutdown`` is set from the moment that the node announces one until it has booted. The node
     stays READY while it stops its tasks. ``cause`` is the fact that ``message`` describes. Read it
-    through :mod:`.causes`: a status of an older release has only the message.
+    through :mod:`.causes`: a status of an older release has only the message. ``awaited``: the node
+    is down, but has not been silent for longer than a stall lasts.
     """
 
     state: NodeState = NodeState.UNKNOWN
@@ -665,6 +666,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     since: Instant = Instant(0)
     shutdown: HostShutdown | None = None
     cause: NodeCause | None = None
+    awaited: bool = False
 
 
 class Node(StoreObject, frozen=True, kw_only=True, gc=False):
@@ -694,6 +696,11 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     @property
     def is_drained(self) -> bool:
         return self.spec.availability is Availability.DRAIN
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether the node is down and may only stall. A drain says that nobody waits for it."""
+        return self.status.awaited and not self.is_drained
 
     @property
     def is_older(self) -> bool:

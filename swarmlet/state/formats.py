@@ -60,6 +60,7 @@ V0_4: Final = 8
 #: a rollback.
 #: The statuses of tasks, nodes and updates have their cause as a value.
 #: A failed run of a scheduled job says whether its message only repeats the exit code.
+#: The status of a down node says whether it is still awaited.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -96,7 +97,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "behind_nat": V0_3,
         "checks_readiness": V0_4,
     },
-    NodeStatus: {"shutdown": V0_5, "cause": V0_5},
+    NodeStatus: {"shutdown": V0_5, "cause": V0_5, "awaited": V0_5},
     JobRun: {"timed_out": V0_3, "only_exit_code": V0_5},
     ResourceRequirements: {"swap_bytes": V0_2, "memory_swappiness": V0_2},
     Task: {

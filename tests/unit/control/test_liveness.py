@@ -519,3 +519,59 @@ def test_an_own_agent_that_never_connects_again_does_not_end_failure_detection()
     bench.detector.on_disconnect("me", bench.now)
     bench.live("me", dead=["w"], seconds=OWN_SILENCE_LIMIT + 10)
     assert bench.states["w"] is DOWN
+
+
+def by_default(*workers: str, labels: dict[str, str] | None = None) -> Bench:
+    """A leader and its workers, with a cluster's own timeouts. All were last heard at 102."""
+    bench = Bench("me", *workers, me="me")
+    bench.detector.configure(LivenessTimeouts.for_cluster(ClusterSpec(labels=labels or {})), 100)
+    bench.live(seconds=2)
+    return bench
+
+
+@pytest.mark.parametrize("workers", [["a"], ["a", "b"], ["a", "b", "c", "d"]])
+def test_no_node_goes_down_while_the_leader_is_cut_off_from_all_for_ten_seconds(workers):
+    bench = by_default(*workers)
+    bench.live(dead=workers, seconds=10)
+    assert {bench.states[name] for name in workers} == {SUSPECT}
+    bench.live(dead=workers[1:], seconds=2)  # they do not return together
+    bench.live(seconds=1)
+    assert DOWN not in {state for _, _, state in bench.history}
+
+
+def test_nodes_that_are_all_lost_do_go_down():
+    bench = by_default("a", "b")
+    bench.live(dead=["a", "b"], seconds=20)
+    assert bench.when(DOWN, "a") == bench.when(DOWN, "b") == pytest.approx(117)
+
+
+def test_nodes_count_as_silent_together_although_their_last_heartbeats_are_a_period_apart():
+    bench = by_default("a", "b")
+    bench.live(dead=["a"], seconds=1)
+    bench.live(dead=["a", "b"], seconds=10)
+    assert bench.states == {"me": READY, "a": SUSPECT, "b": SUSPECT}
+
+
+def test_a_node_goes_down_as_usual_if_the_leader_hears_another_also_after_it_heard_none():
+    bench = by_default("a", "b")
+    bench.live(dead=["a", "b"], seconds=5)
+    bench.live(seconds=1)
+    bench.live(dead=["a"], seconds=5)
+    assert bench.when(DOWN, "a") == pytest.approx(111.3)
+
+
+def test_a_time_that_a_user_has_set_holds_for_all_nodes_and_none_is_awaited():
+    bench = by_default("a", "b", labels={"swarmlet.failure.down-after": "5"})
+    bench.live(dead=["a", "b"], seconds=6)
+    assert bench.when(DOWN, "a") == bench.when(DOWN, "b") == pytest.approx(107)
+    assert not bench.detector.is_awaited("a", bench.now)
+
+
+def test_a_node_is_awaited_for_thirty_seconds_of_silence_unless_it_has_shut_down():
+    bench = by_default("a", "b", "c")
+    bench.detector.on_goodbye("b", bench.now, restart=False)
+    assert not bench.detector.is_awaited("b", bench.now)
+    bench.live(dead=["a", "b"], seconds=29.5)
+    assert bench.detector.is_awaited("a", bench.now)
+    bench.live(dead=["a", "b"], seconds=0.5)
+    assert not bench.detector.is_awaited("a", bench.now)

@@ -12,7 +12,7 @@ from swarmlet.manager.manager import Manager
 from swarmlet.manager.proposer import ManagerConnectionPool
 from swarmlet.manager.reachability import ReadinessProbe
 from swarmlet.manager.replica import Replica
-from swarmlet.model.defaults import DOWN_AFTER
+from swarmlet.model.defaults import DOWN_AFTER, LONGEST_STALL
 from swarmlet.model.objects import NodeState, NodeStatus, TaskState, TaskStatus
 from swarmlet.model.specs import Role
 from swarmlet.rpc.calls import (
@@ -215,6 +215,23 @@ async def test_a_lost_leader_is_marked_down_without_the_doubled_timeout(autojump
         states = {node.id: node.status.state for node in rig.manager.replica.view.nodes()}
         assert states["m2"] is NodeState.DOWN
         assert states["w1"] is not NodeState.DOWN
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_down_node_is_awaited_until_its_silence_is_longer_than_a_stall(autojump_clock):
+    rig = ManagerRig()
+    await rig.init_cluster()
+    await rig.node("w1")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(rig.manager.run)
+        await trio.sleep(LONGEST_STALL / SECOND - 5)
+        awaited = rig.manager.replica.view.node("w1")
+        assert (awaited.status.state, awaited.status.awaited) == (NodeState.DOWN, True)
+        await trio.sleep(10)
+        given_up = rig.manager.replica.view.node("w1")
+        assert given_up.status == replace(awaited.status, awaited=False)
+        await trio.sleep(10)
+        assert rig.manager.replica.view.node("w1").version == given_up.version
         nursery.cancel_scope.cancel()
 
 

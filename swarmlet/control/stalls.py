@@ -1,0 +1,55 @@
+"""Keeps the slot of a service's only task while its node may merely stall.
+
+Rented machines stand still for seconds. Replicas are replaced at once all the same, since one more
+does no harm (:mod:`.lost_nodes`). But a stop-first service with one replica never has two tasks
+otherwise, and may rely on that. So its task gets no successor while its node is awaited.
+"""
+
+from collections.abc import Iterator
+
+from swarmlet.control.evictions import slot_name
+from swarmlet.control.host_shutdown import starts_successor_first
+from swarmlet.model.autoscaling import scaling_policy
+from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.labels import FAILOVER_AFTER
+from swarmlet.state.sidecars import group_spec
+from swarmlet.state.store import StoreView
+
+
+def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
+    """Whether no other task of the slot may start, because this one may run on an awaited node."""
+    node = view.node(task.node_id)
+    if node is None or not node.is_awaited:
+        return False
+    if not TaskState.STARTING <= task.status.state <= TaskState.RUNNING or task.status.halted:
+        return False  # it has no process that a successor could meet
+    if FAILOVER_AFTER.name in service.spec.labels:
+        return False  # the user has said how long to wait, and its volumes hold the successor back
+    if _may_overlap(group_spec(view, service)):
+        return False
+    # A successor that was let start stays, also if the service is scaled down to one meanwhile.
+    down = view.down_nodes()
+    others = (other for other in view.tasks_in_slot(task.slot_key) if other.node_id not in down)
+    return not any(other.is_active and other.desired is TaskState.RUNNING for other in others)
+
+
+def _may_overlap(spec: ServiceSpec) -> bool:
+    """Whether a service's settings show that two of its tasks may run at the same time."""
+    if spec.is_job or spec.is_global:
+        return True  # jobs have a wait of their own, and a global task gets no successor elsewhere
+    scaling = scaling_policy(spec)
+    most_replicas = scaling.maximum if scaling else spec.replicas
+    return most_replicas > 1 or starts_successor_first(spec)
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The line of ``service why`` about a task that waits for its silent node."""
+    for node in filter(None, map(view.node, sorted(view.down_nodes()))):
+        for task in view.tasks_on_node(node.id) if node.is_awaited else ():
+            if task.service_id == service.id and holds_slot(view, service, task):
+                yield (
+                    f"{slot_name(task)} may still run on {node.display_name}, and is replaced "
+                    "only if that node stays silent; to replace it now: "
+                    f"swarmlet node drain {node.display_name}"
+                )

@@ -1,0 +1,141 @@
+"""Which tasks get a successor while their down node is awaited, and which keep their slot."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import forwarding, stalls
+from swarmlet.model.objects import NodeState, NodeStatus, Task, TaskState
+from swarmlet.model.specs import Availability, UpdateConfig
+from swarmlet.state import formats
+from swarmlet.state.commands import ChangeNodes, NodeChange
+
+from tests.fakes.world import World, a_job, a_node, a_service
+
+
+def start(service=None) -> tuple[World, Task]:
+    """Three nodes with one service, and its first task."""
+    world = World()
+    world.nodes(*(a_node(node_id) for node_id in ("n0", "n1", "n2")))
+    world.service(service or a_service(replicas=1))
+    world.run()
+    return world, next(iter(world.store.tasks()))
+
+
+def going_down(world: World, node_id: str) -> ChangeNodes:
+    status = NodeStatus(state=NodeState.DOWN, addr="10.0.0.1", since=world.now, awaited=True)
+    return ChangeNodes(changes=(NodeChange(id=node_id, status=status),))
+
+
+def stall(world: World, node_id: str) -> None:
+    world.pass_time(1)
+    world.ok(going_down(world, node_id))
+    world.run()
+
+
+def started_in_slot(world: World, first: Task) -> list[Task]:
+    """The other tasks of a task's slot that were ever started."""
+    tasks = world.store.tasks_in_slot(first.slot_key)
+    return [task for task in tasks if task.running_at and task.id != first.id]
+
+
+def test_an_only_task_has_had_no_successor_when_its_node_continues():
+    world, first = start()
+    stall(world, first.node_id)
+    world.node_state(first.node_id, NodeState.READY)
+    world.run()
+    assert list(world.store.tasks()) == [first]
+
+
+def test_an_only_task_is_replaced_once_its_node_is_no_longer_awaited():
+    world, first = start()
+    stall(world, first.node_id)
+    world.node_state(first.node_id, NodeState.DOWN)
+    world.run()
+    assert len(started_in_slot(world, first)) == 1
+
+
+@pytest.mark.parametrize(
+    "service",
+    [
+        pytest.param(a_service(replicas=2), id="replicas"),
+        pytest.param(a_service(replicas=1, update=UpdateConfig(order="start-first")), id="order"),
+        pytest.param(
+            a_service(replicas=1, labels={"swarmlet.scale.max": "3", "swarmlet.scale.cpu": "0.5"}),
+            id="autoscaled",
+        ),
+        pytest.param(
+            a_service(replicas=1, labels={"swarmlet.volumes.failover-after": "10s"}), id="own timer"
+        ),
+    ],
+)
+def test_other_tasks_of_an_awaited_node_get_their_successor_at_once(service):
+    world, first = start(service)
+    stall(world, first.node_id)
+    assert len(started_in_slot(world, first)) == 1
+
+
+def test_a_task_without_a_process_is_not_waited_for():
+    world, first = start()
+    world.report(first.id, TaskState.RUNNING, halted=True)
+    stall(world, first.node_id)
+    assert len(started_in_slot(world, first)) == 1
+
+
+def test_the_command_that_service_why_names_ends_the_wait():
+    world, first = start()
+    stall(world, first.node_id)
+    node = world.store.node(first.node_id)
+    (note,) = stalls.notes(world.store, world.found())
+    assert note.endswith(f"swarmlet node drain {node.display_name}")
+    assert forwarding.peer_record(node).may_be_stalled
+
+    world.nodes(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    world.run()
+    assert len(started_in_slot(world, first)) == 1
+    assert not list(stalls.notes(world.store, world.found()))
+    assert not forwarding.peer_record(world.store.node(node.id)).may_be_stalled
+
+
+@pytest.mark.parametrize("update_is_first", [False, True])
+@pytest.mark.parametrize("outcome", [NodeState.READY, NodeState.DOWN])
+def test_an_update_starts_no_task_beside_one_that_may_still_run(update_is_first, outcome):
+    world, first = start()
+    if not update_is_first:
+        stall(world, first.node_id)
+    world.update(a_service(replicas=1, image="app:2"))
+    world.settle()
+    if update_is_first:
+        stall(world, first.node_id)
+    world.run()
+    assert not started_in_slot(world, first)
+
+    world.node_state(first.node_id, outcome)
+    world.run()
+    assert [task.spec.container.image for task in started_in_slot(world, first)] == ["app:2"]
+
+
+def test_a_successor_is_waited_for_although_its_predecessor_is_still_lost():
+    world, first = start()
+    world.node_state(first.node_id, NodeState.DOWN)
+    world.run()
+    (second,) = started_in_slot(world, first)
+    stall(world, second.node_id)
+    assert started_in_slot(world, first) == [second]
+
+
+def test_a_job_does_not_run_again_while_its_node_is_awaited():
+    world, first = start(a_job())
+    stall(world, first.node_id)
+    world.pass_time(20)
+    world.run()
+    assert not started_in_slot(world, first)
+    status = replace(world.store.node(first.node_id).status, awaited=False)
+    world.ok(ChangeNodes(changes=(NodeChange(id=first.node_id, status=status),)))
+    world.run()
+    assert len(started_in_slot(world, first)) == 1
+
+
+def test_no_node_is_awaited_while_a_manager_of_an_older_release_would_not_store_it():
+    world, first = start()
+    change = formats.downgrade(going_down(world, first.node_id), formats.V0_4)
+    world.ok(change)
+    assert not world.store.node(first.node_id).is_awaited
