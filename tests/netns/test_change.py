@@ -162,6 +162,29 @@ def test_a_suspect_node_keeps_its_connections_but_gets_no_new_ones(fresh):
     old.close()
 
 
+@pytest.mark.parametrize("end", ["the wait ends", "another task serves"])
+def test_an_only_task_keeps_its_connections_while_its_node_is_awaited(fresh, end):
+    fresh.settle()  # a task reaches itself only when its port is set up
+    fresh.change("web1", serving=False)
+    paths = [
+        (fresh.containers["web1"].space, "10.10.9.200", 80),
+        (fresh.client, "10.88.0.1", 8080),
+        (fresh.hosts[1].space, "127.0.0.1", 8080),
+    ]
+    connections = [connect(space, (address, port)) for space, address, port in paths]
+    fresh.tables.peers["n2"] = replace(fresh.peer(2, Reachability.LOST), awaited=True)
+    fresh.give()
+    assert {exchange(sock).split()[0] for sock in connections} == {"web2"}
+    assert {tcp(*path).split()[0] for path in paths} == {"web2"}
+
+    if end == "the wait ends":
+        fresh.tables.peers["n2"] = fresh.peer(2, Reachability.LOST)
+    fresh.change("web1", serving=end == "another task serves")
+    for sock in connections:
+        with sock, pytest.raises(ConnectionResetError):
+            sock.recv(1)
+
+
 def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh):
     """The client keeps one socket, so its flow never expires."""
     with (

@@ -242,7 +242,8 @@ async def stalled_connections(
 
     Tasks that merely stop close their own connections. Raises ForwardingFailed.
     """
-    if old.live is new.live or _lost_nodes(new) <= _lost_nodes(old):
+    # A task of an awaited node may be given up at any time, not only when the node becomes lost.
+    if old.live is new.live or _lost_nodes(new) <= _lost_nodes(old) - _awaited_nodes(old):
         return []
     dead_addresses = await compute(
         lambda: newly_dead_addresses(old, new), is_long=is_large(old.tables, new.tables)
@@ -258,6 +259,10 @@ async def probe_clients(commands: CommandRunner, connections: Collection[Connect
 
 def _lost_nodes(plan: ForwardingPlan) -> set[int]:
     return {peer.number for peer in plan.tables.peers.values() if peer.reach is Reachability.LOST}
+
+
+def _awaited_nodes(plan: ForwardingPlan) -> set[int]:
+    return {peer.number for peer in plan.tables.peers.values() if peer.awaited}
 
 
 def _send_probes(connections: Iterable[ConnectionTuple]) -> None:

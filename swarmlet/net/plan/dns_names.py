@@ -17,6 +17,8 @@ a container's name, host name or own alias (for a plain container, also its shor
 ``NAME.NETWORK``
     The same, in one network (Docker answers these too).
 
+A task on a node that may only stall counts as reachable while no other task of its service serves.
+
 A known name is never forwarded: other types than A get an empty answer, and so does a name without
 reachable tasks. Everything else, single labels included, goes to the upstream servers, as in
 Docker, since hosts on the LAN may have such names. A reverse lookup returns ``NAME.NETWORK.``, or
@@ -256,10 +258,13 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
         if peer.reach is Reachability.READY and path_between(own_peer, peer) is PeerPath.NONE
     }
     reach[tables.me] = Reachability.READY  # local tasks are always reachable
+    last_resorts = _last_resorts(tables, reach)
     reachable: dict[tuple[str, str], list[tuple[str, TaskRecord]]] = {}
     for task in tables.tasks.values():
         # an unknown node has no route
         node_reach = reach.get(task.node, Reachability.LOST)
+        if task.id in last_resorts:
+            node_reach = Reachability.READY
         serves = task.serving and node_reach is Reachability.READY
         if task.is_plain and not task.serving:
             continue
@@ -278,6 +283,19 @@ def _fill(zones: Mapping[str, _Zone], tables: ForwardingTables) -> None:
                 zone.add_task(names, attachment.address, rank=serves + (not task.no_process))
     for service in tables.services.values():
         _fill_service(zones, service, reachable)
+
+
+def _last_resorts(tables: ForwardingTables, reach: Mapping[int, Reachability]) -> set[str]:
+    """The tasks on stalled nodes that keep their names, because no other task stands in."""
+    stalled = {peer.number for peer in tables.peers.values() if peer.may_be_stalled}
+    if not stalled:
+        return set()
+    tasks = tables.tasks.values()
+    on_ready_nodes = (task for task in tasks if reach.get(task.node) is Reachability.READY)
+    served = {
+        task.service_id for task in on_ready_nodes if task.takes_clients and not task.is_plain
+    }
+    return {task.id for task in tasks if task.node in stalled and task.service_id not in served}
 
 
 def _fill_service(

@@ -41,6 +41,15 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
     problems: list[str] = []
 
 
+def serving_nodes(topology: Topology, tasks: Collection[TaskAddresses]) -> frozenset[int]:
+    """The nodes that get a service's clients: the ready ones, and stalled ones as a last resort."""
+    if not topology.stalled:
+        return topology.ready
+    if any(task.takes_clients and task.node in topology.ready for task, _ in paced(tasks)):
+        return topology.ready
+    return topology.ready | topology.stalled
+
+
 def build_frontends(
     topology: Topology, service: ServiceRecord | None, tasks: Collection[TaskAddresses]
 ) -> Frontends:
@@ -48,10 +57,11 @@ def build_frontends(
     frontends = Frontends()
     if service is None or not service.id.isalnum():
         return frontends
+    nodes = serving_nodes(topology, tasks)
     usable = [
         (task, addresses)
         for task, addresses in paced(tasks)
-        if (task.weight or task.canary_weight) > 0 and task.node in topology.ready
+        if (task.weight or task.canary_weight) > 0 and task.node in nodes
     ]
     serving = [pair for pair in usable if pair[0].serving]
     for attachment in service.attachments:

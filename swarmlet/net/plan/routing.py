@@ -123,9 +123,13 @@ def via_node(node: int, device: str, *, source: str = "", mtu: int = 0) -> NextH
 def next_hops(topology: Topology) -> dict[str, dict[int, NextHop | None]]:
     """For each network, the next hop to each reachable node; None for this node.
 
-    A lost node is left out, so connections to its tasks are refused at once.
+    A lost node is left out unless it is awaited, so connections to its tasks are refused at once.
     """
-    reachable = [n for n in topology.peers if topology.reachability(n) is not Reachability.LOST]
+    reachable = [
+        n
+        for n in topology.peers
+        if n in topology.stalled or topology.reachability(n) is not Reachability.LOST
+    ]
     source = node_address(topology.me)
     plain = {
         n: via_node(n, ENCRYPTED_DEVICE if n in topology.tunnelled else DEVICE, source=source)

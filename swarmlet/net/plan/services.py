@@ -13,8 +13,14 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.forwarding import ForwardingRecord, ForwardingTables, ServiceRecord, TaskRecord
-from swarmlet.net.plan.frontends import Frontends, TaskAddresses, build_frontends
+from swarmlet.model.forwarding import (
+    ForwardingRecord,
+    ForwardingTables,
+    Reachability,
+    ServiceRecord,
+    TaskRecord,
+)
+from swarmlet.net.plan.frontends import Frontends, TaskAddresses, build_frontends, serving_nodes
 from swarmlet.net.plan.links import Routes
 from swarmlet.net.plan.revisions import DictRevision
 from swarmlet.net.plan.routing import next_hops
@@ -146,14 +152,24 @@ def _changed_records(
     if nodes := {
         n
         for n in old.peers.keys() | topology.peers.keys()
-        if (old.reachability(n), n in old.keyed, n in old.tunnelled)
-        != (topology.reachability(n), n in topology.keyed, n in topology.tunnelled)
+        if _way_to(old, n) != _way_to(topology, n)
     }:
         tasks.update(task.id for task in paced(tables.tasks.values()) if task.node in nodes)
     if networks := {ident for ident, _ in old.networks.items() ^ topology.networks.items()}:
         tasks.update(_attached(tables.tasks.values(), networks))
         services.update(_attached(tables.services.values(), networks))
     return tasks, services
+
+
+def _way_to(topology: Topology, node: int) -> tuple[Reachability, bool, bool, bool]:
+    """All that the plan of a task takes from the topology about its node."""
+    is_stalled = node in topology.stalled
+    return (
+        topology.reachability(node),
+        is_stalled,
+        node in topology.keyed,
+        node in topology.tunnelled,
+    )
 
 
 def _attached(records: Collection[TaskRecord | ServiceRecord], networks: set[str]) -> Iterator[str]:
@@ -300,7 +316,9 @@ def _part(
     is_published = service is not None and service.is_exposed
     nexthops = next_hops(topology)
     pools: tuple[Pool, ...]
+    given_up = {n for n in topology.stalled if topology.reachability(n) is Reachability.LOST}
     if shard is None:
+        given_up -= serving_nodes(topology, running)
         frontends, pools, is_local = build_frontends(topology, service, running), (), True
     else:
         number, count = shard
@@ -324,13 +342,13 @@ def _part(
             address: ""
             for task, addresses in paced(running)
             for network, address in addresses.items()
-            if task.node in nexthops[network]
+            if task.node in nexthops[network] and task.node not in given_up
         },
         routes={
             address: nexthop
             for task, addresses in paced(attached)
             for network, address in addresses.items()
-            if (nexthop := nexthops[network].get(task.node))
+            if (nexthop := nexthops[network].get(task.node)) and task.node not in given_up
         },
         encrypted_nodes=frozenset(encrypted_nodes),
         frontends=frontends,

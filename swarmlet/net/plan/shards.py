@@ -52,6 +52,8 @@ def build_pools(
     if service is None:
         return
     unsplit = replace(service, canary_share=100)
+    # Otherwise a shard that has only stalled nodes would take their tasks for the last ones.
+    tasks = [pair for pair in tasks if pair[0].node in topology.ready]
     for canary, suffix in ((False, f"s{shard}"), (True, f"c{shard}")):
         members = [pair for pair in tasks if pair[0].serving and (not pair[0].weight) == canary]
         frontends = build_frontends(topology, unsplit, members)

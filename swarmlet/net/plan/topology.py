@@ -134,6 +134,10 @@ class Topology:
         self.ready = frozenset(
             n for n in (own_number, *self.peers) if self.reachability(n) is Reachability.READY
         )
+        #: Other nodes that are silent, and may soon continue.
+        self.stalled = frozenset(
+            n for n in self.plain | self.tunnelled if self.peers[n].may_be_stalled
+        )
 
     def _usable(self, networks: Iterable[NetworkRecord]) -> Iterator[tuple[str, NetworkRecord]]:
         accepted: list[tuple[ipaddress.IPv4Network, NetworkRecord]] = []

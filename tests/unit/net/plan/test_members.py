@@ -75,7 +75,7 @@ def test_a_host_name_leads_to_the_stopping_task_until_its_successor_has_started(
         pytest.param([member(OLD, slot=0), member(NEW, slot=0, node=1)], id="global"),
         pytest.param([member(OLD, no_process=True)], id="not started"),
         pytest.param([member(OLD, weight=0)], id="weight 0"),
-        pytest.param([member(OLD), peer(2, reach=Reachability.SUSPECT)], id="suspect node"),
+        pytest.param([member(OLD), peer(2, reach=Reachability.LOST)], id="lost node"),
         pytest.param([replace(member(OLD), service_id="other")], id="task of another service"),
     ],
 )

@@ -307,22 +307,24 @@ def test_a_task_whose_container_died_gets_no_traffic_but_keeps_routes_and_bridge
     gone = addresses([tables.tasks[ident] for ident in halted])
     assert set(with_halted.live) == set(without.live) - gone
     for frontend, backends in without.balanced.items():
-        assert with_halted.balanced[frontend] == tuple(b for b in backends if b.address not in gone)
+        if rest := tuple(b for b in backends if b.address not in gone):
+            assert with_halted.balanced[frontend] == rest
+        else:
+            suspects = (t for t in tables.tasks.values() if reach(tables, t) == "suspect")
+            assert {b.address for b in with_halted.balanced[frontend]} <= addresses(suspects)
     assert (with_halted.links, with_halted.bridges) == (without.links, without.bridges)
 
 
 @given_shared(clusters(), hosts())
-def test_the_backends_are_exactly_the_serving_tasks_on_ready_nodes(tables, host):
+def test_the_backends_are_exactly_the_serving_tasks_on_ready_or_else_on_suspect_nodes(tables, host):
     balanced = build_plan(tables, host).balanced
     for service in tables.services.values():
-        serving = [
-            t
-            for t in tables.tasks.values()
-            if t.service_id == service.id
-            and t.serving
-            and t.weight
-            and reach(tables, t) == Reachability.READY
-        ]
+        own = [t for t in tables.tasks.values() if t.service_id == service.id]
+        ready, suspect = (
+            [t for t in own if t.serving and t.weight and reach(tables, t) == state]
+            for state in (Reachability.READY, Reachability.SUSPECT)
+        )
+        serving = ready or suspect
         for attachment in service.attachments:
             if not attachment.address:
                 continue

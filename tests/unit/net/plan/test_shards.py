@@ -66,6 +66,10 @@ def outcomes(chains, name):
 
 @given(crowded(), hosts())
 def test_sharding_changes_only_the_chains_and_keeps_each_backends_probability(tables, host):
+    # Only a service without shards falls back to tasks on suspect nodes.
+    suspects = (p for p in tables.peers.values() if p.reach is Reachability.SUSPECT)
+    lost = {p.id: replace(p, reach=Reachability.LOST) for p in suspects}
+    tables = replace(tables, peers=tables.peers | lost)
     whole = build_plan(tables, host)
     with tiny_shards():
         sharded = build_plan(tables, host)
