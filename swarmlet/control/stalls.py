@@ -9,7 +9,6 @@ from collections.abc import Iterator
 
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.host_shutdown import starts_successor_first
-from swarmlet.model.autoscaling import scaling_policy
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import FAILOVER_AFTER
@@ -38,9 +37,7 @@ def _may_overlap(spec: ServiceSpec) -> bool:
     """Whether a service's settings show that two of its tasks may run at the same time."""
     if spec.is_job or spec.is_global:
         return True  # jobs have a wait of their own, and a global task gets no successor elsewhere
-    scaling = scaling_policy(spec)
-    most_replicas = scaling.maximum if scaling else spec.replicas
-    return most_replicas > 1 or starts_successor_first(spec)
+    return spec.replicas > 1 or starts_successor_first(spec)
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -59,10 +59,6 @@ def test_an_only_task_is_replaced_once_its_node_is_no_longer_awaited():
         pytest.param(a_service(replicas=2), id="replicas"),
         pytest.param(a_service(replicas=1, update=UpdateConfig(order="start-first")), id="order"),
         pytest.param(
-            a_service(replicas=1, labels={"swarmlet.scale.max": "3", "swarmlet.scale.cpu": "0.5"}),
-            id="autoscaled",
-        ),
-        pytest.param(
             a_service(replicas=1, labels={"swarmlet.volumes.failover-after": "10s"}), id="own timer"
         ),
     ],
