@@ -40,7 +40,9 @@ from swarmlet.control.placement.preferences import NO_AFFINITIES, PolicyIndex
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
 from swarmlet.control.updater import scheduling_priority
+from swarmlet.control.volumes import left_data
 from swarmlet.model.constraints import node_attribute
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.encryption import Encryption
 from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import (
@@ -265,10 +267,37 @@ class _SchedulingPass:
                 self._refuse(task, wait)
             elif task.node_id or data_node:
                 self._schedule_preassigned(task, needs, task.node_id or data_node)
+            elif has_mounts and (preferred := self._node_with_data(task, needs)):
+                self._schedule_preassigned(task, needs, preferred)
             else:
                 unpinned.append(task)
         if unpinned:
             self._schedule_unpinned(unpinned, group, needs)
+
+    def _node_with_data(self, task: Task, needs: TaskRequirements) -> str:
+        """The best node that has data of a task's volumes, and can take the task; else "".
+
+        Failures there do not count. A database that cannot read its files would run well on an
+        empty volume.
+        """
+        for node_id in left_data.preferred_nodes(self._view, task):
+            load = self._nodes.loads.get(node_id)
+            if load and needs.failed_filter(self._after_predecessor(load, task)) is None:
+                return node_id
+        return ""
+
+    def _after_predecessor(self, load: NodeInfo, task: Task) -> NodeInfo:
+        """A node's load without the ports and resources that a task's predecessor gives up."""
+        service = self._view.service(task.service_id)
+        starts_first = service is not None and update_policy(service.spec.update_config).start_first
+        later = load.copy()
+        for other in self._view.tasks_in_slot(task.slot_key):
+            if other.node_id != load.node.id or not other.is_placed:
+                continue
+            if other.is_active and starts_first:
+                continue  # it stops only when this task runs, so each would wait for the other
+            later.reserve(other, -1)
+        return later
 
     def _has_addresses(self, task: Task) -> bool:
         """Whether each network of a task has a free address. If not, records the task's error."""

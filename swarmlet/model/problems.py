@@ -39,6 +39,7 @@ class ProblemKind(enum.StrEnum):
     STACK_ROLLBACK = "stack-rollback"
     JOB_FAILED = "job-failed"
     WRITES_LOST = "writes-lost"
+    DATA_LEFT_BEHIND = "data-left-behind"
     VOLUME_UNPROTECTED = "volume-unprotected"
     VOLUME_DIFFERS = "volume-differs"
     IMAGE_LOST = "image-lost"
@@ -76,6 +77,11 @@ _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 KINDS_SINCE_0_5: Final = {
     ProblemKind.NETWORK_BROKEN: (_DEGRADED, "the network of node {} is broken", _DOCTOR),
     ProblemKind.DAEMON_FAULT: (_WARNING, "a part of the daemon of node {} does not work", _DOCTOR),
+    ProblemKind.DATA_LEFT_BEHIND: (
+        _DEGRADED,
+        "data of volume {} was left behind",
+        "swarmlet volume ls",
+    ),
 }
 KINDS_SINCE_0_4: Final = {
     ProblemKind.QUORUM_LOST: (

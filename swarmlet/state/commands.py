@@ -421,6 +421,17 @@ class ReplaceVolumeGroups(Command, frozen=True, kw_only=True):
     warning: bool = False
 
 
+class NoteVolumeData(Command, frozen=True, kw_only=True):
+    """Record which nodes have data of a volume, and which have none any more. Since format 9.
+
+    A late one does no harm: a task that runs there meanwhile is recorded again when it ends.
+    """
+
+    name: str
+    found_on: tuple[str, ...] = ()
+    gone_from: tuple[str, ...] = ()
+
+
 class PutCertificate(Command, frozen=True, kw_only=True):
     """Store or delete (None) the certificate of a host name. The services get the ``event``."""
 

@@ -61,6 +61,7 @@ V0_4: Final = 8
 #: The statuses of tasks, nodes and updates have their cause as a value.
 #: A failed run of a scheduled job says whether its message only repeats the exit code.
 #: The status of a down node says whether it is still awaited.
+#: The cluster remembers the nodes on which volumes without a group were written.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5

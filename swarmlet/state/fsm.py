@@ -50,6 +50,7 @@ from swarmlet.state import (
     sidecars,
     stacks,
     task_claims,
+    volume_uses,
     volumes,
     web,
 )
@@ -751,6 +752,7 @@ def _update_task(store: Store, task: Task, now: Instant, **fields: Any) -> None:
         if new == task:
             return
     new = _write_task(store, new, now)
+    volume_uses.record(store, task, new)
     if new.desired > max(task.desired, TaskState.RUNNING):
         for sidecar in _replay_order(store, store.sidecar_tasks(task.id)):
             _update_task(store, sidecar, now, desired=max(sidecar.desired, new.desired))
@@ -779,7 +781,8 @@ def _refresh_group(store: Store, main: Task, now: Instant) -> None:
         return
     new = sidecars.with_group(store, main)
     if new != main:
-        _write_task(store, new, now)
+        new = _write_task(store, new, now)
+        volume_uses.record(store, main, new)  # it counts as running only with its sidecars
 
 
 def _refresh_groups(store: Store, now: Instant, *written: Service) -> None:

@@ -42,6 +42,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Labels, PortConfig, Role
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.uses import VolumeUse
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, tables
@@ -168,6 +169,8 @@ class StoreView:
         #: The services whose tasks a deployer controls, so that their networks are confined.
         #: Each has the short names that deployers wrote, which hold only inside its stack.
         self.confined = KeyedTable(tuple[str, ...], since=formats.V0_4, watched=False)
+        #: Where each volume was written without a group, the latest use last (:mod:`.volume_uses`).
+        self.volume_uses = KeyedTable(tuple[VolumeUse, ...], since=formats.V0_5)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

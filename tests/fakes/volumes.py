@@ -9,7 +9,7 @@ from itertools import count
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from swarmlet.control.volumes import grouping, node_requests, operations, planner
+from swarmlet.control.volumes import grouping, left_data, node_requests, operations, planner
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.model.objects import TaskState
@@ -112,7 +112,9 @@ class VolumeWorld(World):
         view = self.store
         for name in sorted({name for task in view.tasks() for name in task_volumes(task)}):
             if grouping.needs_group(view, name):
-                self.ok(operations.write(self.locate(name)))
+                group = self.locate(name)
+                others = left_data.note_others(view, name, group.primary, self.listings())
+                self.ok(operations.write(group), *filter(None, [others]))
         for ident in [group.id for group in view.volumes.ordered()]:
             if (group := self.group(ident)) is None or group.id != ident:
                 continue
@@ -136,13 +138,15 @@ class VolumeWorld(World):
     def format_of(self, node_id):
         return formats.FIRST if node_id in self.old_nodes else FORMAT
 
-    def locate(self, name):
-        listings = {
+    def listings(self):
+        return {
             node_id: disk.listed()
             for node_id, disk in self.disks.items()
             if node_id not in self.store.down_nodes()
         }
-        return grouping.locate(self.store, name, listings)
+
+    def locate(self, name):
+        return grouping.locate(self.store, name, self.listings())
 
     def advance(self, call):
         """Run one step of a volume operation."""

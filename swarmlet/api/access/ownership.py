@@ -35,6 +35,8 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
             new_names = (name for group in command.groups for name in group.names)
             for name in (*command.expect, *new_names):
                 require_own_volume(view, caller, name)
+        case commands.NoteVolumeData():
+            require_own_volume(view, caller, command.name)
         case commands.DeleteNetwork() | commands.DeleteSecret() | commands.DeleteConfig():
             require_removable(view, caller, command.id)
         case _ if written := written_object(view, command):

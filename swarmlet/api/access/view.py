@@ -160,6 +160,9 @@ class ScopedView(StoreView):
                 issuers, root=replace(issuers.root, key=""), account_key=""
             ),
             "reported_problems": self._reported_problem,
+            "volume_uses": lambda name, uses: (
+                uses if sees_volume(self._owners, self._caller, name) else None
+            ),
             "grants": lambda stack, grants: grants if self._caller.sees_stack(stack) else None,
         }
         keyed_tables = {

@@ -10,9 +10,10 @@ from swarmlet.control import connectivity, lost_nodes
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.problems.clients import client_problems
+from swarmlet.control.problems.left_data import left_data_problem
 from swarmlet.control.problems.services import absent_nodes, service_problems, stack_rollbacks
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
-from swarmlet.control.volumes import protection
+from swarmlet.control.volumes import left_data, protection
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.notifications.records import ReceiverForm
 from swarmlet.model.objects import Node, NodeState, Service
@@ -60,6 +61,10 @@ def find_problems(
         yield None
     for group in view.volumes.ordered():
         found += (_with_owner(view, group, p) for p in _volume_problems(view, group, now))
+        yield None
+    for name in list(view.volume_uses):
+        if left := left_data.find(view, name):
+            found.append(left_data_problem(view, left))
         yield None
     for host in list(view.routes.hosts()):
         found += _certificate_problems(view, host)

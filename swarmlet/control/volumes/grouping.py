@@ -57,6 +57,16 @@ def needs_group(view: StoreView, name: str) -> bool:
     return any(task.is_active and name in volumes.unlocated(view, task) for task in tasks)
 
 
+def needs_all_answers(view: StoreView, name: str) -> bool:
+    """Whether the search for a volume waits for ever for a live node that lists no volumes.
+
+    Only if a user has asked for its management. Else one node's broken engine would keep every new
+    service with a volume from starting; that node then counts like one that is down.
+    """
+    services = (view.service(task.service_id) for task in volumes.tasks_of(view, name))
+    return any(service and labels.is_managed(service.spec) for service in services)
+
+
 def locate(
     view: StoreView, name: str, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
@@ -82,18 +92,29 @@ def _nodes_with_data(
     """The nodes that may have a volume's present data. ``by_node`` is what the ``asked`` list."""
     tasks = [task for task in volumes.tasks_of(view, name) if view.node(task.node_id)]
     # What a task uses now counts. Else the remains of earlier tasks on other nodes would make a
-    # running service wait for a user's choice.
+    # running service wait for a user's choice. They are listed as data that was left behind.
     if in_use := {task.node_id for task in tasks if task.is_active}:
         return in_use
     # A node that is down lists nothing, but a task may have written there. If it were left out,
     # the service would start empty elsewhere.
     holders = {task.node_id for task in tasks if task.running_at or task.is_placed}
+    holders.update(use.node_id for use in view.volume_uses.get(name, ()) if view.node(use.node_id))
     holders.difference_update(asked)
+    blank = set[str]()
     for node_id, volume in by_node.items():
         # No task can mount a snapshot. And a global reader creates the volume on every node, so a
         # new service would wait for a choice among empty volumes.
-        if not volume.is_snapshot and not _is_made_by_reader(view, node_id, volume):
+        if volume.is_snapshot or _is_made_by_reader(view, node_id, volume):
+            continue
+        is_in_use = volume.writers or any(settings.other_users(view, [name], node_id))
+        if volume.size == 0 and not volume.stamp and not is_in_use:
+            blank.add(node_id)
+        else:
             holders.add(node_id)
+    # Nobody needs to choose an empty volume. One that exists on a single node was made for the
+    # service there; if several nodes have one, any node will do.
+    if not holders and len(blank) == 1:
+        return blank
     return holders
 
 

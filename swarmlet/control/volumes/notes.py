@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.control.budgets import Gate
-from swarmlet.control.volumes import protection
+from swarmlet.control.volumes import left_data, protection
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model.cron import NEVER
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
@@ -60,6 +60,7 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
         yield from map(SpecNotice, _writer_warnings(view, spec))
     if not labels.is_opted_out(spec.labels):
         yield from map(SpecNotice, _second_user_warnings(view, spec))
+    yield from map(SpecNotice, left_data.warnings(view, spec))
 
 
 def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:

@@ -10,7 +10,14 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import grouping, node_requests, operations, planner, protection
+from swarmlet.control.volumes import (
+    grouping,
+    left_data,
+    node_requests,
+    operations,
+    planner,
+    protection,
+)
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
@@ -41,6 +48,13 @@ log = structlog.get_logger()
 #: Retry delays in seconds after a refused proposal, and after a node failed to list its volumes.
 _CONFLICT_PAUSE: Final = 0.05
 _SURVEY_RETRY: Final = 2.0
+
+#: How often a live node that lists no volumes is asked before a search may go on without it.
+_SURVEY_TRIES: Final = 3
+
+#: The shortest and the longest pause in seconds between checks of data that was left behind.
+_LEFT_DATA_PAUSE: Final = 5.0
+_LEFT_DATA_RECHECK: Final = 30.0
 
 #: The longest sleep in seconds before a scheduled time, since the wall clock may jump.
 _MAX_SLEEP: Final = 60.0
@@ -74,6 +88,7 @@ class VolumeController(LeaderTask):
         self._dirty: set[str] = set()
         self._has_dirty = Wakeup()
         self._has_changed_nodes = Wakeup()
+        self._has_changed_uses = Wakeup()
         self._wakeups: dict[str, Wakeup] = {}
         self._unlocated: set[str] = set()
         self._lost_since: dict[str, float] = {}
@@ -92,6 +107,9 @@ class VolumeController(LeaderTask):
                 self._mark_dirty(names)
         if change.nodes and view.volumes and view.format >= formats.V0_4:
             self._has_changed_nodes.set()
+        if view.volume_uses:
+            if change.of(view.volume_uses) or change.volumes or change.services or change.nodes:
+                self._has_changed_uses.set()
 
     def metrics(self) -> Iterator[MetricSample]:
         """The age of copies and backups, and failure counts."""
@@ -104,6 +122,7 @@ class VolumeController(LeaderTask):
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._find_lost_data)
+            nursery.start_soon(self._check_left_data)
             while True:
                 await self._has_dirty.take()
                 while self._dirty:
@@ -135,20 +154,41 @@ class VolumeController(LeaderTask):
 
     async def _locate(self) -> None:
         """Find the nodes that have newly managed volumes, and record them in the cluster state."""
+        failures = 0
         while self._unlocated:
             names = list(self._unlocated)
             survey = await self._client.survey(names[0] if len(names) == 1 else "")
             if survey.errors:
+                failures += 1
                 log.warning("volumes-not-listed", nodes=survey.errors)
                 await trio.sleep(_SURVEY_RETRY)
             for name in names:
                 view = self._replica.view
+                may_give_up = failures >= _SURVEY_TRIES and not grouping.needs_all_answers(
+                    view, name
+                )
                 if view.volumes.get(name) or not grouping.needs_group(view, name):
                     self._unlocated.remove(name)
-                elif not survey.errors:
+                elif not survey.errors or may_give_up:
                     group = grouping.locate(view, name, survey.listings)
-                    if await self._propose(operations.write(group)):
+                    others = left_data.note_others(view, name, group.primary, survey.listings)
+                    if await self._propose(operations.write(group), *filter(None, [others])):
                         self._unlocated.remove(name)
+
+    async def _check_left_data(self) -> None:
+        """Forget data that was left behind if its volume is empty, or was removed by hand."""
+        while True:
+            await self._has_changed_uses.take()
+            while left_data.find_all(self._replica.view):
+                survey = await self._client.survey()
+                found = left_data.find_all(self._replica.view)
+                notes = (left_data.note_gone(left, survey.listings) for left in found)
+                if commands := list(filter(None, notes)):
+                    await self._propose(*commands)
+                await trio.sleep(_LEFT_DATA_PAUSE)
+                with trio.move_on_after(_LEFT_DATA_RECHECK):
+                    await self._has_changed_uses.take()
+            await trio.sleep(_LEFT_DATA_PAUSE)  # an update changes the record with each task
 
     def _lost_groups(self) -> list[VolumeGroup]:
         view = self._replica.view

@@ -11,7 +11,14 @@ from swarmlet.api.access import ownership
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.access.ownership import Owners
-from swarmlet.control.volumes import notes, operations, protection, settings, user_requests
+from swarmlet.control.volumes import (
+    left_data,
+    notes,
+    operations,
+    protection,
+    settings,
+    user_requests,
+)
 from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.model.access.grants import VOLUME
@@ -463,3 +470,11 @@ async def _remove_from(
         await client.call(node_id, request)
     except SwarmletError as exc:
         raise FailedPrecondition(f"volume {name} stays on node {node}: {exc.message}") from exc
+    if not snapshots_only:
+        await forget_uses(call, node_id, name)
+
+
+async def forget_uses(call: ApiCall, node_id: str, name: str) -> None:
+    """Record that a node's volume was removed, so that it no longer counts as left behind."""
+    if command := left_data.note_removed(call.backend.view(), name, node_id):
+        await call.backend.propose(command)

@@ -175,6 +175,7 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
             else:
                 path = f"/volumes/{quote(volume.name, safe='')}"
                 await engine.request("DELETE", path, seconds=_ENGINE_TIMEOUT)
+                await cluster_volumes.forget_uses(call, node.id, volume.name)
         except SwarmletError as exc:
             outcomes.append(VolumeRemoval(name, volume.name, exc.message))
             if isinstance(exc, NotAllowed | Concealed):
