@@ -282,6 +282,12 @@ class PreparationFailed(SwarmletError):
     code = "preparation-failed"
 
 
+class VolumeInUse(SwarmletError):
+    """A task cannot start yet, because a container outside the cluster writes to its volume."""
+
+    code = "volume-in-use"
+
+
 class PortTaken(SwarmletError):
     """A requested host port is already published by a service (HTTP status as in Docker)."""
 

@@ -139,6 +139,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     lacks_room: bool = False
     #: For a pending task: the ID of the service whose budget keeps it from preempting a task.
     spared_service: str = ""
+    #: A plain container that could write to the task's volumes when the task started.
+    other_writer: str = ""
 
     @property
     def reason(self) -> str:

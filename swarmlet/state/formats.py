@@ -117,6 +117,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "cause": V0_5,
         "lacks_room": V0_5,
         "spared_service": V0_5,
+        "other_writer": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
     volumes.OperationResult: {"output": V0_4},

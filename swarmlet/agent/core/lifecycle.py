@@ -77,6 +77,8 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     hold: bool = False
     slot_busy: bool = False
     remark: str = ""
+    #: A plain container that could write to the task's volumes at its last start.
+    other_writer: str = ""
     failed_check: str = ""
     serving: Serving = Serving()
 
@@ -312,6 +314,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         err=err,
         cause=cause,
         container=container_status,
+        other_writer=observed.other_writer,
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
     )
     return LifecycleStep(action, status)

@@ -18,6 +18,7 @@ from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
 from swarmlet.agent.viewer_sockets import ViewerSockets
+from swarmlet.agent.volumes import other_writers
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.agent.volumes.stamps import read_stamp, wrong_volume
 from swarmlet.engine.client import Engine
@@ -102,7 +103,7 @@ class TaskExecutor:
     async def execute(self, handle: TaskHandle, action: TaskAction) -> None:
         """Run one lifecycle action. Raises EngineUnavailable, or an EngineError worth a retry.
 
-        A permanent failure is recorded on the handle instead.
+        A start also raises VolumeInUse. A permanent failure is recorded on the handle instead.
         """
         handle.acting = True
         try:
@@ -134,6 +135,10 @@ class TaskExecutor:
                 assert_never(action)
 
     async def _record_and_start(self, handle: TaskHandle) -> None:
+        if other_writers.written_mounts(handle.task):
+            # At each start: after a boot, the engine may have started such a container first.
+            task = await self._templates.expand(handle.task)
+            handle.observe(other_writer=await other_writers.check_other_writers(self._engine, task))
         self._record_incarnation(handle)
         main = self._handles.main_of(handle)
         if main and main.live_container:

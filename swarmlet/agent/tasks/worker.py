@@ -33,7 +33,7 @@ from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import Container
-from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable
+from swarmlet.errors import EngineError, EngineRulesGone, EngineUnavailable, VolumeInUse
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.sidecars import is_companion
 from swarmlet.rpc.core.messages import Assignment, Assignments, Payloads
@@ -448,6 +448,9 @@ class TaskSupervisor:
             except EngineUnavailable as exc:
                 self._warn_once(exc)
                 log.info("engine-unavailable", task=handle.task.task_id, reason=exc.message)
+                obstacle = exc.message
+            except VolumeInUse as exc:
+                # It waits. If it failed, its successor might go to another node's empty volume.
                 obstacle = exc.message
             except EngineError as exc:
                 # A stop or a removal failed: a process may hang in the kernel.

@@ -92,7 +92,14 @@ def _remarks(
 ) -> Iterator[Remark]:
     """Yield the warnings about a service that the CLI prints after waiting for it to converge."""
     for task in status.remarks:
-        yield Remark(_host(task, view), task.status.err)
+        if task.status.err:
+            yield Remark(_host(task, view), task.status.err)
+        if writer := task.status.other_writer:
+            text = (
+                f"the task started beside container {writer}, which is not part of the cluster "
+                "and can write to its volume; a database allows only one writer"
+            )
+            yield Remark(_host(task, view), text)
     if not detailed and (warning := evidence_warning(service.update_status)):
         yield Remark("", warning)
     if not detailed and status.converged:

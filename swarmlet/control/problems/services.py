@@ -450,7 +450,7 @@ def _other_volumes(
     """A node's warning about a task's volume. A managed volume has a problem of its own."""
     for task in health.remarks:
         node = view.node(task.node_id)
-        if node and not volumes.groups_of(view, task):
+        if node and task.status.err and not volumes.groups_of(view, task):
             reason = f"on {node.display_name}, {task.status.err}"
             yield service_problem(ProblemKind.VOLUME_DIFFERS, service, reason, task.running_at)
             return

@@ -3,12 +3,25 @@
 import re
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import PurePosixPath
+from typing import Final
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.requests import NodeVolume
+
+_STOPPED: Final = frozenset({"created", "exited", "dead", "stopped", "removing"})
+
+
+def container_name(container: Json) -> str:
+    """The name of a container that the engine lists as a user of a volume."""
+    return str(container["Names"][0]).lstrip("/")
+
+
+def is_stopped(container: Json) -> bool:
+    """Whether a listed container has no process, and gets none by itself."""
+    return container["State"] in _STOPPED
 
 
 def parse_volume(volume: Json) -> NodeVolume:

@@ -9,7 +9,7 @@ from swarmlet.agent.core import sidecars
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
-from swarmlet.agent.volumes import stamps
+from swarmlet.agent.volumes import other_writers, stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import budgets as gates
@@ -129,6 +129,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (storage.VolumeStorage, "require_stamp", _do_nothing),
         (executor, "require_volumes", _do_nothing),
     ],
+    "other-writers-unseen": [(other_writers, "written_mounts", lambda _: [])],
     "any-copy-is-a-last-copy": [(protection, "has_all_writes", lambda *_: True)],
     "copy-of-any-age": [(protection, "lacking_time", lambda *_: 0)],
     "groups-never-split": [(grouping, "split", lambda *_: None)],

@@ -168,7 +168,10 @@ class MachineEngine(FakeEngine):
 
     def _list(self, query: dict) -> list[dict]:
         wanted = json.loads(query.get("filters", "{}")).get("volume")
-        listed = [c | {"Mounts": self.containers[c["Id"]]["Mounts"]} for c in super()._list(query)]
+        listed = [
+            c | {key: self.containers[c["Id"]][key] for key in ("Mounts", "Image")}
+            for c in super()._list(query)
+        ]
         return [c for c in listed if wanted is None or _mounts_any(c, wanted)]
 
     def _create(self, name: str, body: dict) -> dict:
@@ -178,7 +181,10 @@ class MachineEngine(FakeEngine):
         mounts = [mount for mount in mounts if mount.get("Source")]  # anonymous ones hold nothing
         for mount in mounts:
             self.create_volume(mount["Source"], {})
-        container["Mounts"] = [{"Name": m["Source"], "RW": not m.get("ReadOnly")} for m in mounts]
+        container["Mounts"] = [
+            {"Name": m["Source"], "Destination": m.get("Target"), "RW": not m.get("ReadOnly")}
+            for m in mounts
+        ]
         container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
         return answer
 

@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.engine.core import convert
+from swarmlet.engine.core.volumes import container_name
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.volumes.messages import (
@@ -25,7 +26,7 @@ from swarmlet.features.volumes.messages import (
 from swarmlet.features.volumes.node.backups import VolumeBackups
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
-from swarmlet.features.volumes.node.storage import VolumeStorage, container_name
+from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
 from swarmlet.features.volumes.node.verification import VerificationRunner
 from swarmlet.model.volumes import requests as rpc

@@ -22,7 +22,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.stamps import read_stamp, remove_stamp, write_stamp, wrong_volume
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
-from swarmlet.engine.core.volumes import parse_volume
+from swarmlet.engine.core.volumes import container_name, is_stopped, parse_volume
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.features.volumes.node import files
@@ -39,7 +39,6 @@ _WORK: Final = ".work"
 #: Timeout in seconds for the engine to remove a verification's containers and volumes.
 _REMOVAL_TIMEOUT: Final = 600.0
 
-_STOPPED: Final = frozenset({"created", "exited", "dead", "stopped", "removing"})
 _LAST_INSTANT: Final = 2**63 - 1
 
 
@@ -102,7 +101,7 @@ class VolumeStorage:
         return parse_volume(await self._engine.volume(name)).labels
 
     async def running_users(self, names: Collection[str]) -> list[Json]:
-        return [c for c in await self._engine.volume_users(names) if c["State"] not in _STOPPED]
+        return [c for c in await self._engine.volume_users(names) if not is_stopped(c)]
 
     async def writers(self, names: Collection[str], *, running: bool = True) -> list[Json]:
         """The containers that mount one of the volumes, except those that only read."""
@@ -127,7 +126,7 @@ class VolumeStorage:
     ) -> bool:
         """Remove the containers of ended tasks from a volume. Returns whether no other is left."""
         containers = await self._engine.volume_users([name])
-        ended = [c for c in containers if c["State"] in _STOPPED and convert.task_id_of(c)]
+        ended = [c for c in containers if is_stopped(c) and convert.task_id_of(c)]
         for container in containers:
             if container not in ended and not (spare_readers and _only_reads(container, [name])):
                 raise _in_use(container)
@@ -336,10 +335,6 @@ class VolumeStorage:
             await self._engine.remove_volume(name)
 
 
-def container_name(container: Json) -> str:
-    return str(container["Names"][0]).lstrip("/")
-
-
 def _only_reads(container: Json, names: Collection[str]) -> bool:
     """Whether a container is known to be harmless: the engine lists its mount, as read-only."""
     is_listed = any(mount.get("Name") in names for mount in container.get("Mounts") or ())
@@ -348,7 +343,7 @@ def _only_reads(container: Json, names: Collection[str]) -> bool:
 
 def _writing_containers(containers: list[Json], name: str) -> dict[str, bool]:
     return {
-        container_name(container): container["State"] not in _STOPPED
+        container_name(container): not is_stopped(container)
         for container in containers
         if convert.can_write(container, [name])
     }

@@ -1,0 +1,75 @@
+"""What a task does about plain containers that can write to its volumes.
+
+Two databases on the same files destroy them, as when a Compose project still runs. But a container
+that makes backups often has write access too, and must not keep a service from restarting. So a
+task waits only for a container that looks like another instance of its program.
+"""
+
+import posixpath
+
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.volumes import container_name, is_stopped
+from swarmlet.errors import VolumeInUse
+from swarmlet.model.json_types import Json
+from swarmlet.model.specs import Mount
+from swarmlet.model.volumes.labels import is_opted_out
+from swarmlet.rpc.core.messages import Assignment
+
+
+def written_mounts(task: Assignment) -> list[Mount]:
+    mounts = task.spec.container.mounts
+    return [m for m in mounts if m.type == "volume" and m.source and not m.read_only]
+
+
+async def check_other_writers(engine: Engine, task: Assignment) -> str:
+    """The name of a plain container that can write to a starting task's volumes; "" for none.
+
+    Raises VolumeInUse if the task must wait for it. The task's templates must be filled in.
+    """
+    mounts = written_mounts(task)
+    containers = await engine.volume_users([mount.source for mount in mounts])
+    names: list[str] = []
+    for container in containers:
+        if convert.task_id_of(container) or is_stopped(container):
+            continue
+        for mount in mounts:
+            if not convert.can_write(container, [mount.source]):
+                continue
+            name = container_name(container)
+            if _is_rival(container, task, mount, containers):
+                raise VolumeInUse(
+                    f"waiting for container {name}, which is not part of the cluster and writes "
+                    f"to volume {mount.source}; stop it, or mount the volume read-only in it"
+                )
+            names.append(name)
+    return min(names, default="")
+
+
+def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[Json]) -> bool:
+    """Whether a container probably does with a volume's files what the task would do."""
+    if is_opted_out(task.service_labels):
+        return False  # its owner has asked for Swarm's behaviour
+    own = (m for m in container["Mounts"] if m.get("Name") == mount.source and m.get("RW"))
+    paths = {posixpath.normpath(m.get("Destination") or "") for m in own}
+    if posixpath.normpath(mount.target) not in paths:
+        return False
+    if _program(container.get("Image") or "") == _program(task.spec.container.image):
+        return True
+    # With --volumes-from, a backup has the same path too. But it comes after the service, whereas
+    # the database that a service is to replace was there before it.
+    return not _has_served_tasks(task, mount.source, containers)
+
+
+def _program(image: str) -> str:
+    """An image's name without registry, owner and tag, which change when a project moves in."""
+    tagged = posixpath.basename(image.partition("@")[0])
+    return tagged.partition(":")[0]
+
+
+def _has_served_tasks(task: Assignment, name: str, containers: list[Json]) -> bool:
+    """Whether a task has run on a volume: it has a stamp, or that task's container is here."""
+    if task.volumes.get(name):
+        return True
+    of_tasks = (container for container in containers if convert.task_id_of(container))
+    return any(c["State"] != "created" and convert.can_write(c, [name]) for c in of_tasks)

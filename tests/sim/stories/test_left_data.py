@@ -1,0 +1,74 @@
+"""Data that a task leaves behind, and containers outside the cluster that write to its volume."""
+
+import trio
+
+from tests.sim.cluster.keeper import writer_spec
+from tests.sim.cluster.story import story
+from tests.sim.stories.test_volumes import STAY
+
+#: A volume whose writes the simulation does not count, since these stories lose some on purpose.
+VOLUME = "files"
+
+
+async def keep_swarms_behaviour(world):
+    swarm = await world.request("GET", "/swarm")
+    spec = swarm["Spec"] | {"Labels": {"swarmlet.volumes.default-policy": "none"}}
+    await world.request("POST", f"/swarm/update?version={swarm['Version']['Index']}", spec)
+
+
+async def left_behind(world):
+    problems = await world.request("GET", "/swarmlet/problems")
+    return [p["Reason"] for p in problems if p["Kind"] == "data-left-behind"]
+
+
+async def drain_after_writes(world):
+    """Drain the node of a service without a policy once it has written; returns that machine."""
+    await keep_swarms_behaviour(world)
+    await world.create(writer_spec("app", VOLUME, {}))
+    (first,) = world.running("app")
+    await trio.sleep(3)
+    await world.admin.edit_node(first.node_id, Availability="drain")
+    await world.until(lambda: world.running("app") not in ([], [first]))
+    await trio.sleep(3)
+    await world.admin.edit_node(first.node_id, Availability="active")
+    await trio.sleep(40)
+    (reason,) = await left_behind(world)
+    assert reason.endswith(f"the other data on {first.name}")
+    return first
+
+
+@story(workers=1)
+async def test_data_that_was_left_behind_is_listed_until_a_user_removes_it(world):
+    first = await drain_after_writes(world)
+    await world.request("DELETE", f"/swarmlet/volumes/{VOLUME}?node={first.name}")
+    assert not await left_behind(world)
+
+
+@story(workers=1)
+async def test_the_leader_notices_that_data_left_behind_was_removed_on_its_engine(world):
+    first = await drain_after_writes(world)
+    for ident in list(first.engine.containers):
+        first.engine._handle("DELETE", f"/containers/{ident}", {}, {})
+    first.engine._handle("DELETE", f"/volumes/{VOLUME}", {}, {})
+    await trio.sleep(40)
+    assert not await left_behind(world)
+
+
+def run_plain_container(machine, image, target):
+    mounts = [{"Type": "volume", "Source": "data", "Target": target}]
+    plain = machine.engine._create("old-db", {"Image": image, "HostConfig": {"Mounts": mounts}})
+    container = machine.engine.containers[plain["Id"]]
+    machine.engine._start(container)
+    return container
+
+
+@story(workers=1, breaks={"other-writers-unseen": 4})
+async def test_a_task_waits_for_a_plain_container_that_is_the_same_database(world, n2):
+    plain = run_plain_container(n2, "serves:1", "/data")
+    await world.request("POST", "/services/create", writer_spec("store", "data", STAY))
+    await trio.sleep(60)
+    assert not world.running("store")
+    assert "waiting for container old-db" in str(await world.request("GET", "/swarmlet/problems"))
+    n2.engine.end(plain["Id"], 0)
+    await world.until(lambda: world.running("store") == [n2], within=10)
+    del n2.engine.containers[plain["Id"]]
