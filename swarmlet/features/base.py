@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
@@ -79,6 +79,9 @@ class AgentParts(Protocol):
 
     async def wait_started(self) -> None:
         """Wait until paused containers are resumed and the task worker runs."""
+
+    async def save_users_of(self, volumes: Collection[str]) -> bool:
+        """Save the state of the tasks that mount these volumes. False if the disk refuses that."""
 
 
 class FeatureContext(NamedTuple):

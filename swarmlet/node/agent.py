@@ -1,6 +1,6 @@
 """Assembles the agent of this node: its session with the leader, its tasks and its networks."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
 
@@ -330,6 +330,9 @@ class Agent:
         """Wait until the engine has been unavailable for longer than a restart takes."""
         while (remaining := ENGINE_GRACE - self._worker.engine_downtime()) > 0:  # noqa: ASYNC110
             await trio.sleep(max(remaining, ENGINE_CHECK))
+
+    async def save_users_of(self, volumes: Collection[str]) -> bool:
+        return await self._worker.save_users_of(volumes)
 
     def statuses(self) -> dict[str, TaskStatus]:
         return self._worker.statuses()

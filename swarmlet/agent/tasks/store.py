@@ -363,8 +363,8 @@ class TaskPersister:
     def mark_dirty(self) -> None:
         self._dirty.set()
 
-    async def wait_persisted(self, handle: TaskHandle) -> None:
-        """Wait until a task's current state is on disk; give up after a timeout or a failure.
+    async def wait_persisted(self, handle: TaskHandle) -> bool:
+        """Wait until a task's current state is on disk; False after a timeout or a failure.
 
         One write serves all waiters.
         """
@@ -372,15 +372,16 @@ class TaskPersister:
             handle.task.desired, handle.seen_in, handle.joined, handle.observed.interrupted
         )
         if self._is_on_disk(handle, expected):
-            return
+            return True
         self._dirty.set()
         self._flush_requested.set()
         with trio.move_on_after(PERSIST_TIMEOUT):
             for _ in range(2):  # the write in progress may predate the change
                 await self._write_attempted.wait()
                 if self._is_on_disk(handle, expected):
-                    return
+                    return True
         log.warning("task-not-persisted", task=handle.task.task_id)
+        return False
 
     def _is_on_disk(self, handle: TaskHandle, expected: _PersistedState) -> bool:
         return self._on_disk.get(handle.task.task_id) == expected

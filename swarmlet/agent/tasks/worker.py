@@ -177,6 +177,15 @@ class Worker:
             await self._containers_listed.wait()
         await TaskShutdown(self._handles, self._networks, self._persister).run()
 
+    async def save_users_of(self, volumes: Collection[str]) -> bool:
+        """Save the state of the tasks that mount these volumes. False if the disk refuses that."""
+        for handle in self._handles:
+            container = handle.observed.container
+            if container and not container.volumes.isdisjoint(volumes):
+                if not await self._persister.wait_persisted(handle):
+                    return False
+        return True
+
     # --- queries --------------------------------------------------------------------------------
 
     def engine_downtime(self) -> Seconds:

@@ -369,7 +369,6 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
         background=None,  # it would back up or restore only a part
         # What is wrong with one volume is wrong with the group, since tasks need all of them.
         incomplete=group.incomplete or other.incomplete,
-        outdated=group.outdated or other.outdated,
         protected=group.protected and other.protected,
         stamp=min(group.stamp, other.stamp),  # the higher one would make a good volume outdated
         idle_since=0,
@@ -387,6 +386,10 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
 def _can_merge(group: VolumeGroup, other: VolumeGroup) -> bool:
     if other.requested and group.requested:
         return False  # a group holds one request, so a user's other one would be lost
+    if group.outdated or other.outdated:
+        # The merged group has the lower stamp, which the bad data may pass. And the way back to
+        # good data would replace the healthy volume too.
+        return False
     return other.operation is None  # it would be dropped halfway, or move only a part
 
 

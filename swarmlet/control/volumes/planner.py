@@ -46,6 +46,9 @@ TARGET_RECHECK: Final = 10 * SECOND
 #: The interval between checks of a repository that another group uses, or of a node's session.
 REPOSITORY_RECHECK: Final = SECOND
 
+#: How long restic may take to create a repository.
+CREATION_TIME: Final = 10 * SECOND
+
 #: The retry intervals of an install, for which tasks wait, and of a failing verification.
 INSTALL_RETRY: Final = 20 * SECOND
 VERIFY_RETRY: Final = 6 * 3600 * SECOND
@@ -109,6 +112,10 @@ def restart_readers(
 
 def plan(view: StoreView, group: VolumeGroup, inputs: PlannerInput) -> VolumePlan:
     return _Planner(view, group, inputs).plan()
+
+
+def _has_backup_in(group: VolumeGroup, key: str) -> bool:
+    return any(repository_key(record.repository) == key for record in group.backups)
 
 
 class _Planner:
@@ -490,8 +497,30 @@ class _Planner:
             return False
         if volumes.repository_user(self._view, repository):
             return True  # two groups that both create a repository would ruin it
+        if op.kind is Kind.BACKUP and self._may_be_in_creation(op, repository):
+            return True
         # Else the schedules of many groups could keep a user's restore waiting.
         return is_scheduled and self._has_queued_request(repository)
+
+    def _may_be_in_creation(self, op: VolumeOperation, repository: str) -> bool:
+        """Whether a first backup that has just failed may still be creating a repository.
+
+        ``restic init`` goes on if its node's daemon dies, or is cut off from the leader.
+        """
+        if _has_backup_in(self._group, repository):
+            return False  # this backup would not create it
+        for other in self._view.volumes.ordered():
+            last = other.result(Kind.BACKUP)
+            if last is None or not last.failures or _has_backup_in(other, repository):
+                continue
+            if op.request_id and other.id == self._group.id:
+                continue  # a user who corrects a command needs longer than restic
+            place = labels.REPOSITORY.get(volumes.group_labels(self._view, other), "")
+            # A user's request may have named any place.
+            if last.request_id or repository_key(place) == repository:
+                if not self._has_passed(last.at, CREATION_TIME):
+                    return True
+        return False
 
     def _with_settings(self, op: VolumeOperation) -> VolumeOperation:
         """Fill in the spec and target of a backup or verification. Raises SwarmletError."""

@@ -25,7 +25,7 @@ from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import grouping, planner, protection
-from swarmlet.features.volumes.node import backups, files, restic, storage
+from swarmlet.features.volumes.node import backups, files, restic, server, storage
 from swarmlet.manager.core import assignments
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
@@ -149,6 +149,9 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "rename-not-synced": [(storage, "durable", SimpleNamespace(sync_directory=lambda _: None))],
     "stamp-not-synced": [(stamps, "durable", SimpleNamespace(replace_file=Path.write_bytes))],
     "repository-for-all": [(volume_state, "_takes_used_repository", lambda *_: False)],
+    "no-wait-for-a-lost-init": [(planner, "CREATION_TIME", 0)],
+    "moved-writer-restarts": [(server.VolumeServer, "_prevent_restarts", _do_nothing)],
+    "outdated-groups-merge": [(grouping, "_can_merge", lambda _, other: not other.operation)],
     "repository-made-anew": [
         (backups, "_open_as_before", lambda repository, _: repository.open(create=True))
     ],

@@ -49,6 +49,8 @@ class Account:
         self._former_homes: set = set()
         #: Machines whose volume was removed or rolled back: no task may start on it.
         self.damaged: set = set()
+        #: Its group is marked as outdated because another volume was damaged.
+        self._shares_mark = False
         self._required: dict[int, Required] = {}
         self._backed_up: frozenset[int] = frozenset()
         self._restores = 0
@@ -143,8 +145,13 @@ class Account:
         for op in group.operations:
             if op.attempt and not (before and op in before.operations):
                 self._on_attempt(op)
+        # A group has one mark for all of its volumes. After a split, both parts are checked anew.
+        others = (self.world.volumes.accounts.get(n) for n in group.names if n != self.name)
+        self._shares_mark |= any(other and self.home in other.damaged for other in others)
+        self._shares_mark &= group.outdated
         if self._is_intact():
-            self.world.checks.require(not group.outdated, 4, f"{self.name} is taken for outdated")
+            is_marked_rightly = self._shares_mark or not group.outdated
+            self.world.checks.require(is_marked_rightly, 4, f"{self.name} is taken for outdated")
             self._require_at(self.home)
 
     def _log_change(self, before, group) -> None:

@@ -185,12 +185,25 @@ class VolumeServer(NodePart):
             # A last pass does not queue: the tasks of a move are down until it ends.
             async with nullcontext() if request.final else self._transfers:
                 await self._sender.send(request)
+            if request.final and not request.max_pause:  # the last pass of a move
+                await self._prevent_restarts(request.names)
         else:
             self._ledger.protected.update(request.names)
             await self._ledger.save()
             if stamp < request.attempt:
                 raise FailedPrecondition("the disk does not take the volume's stamp; is it full?")
         return replace(reply, stamp=stamp)
+
+    async def _prevent_restarts(self, names: Collection[str]) -> None:
+        """Make sure that no boot starts the stopped tasks again on volumes that move away.
+
+        A node that boots without managers runs the tasks that it has on disk. If that is full, they
+        seem to run still; but a task that has lost its container does not start again.
+        """
+        if not await self._agent.save_users_of(names):
+            for name in names:
+                logs = self._agent.log_keeper
+                await self._storage.remove_containers(name, logs, spare_readers=True)
 
     async def _install_or_remove(self, request: rpc.FencedRequest) -> VolumeReply:
         """Install, clean up or remove volumes."""
