@@ -8,6 +8,7 @@ from swarmlet.cli.common.older_managers import is_before_0_4
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
+from swarmlet.cli.common.volume_default import risk_note
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.errors import NoQuorum, Unavailable
 
@@ -24,6 +25,10 @@ def status(app: App) -> None:
     is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)
     _print(app, report)
+    if app.style == "table" and not (app.quiet or is_older or report.doubt):
+        # No problem: it was no different before the upgrade, and a monitor must not alarm.
+        for line in risk_note(app):
+            app.out(line)
     if report.doubt:
         app.warn(f"this list may be old or incomplete: {report.doubt}")
     if is_older:

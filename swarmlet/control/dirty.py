@@ -47,6 +47,9 @@ def dirty_nodes(view: StoreView, change: ChangeSet) -> set[str]:
         for task in change.tasks.values()
         if task.node_id and task.is_active and not _is_node_eligible(view, task)
     }
+    if (change.nodes or change.cluster) and view.volumes:
+        # Their tasks may have waited for a move of their volumes that is no longer possible.
+        node_ids.update(node.id for node in view.nodes() if node.is_drained)
     return change.nodes | node_ids
 
 

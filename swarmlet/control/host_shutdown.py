@@ -19,6 +19,7 @@ from swarmlet.model.volumes.labels import has_local_data, is_local_volume, is_ma
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import groups_of
 
 #: How long the tasks with a volume wait for a node that reboots. Servers need minutes for that.
 REBOOT_WAIT: Final = Nanos(10 * 60 * SECOND)
@@ -50,6 +51,8 @@ def waits_for_reboot(view: StoreView, service: Service, task: Task) -> bool:
         return False
     spec = group_spec(view, service)
     if spec.is_job or spec.is_global or is_managed(spec) or is_opted_out(spec.labels):
+        return False
+    if any(group.by_default for group in groups_of(view, task)):
         return False
     mounts = spec.task_template.container.mounts
     return any(is_local_volume(mount) and not mount.read_only for mount in mounts)

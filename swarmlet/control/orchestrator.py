@@ -43,6 +43,7 @@ from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 from swarmlet.state.task_claims import JobSlots
+from swarmlet.state.volumes import is_beside_kept_data
 
 # --- orchestrator -------------------------------------------------------------------------------
 
@@ -160,7 +161,7 @@ class _ReplicatedReconciler(ServiceReconciler):
             for position in self._running_surplus()
             if SlotCondition.UNREADY not in index.at(position).conditions
         )
-        order = chain(
+        order: Iterator[SlotPosition] = chain(
             reversed(index.positions(SlotCondition.STARTING)),
             self._busy_last(chain(reversed(index.positions(SlotCondition.UNREADY)), serving)),
         )
@@ -168,6 +169,8 @@ class _ReplicatedReconciler(ServiceReconciler):
         if any(is_managed(m.spec) for m in members):  # a slot's number may name its volume: no gaps
             filled = map(index.positions, (SlotCondition.STARTING, SlotCondition.RUNNING))
             order = chain(heapq.merge(*(reversed(part) for part in filled), reverse=True))
+        elif missing < 0 and self.view.volumes:
+            order = self._kept_data_last(order)
         surplus = list(islice(order, max(0, min(-missing, self.limit))))
         # A lost slot beyond the cutoff would be one too many when its node is back.
         retained = index.count(SlotCondition.LOST, self.cutoff)
@@ -175,6 +178,17 @@ class _ReplicatedReconciler(ServiceReconciler):
         for position in surplus:
             self.remove_slot(index.at(position).key)
         return -missing <= self.limit
+
+    def _kept_data_last(self, order: Iterable[SlotPosition]) -> Iterator[SlotPosition]:
+        """Reorder slots so that a service that was scaled up goes back to the data that it had."""
+        spared = []
+        for position in order:
+            task = self.index.at(position).task
+            if task and is_beside_kept_data(self.view, task):
+                spared.append(position)
+            else:
+                yield position
+        yield from spared
 
     def _busy_last(self, running: Iterable[SlotPosition]) -> Iterator[SlotPosition]:
         """Reorder slots so that those with tasks that the autoscaler found busy come last."""

@@ -2,15 +2,17 @@
 
 from collections.abc import Iterable
 
+from msgspec.structs import replace
+
 from swarmlet.control.filters import matches_platform
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.specs import Availability, Platform, ServiceSpec
-from swarmlet.model.volumes.labels import POLICY, is_opted_out
+from swarmlet.model.volumes.labels import is_opted_out
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import groups_of
+from swarmlet.state.volumes import groups_of, policy_of
 
 
 def check_platform(
@@ -77,7 +79,7 @@ def _unfit_volume_nodes(
     platforms: tuple[Platform, ...],
 ) -> list[Node]:
     """The nodes to which volumes tie a service, and which fit its old image but not the new one."""
-    if old is None or POLICY.read(spec.labels) == "move":
+    if old is None or policy_of(view, replace(old, spec=spec)) == "move":
         return []  # there are no volumes yet, or they follow the tasks to a node that fits
     homes = volume_nodes(view, spec, old)
     old_platforms = old.spec.template.effective_placement.platforms

@@ -97,6 +97,7 @@ class TaskQueue:
         version = self.nodes.policies.version
         self.nodes.update(view, change)
         self._retry |= bool(change.volumes) or version != self.nodes.policies.version
+        self._retry |= change.cluster  # its default volume policy may have changed
         self._changed_nodes |= change.nodes
         for task in change.tasks.values():
             was_scheduled = task.id in self._tasks and not _is_pending(task)

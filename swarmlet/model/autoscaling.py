@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.model.https.routes import HOSTS, has_routes
 from swarmlet.model.labels import Label, LabelGroup
+from swarmlet.model.naming import SCALE_MAX_LABEL
 from swarmlet.model.prometheus import PROMETHEUS, PrometheusServer, parse_query
 from swarmlet.model.quantities import (
     NANOS,
@@ -152,7 +153,7 @@ MIN: Final = _label(
     "swarmlet.scale.min", _replicas, "N", "Fewest replicas; with 0, it sleeps while idle."
 )
 MAX: Final = _label(
-    "swarmlet.scale.max", partial(_replicas, lowest=1), "N", "Most replicas when autoscaling."
+    SCALE_MAX_LABEL, partial(_replicas, lowest=1), "N", "Most replicas when autoscaling."
 )
 CPU: Final = _label(
     "swarmlet.scale.cpu", partial(_amount, parse_cpus), "TARGET", "CPU per task: 60% or 0.5."

@@ -27,6 +27,9 @@ VOLUME_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 #: Label of a sidecar: the name of its main service (:mod:`.sidecars`).
 SIDECAR_LABEL: Final = "swarmlet.sidecar.of"
 
+#: Label of a service: the most replicas that its autoscaler gives it (:mod:`.autoscaling`).
+SCALE_MAX_LABEL: Final = "swarmlet.scale.max"
+
 #: Prefixes of the default registry, Docker Hub.
 _HUB: Final = ("docker.io/", "index.docker.io/")
 

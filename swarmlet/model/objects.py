@@ -891,6 +891,9 @@ class Cluster(StoreObject, frozen=True, kw_only=True, gc=False):
     data_port: int = DEFAULT_DATA_PORT
     unlock_key: str = ""
     api_clients: tuple[ApiClient, ...] = ()
+    #: The default volume policy while no label of the spec sets one. Clusters that a release before
+    #: 0.5 has created keep "none", also when they are restored from a backup.
+    volume_policy: str = "none"
 
     @property
     def issuer(self) -> RootCa:

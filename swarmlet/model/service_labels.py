@@ -34,6 +34,7 @@ from swarmlet.model.logs import settings as log_settings
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes import default_policy
 from swarmlet.model.volumes import labels as volume_labels
 
 PREFIX: Final = "swarmlet."
@@ -50,6 +51,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     encryption.GROUP,
     daemon_ports.GROUP,
     volume_labels.GROUP,
+    default_policy.GROUP,
     schedules.GROUP,
     prometheus.GROUP,
     autoscaling.GROUP,

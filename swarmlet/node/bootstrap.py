@@ -61,6 +61,7 @@ def bootstrap_cluster(
         subnet_size=request.subnet_size,
         data_port=request.data_port,
         unlock_key=keyring.unlock_key_for(request.spec),
+        volume_policy="move",
     )
     spec = NodeSpec(role=Role.MANAGER, availability=request.availability)
     node = _first_manager(node_id, spec, advertise_addr, now())

@@ -15,6 +15,7 @@ from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_problems
 from swarmlet.model.validate.specs import restart_limit_warning, service_problems
+from swarmlet.model.volumes import default_policy
 from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
@@ -134,6 +135,25 @@ def validate_stack(
         raise StackError(findings.problems_with_warnings)
     warn_of_ignored_labels(FieldReader(root, "", findings))
     return stack._replace(warnings=sort_diagnostics(findings.warnings))
+
+
+def volume_warnings(root: YamlNode, stack: Stack, namespace: str) -> Sequence[Diagnostic]:
+    """What the default volume policy cannot do for a valid stack, as far as its file tells."""
+    findings = Diagnostics()
+    services = FieldReader(root, "", findings).child("services")
+    specs = {
+        spec["Name"]: msgspec.convert(_with_placeholder_ids(spec), ServiceSpec)
+        for spec in stack.services
+    }
+    said = set()
+    for name in services.fields:
+        spec = specs[f"{namespace}_{name}"]
+        others = [other for other in specs.values() if other is not spec]
+        for text in default_policy.warnings(spec, others):
+            if text not in said:  # both services that share a volume have the same warning
+                services.child(name).warn("volumes", text)
+            said.add(text)
+    return sort_diagnostics(findings.warnings)
 
 
 def _limit_ports(root: YamlNode, findings: Diagnostics) -> None:

@@ -16,6 +16,7 @@ from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.objects import (
     ApiClient,
     Author,
+    Cluster,
     JobStatus,
     Node,
     NodeDescription,
@@ -62,6 +63,7 @@ V0_4: Final = 8
 #: A failed run of a scheduled job says whether its message only repeats the exit code.
 #: The status of a down node says whether it is still awaited.
 #: The cluster remembers the nodes on which volumes without a group were written.
+#: A cluster has a default volume policy, which keeps services without settings with their volumes.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -70,6 +72,7 @@ NEWEST: Final = V0_5
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     Author: {"process": V0_3},
+    Cluster: {"volume_policy": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     Deployment: {"failed_service": V0_5, "plain_message": V0_5},
     JobStatus: {"is_stopped": V0_3},
@@ -130,7 +133,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         ),
         V0_3,
     )
-    | dict.fromkeys(("found_on", "awaited_since", "loss"), V0_4),
+    | dict.fromkeys(("found_on", "awaited_since", "loss"), V0_4)
+    | dict.fromkeys(("by_default", "apart"), V0_5),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

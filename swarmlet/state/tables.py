@@ -216,6 +216,7 @@ class VolumeTable(Table):
         self._groups: dict[str, VolumeGroup] = {}
         self._related: dict[str, set[str]] = {}
         self._tasks: dict[str, set[str]] = {}
+        self._tasks_by_service: dict[str, dict[str, set[str]]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._groups)
@@ -244,6 +245,10 @@ class VolumeTable(Table):
         """The IDs of all tasks, including ended ones, that mount a volume."""
         return self._tasks.get(name, ())
 
+    def service_ids(self, name: str) -> Collection[str]:
+        """The IDs of the services of those tasks."""
+        return self._tasks_by_service.get(name, {}).keys()
+
     def add(self, group: VolumeGroup) -> None:
         """Insert a volume group. Its volumes must be in no other group."""
         self._groups.update(dict.fromkeys(group.names, group))
@@ -259,10 +264,15 @@ class VolumeTable(Table):
     def add_task(self, task: Task) -> None:
         for name in task_volumes(task):
             self._tasks.setdefault(name, set()).add(task.id)
+            by_service = self._tasks_by_service.setdefault(name, {})
+            by_service.setdefault(task.service_id, set()).add(task.id)
 
     def remove_task(self, task: Task) -> None:
         for name in task_volumes(task):
             _discard(self._tasks, name, task.id)
+            _discard(self._tasks_by_service[name], task.service_id, task.id)
+            if not self._tasks_by_service[name]:
+                del self._tasks_by_service[name]
 
 
 class RouteTable(Table):

@@ -7,13 +7,18 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import NodeState, Service, Task, TaskState
+from swarmlet.model.reboots import turn_of
+from swarmlet.model.specs import Availability
+from swarmlet.model.volumes import default_policy
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.model.volumes.records import VolumeGroup, slot_volumes, task_volumes
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
+from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.store import Store, StoreView, applies
 
 
@@ -22,6 +27,61 @@ class VolumeAffinity(NamedTuple):
 
     node_id: str = ""
     wait: str = ""
+
+
+def policy_of(view: StoreView, service: Service) -> str:
+    """A service's volume policy, by its labels or the cluster's default; "" if neither has one."""
+    spec = service.spec
+    if volume_labels.is_managed(spec) or volume_labels.is_opted_out(spec.labels):
+        return volume_labels.POLICY.get(spec.labels, "stay")
+    return "move" if is_default_on(view) and suits_default(view, service) else ""
+
+
+def is_default_on(view: StoreView) -> bool:
+    """Whether the cluster's default volume policy is ``move``."""
+    cluster = view.cluster
+    if cluster is None or view.effective_format < formats.V0_5:
+        return False
+    return default_policy.SETTING.get(cluster.spec.labels, cluster.volume_policy) == "move"
+
+
+def suits_default(view: StoreView, service: Service) -> bool:
+    """Whether a service has no volume settings, one replica, and a local volume that it writes."""
+    main = main_of(view, service) or service
+    if volume_labels.has_settings(service.spec) or volume_labels.has_settings(main.spec):
+        return False
+    if not default_policy.is_single(main.spec) or _has_several_slots(view, main):
+        return False
+    return bool(default_policy.written_sources(service.spec))
+
+
+def _has_several_slots(view: StoreView, service: Service) -> bool:
+    """Whether a service has several replicas, or still has them while it is scaled down."""
+    if default_policy.most_replicas(service.spec) > 1:
+        return True
+    return not service.spec.is_job and len({t.slot for t in view.active_tasks(service.id)}) > 1
+
+
+def written_volumes(view: StoreView, service: Service, slot: int = 0) -> list[str]:
+    """The local volumes that a service of one replica writes. ``slot`` is its last, if known."""
+    main = main_of(view, service) or service
+    slot = next((task.slot for task in view.active_tasks(main.id)), slot or 1)
+    mounts = slot_volumes(service.spec.task_template, service.id, service.spec.name, slot)
+    sources = default_policy.written_sources(service.spec)
+    return [name for name, mount in mounts.items() if mount.source in sources]
+
+
+def default_keepers(view: StoreView, name: str) -> list[Service]:
+    """The services that have the default policy for a volume. Others that mount it follow them."""
+    group = view.volumes.get(name)
+    slots = dict.fromkeys(view.volumes.service_ids(name), 0) | dict(group.owners if group else ())
+    return [
+        member
+        for service in filter(None, map(view.service, sorted(slots)))
+        for member in (service, *sidecars_of(view, service))
+        if not volume_labels.has_settings(member.spec) and policy_of(view, member) == "move"
+        if name in written_volumes(view, member, slots[service.id])
+    ]
 
 
 def follows_volumes(view: StoreView, task: Task) -> bool:
@@ -35,18 +95,50 @@ def has_managed_sidecar(task: Task) -> bool:
     return task.group is not None and any(member.is_managed for member in task.group.members)
 
 
+def follows(view: StoreView, task: Task, name: str) -> bool:
+    """Whether a task must run on the node of one volume, once that node is known."""
+    if not follows_volumes(view, task):
+        return False
+    group = view.volumes.get(name)
+    if group is None or not (group.by_default or group.apart):
+        return True
+    service = view.service(task.service_id)
+    if service is None:
+        return task.node_id == group.primary  # its service was removed, but it may still write
+    main = main_of(view, service) or service
+    if any(volume_labels.is_managed(s.spec) for s in (main, *sidecars_of(view, main))):
+        return True
+    if main.spec.name in group.apart:
+        return False
+    if group.by_default and _has_several_slots(view, main):
+        # Replicas spread as in Swarm, unless they share the volume with a service that stays.
+        return any(default_keepers(view, own) for own in group.names)
+    return not group.by_default or is_default_on(view)
+
+
 def groups_of(view: StoreView, task: Task) -> list[VolumeGroup]:
     """The volume groups that decide where a task runs."""
-    if not view.volumes or not follows_volumes(view, task):
+    if not view.volumes:
         return []
-    groups = map(view.volumes.get, task_volumes(task))
+    groups = (view.volumes.get(name) for name in task_volumes(task) if follows(view, task, name))
     return list({group.id: group for group in groups if group and not group.shared}.values())
 
 
 def tasks_of(view: StoreView, *names: str) -> list[Task]:
     """The tasks that are bound to these volumes, ended ones included."""
-    idents = sorted({ident for name in names for ident in view.volumes.task_ids(name)})
-    return [task for task in map(view.task, idents) if task and follows_volumes(view, task)]
+    found = {
+        task.id: task
+        for name in names
+        for task in map(view.task, view.volumes.task_ids(name))
+        if task and follows(view, task, name)
+    }
+    return [found[ident] for ident in sorted(found)]
+
+
+def is_beside_kept_data(view: StoreView, task: Task) -> bool:
+    """Whether a task is on the node where the default has kept one of its volumes."""
+    groups = filter(None, map(view.volumes.get, task_volumes(task)))
+    return any(group.by_default and group.primary == task.node_id for group in groups)
 
 
 def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:
@@ -85,15 +177,50 @@ def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
     return {name: value for spec in specs for name, value in spec.labels.items()}
 
 
+def has_settings(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether any owner of a volume group has volume labels."""
+    services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
+    return any(volume_labels.is_managed(service.spec) for service in services)
+
+
+def is_unneeded(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a group of the default only remembers its node for a service that may come back."""
+    if not group.by_default or group.owners:
+        return False
+    return not any(task.is_active for task in tasks_of(view, *group.names))
+
+
+def group_policy(view: StoreView, group: VolumeGroup) -> str:
+    """The policy of a volume group: "move" or "stay". An owner's labels go before the default."""
+    if has_settings(view, group):
+        return volume_labels.POLICY.get(group_labels(view, group), "stay")
+    is_kept = bool(group.owners) or (group.by_default and not is_unneeded(view, group))
+    return "move" if is_kept and is_default_on(view) else "stay"
+
+
 def moves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
     """Whether a volume group must leave its draining node. Its tasks run on during the copy."""
     node = view.node(group.primary)
-    return (
-        node is not None
-        and node.is_drained
-        and node.status.state is not NodeState.DOWN
-        and volume_labels.POLICY.read(group_labels(view, group)) == "move"
-    )
+    if node is None or not node.is_drained or node.status.state is NodeState.DOWN:
+        return False
+    if group_policy(view, group) != "move":
+        return False
+    if has_settings(view, group):
+        return True
+    # Nobody has asked for a move, so maintenance does not depend on one that is needless or
+    # impossible. The tasks stop, and wait for their node.
+    turn = turn_of(node)
+    is_rebooting = turn is not None and bool(turn.availability)
+    return not is_rebooting and _has_other_node(view, group)
+
+
+def _has_other_node(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether an active node meets the constraints of all services that use a volume group."""
+    idents = {task.service_id for task in tasks_of(view, *group.names) if task.is_active}
+    services = filter(None, map(view.service, idents.union(dict(group.owners))))
+    rules = tuple(c for s in services for c in s.spec.task_template.effective_placement.constraints)
+    active = (node for node in view.nodes() if node.spec.availability is Availability.ACTIVE)
+    return any(node_matches(rules, node) for node in active)
 
 
 def awaits_move(view: StoreView, task: Task) -> bool:
@@ -113,9 +240,15 @@ def unlocated(view: StoreView, task: Task) -> list[str]:
     service = view.service(task.service_id)
     is_managed = service is not None and volume_labels.is_managed(service.spec)
     is_managed = is_managed or has_managed_sidecar(task)
-    if view.effective_format < formats.V0_2 or not (is_managed or groups_of(view, task)):
+    if view.effective_format < formats.V0_2:
         return []
-    return [name for name in task_volumes(task) if view.volumes.get(name) is None]
+    if is_managed or any(not group.by_default for group in groups_of(view, task)):
+        return [name for name in task_volumes(task) if view.volumes.get(name) is None]
+    if not is_default_on(view) or not follows_volumes(view, task):
+        return []
+    # Not volumes that are only read: their owner may have put one on every node.
+    unknown = (name for name in task_volumes(task) if view.volumes.get(name) is None)
+    return [name for name in unknown if default_keepers(view, name)]
 
 
 def affinity(view: StoreView, task: Task) -> VolumeAffinity:

@@ -9,7 +9,14 @@ from itertools import count
 from typing import NamedTuple
 
 from msgspec.structs import replace
-from swarmlet.control.volumes import grouping, left_data, node_requests, operations, planner
+from swarmlet.control.volumes import (
+    default_policy,
+    grouping,
+    left_data,
+    node_requests,
+    operations,
+    planner,
+)
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.model.objects import TaskState
@@ -112,7 +119,7 @@ class VolumeWorld(World):
         view = self.store
         for name in sorted({name for task in view.tasks() for name in task_volumes(task)}):
             if grouping.needs_group(view, name):
-                group = self.locate(name)
+                group = default_policy.adopt(view, self.locate(name))
                 others = left_data.note_others(view, name, group.primary, self.listings())
                 self.ok(operations.write(group), *filter(None, [others]))
         for ident in [group.id for group in view.volumes.ordered()]:

@@ -21,12 +21,15 @@ from swarmlet.model.networks import DEFAULT_DATA_PORT, DEFAULT_POOLS, DEFAULT_SU
 from swarmlet.model.objects import Cluster
 from swarmlet.model.specs import Availability, ClusterSpec, EncryptionConfig
 from swarmlet.model.validate import network, specs
+from swarmlet.model.volumes import default_policy
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.security import ca_rotation, keyring
-from swarmlet.state import commands
+from swarmlet.state import commands, formats
 
 # The labels that stay if an update of the cluster omits them.
-_KEPT_LABELS: Final = frozenset(label.name for label in (LABEL, *daemon_ports.GROUP.labels))
+_KEPT_LABELS: Final = frozenset(
+    label.name for label in (LABEL, *default_policy.GROUP.labels, *daemon_ports.GROUP.labels)
+)
 
 
 class InitBody(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
@@ -159,6 +162,8 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     spec = replace(spec, labels=kept | spec.labels)
     connectivity.require_encryptable(view, encryption_of(spec.labels))
     https.require_usable_settings(view, cluster.spec, spec)
+    if view.format < formats.V0_5 and _turns_on_volume_default(cluster.spec, spec):
+        raise formats.older_manager("has no default volume policy")
     named_spec = replace(spec, name=spec.name or "default")
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(
@@ -167,6 +172,11 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     )
     if _settings(changed) != _settings(cluster):
         await call.backend.propose(commands.PutCluster(cluster=changed, expect=cluster.version))
+
+
+def _turns_on_volume_default(old: ClusterSpec, new: ClusterSpec) -> bool:
+    setting = default_policy.SETTING
+    return setting.read(new.labels) == "move" and setting.read(old.labels) != "move"
 
 
 async def get_unlock_key(call: ApiCall) -> ApiResponse:

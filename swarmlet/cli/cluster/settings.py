@@ -12,6 +12,7 @@ from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.older_managers import require_0_4
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
+from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.model import daemon_ports, encryption, quantities
@@ -21,6 +22,7 @@ from swarmlet.model.https.settings import PROXY_PROTOCOL
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.model.service_labels import SETTINGS
+from swarmlet.model.volumes import default_policy
 
 HISTORY: Final = click.option(
     "--task-history-limit",
@@ -87,6 +89,8 @@ def update(
     if not (sections or labels or port_labels) and encrypt is None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     require_0_4(app, [label.flag for label in (DNS, PROXY_PROTOCOL) if labels.get(label.name)])
+    if labels.get(default_policy.SETTING.name):
+        require_default_policy(app)
     if encrypt is not None:
         set_encryption(app, enabled=encrypt)
     if sections or labels:

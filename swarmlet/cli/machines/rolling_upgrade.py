@@ -17,6 +17,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import current_context
 from swarmlet.cli.common.options import FILE, NODE
 from swarmlet.cli.common.output import count_of, write_private_file
+from swarmlet.cli.common.volume_default import risk_note
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.machines import saved_context
 from swarmlet.cli.machines.core import plan
@@ -115,6 +116,8 @@ def upgrade(
     already = "" if is_changed else " Nothing was changed."
     verb = "runs" if len(wanted) == 1 else "run"
     app.note(f"{count_of(len(wanted), 'node')} {verb} swarmlet {__version__}.{others}{already}")
+    for line in risk_note(app):
+        app.note(line)
 
 
 def _warn_of_lost_traffic(app: App, machines: Sequence[Machine]) -> None:

@@ -30,7 +30,7 @@ from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode
-from swarmlet.stack.plan import Stack, validate_stack
+from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
 from swarmlet.stack.problems import Diagnostic, StackError
 from swarmlet.stack.project import load_project
 from swarmlet.stack.references import SECRET
@@ -143,6 +143,9 @@ def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: J
     if not (files := (*file, *more)):
         raise click.UsageError("Missing argument 'FILE...'.")
     loaded = load_stack(app, StackInputs(files, **how), UNNAMED, after="nothing would be deployed")
+    # A deployment gets these from the cluster, which also knows its nodes and its default.
+    for warning in volume_warnings(loaded.root, loaded.stack, UNNAMED):
+        app.warn(warning.line)
     app.note(f"valid: {count_of(len(loaded.stack.services), 'service')}")
 
 

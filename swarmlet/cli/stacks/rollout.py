@@ -17,6 +17,7 @@ from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.volumes.default_policy import follows_one_of
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 
 #: The conditions of ``depends_on``, the strictest last.
@@ -71,6 +72,10 @@ class Rollout:
         """
         ids: dict[str, str] = {}
         for wave in deployment_stages([*self._changes], self._dependencies):
+            # Replicas that have spread cannot join the node of a volume that they are to share.
+            specs = {name: self._changes[name].spec for name in wave}
+            followers = {n for n in wave if follows_one_of(specs[n], list(specs.values()))}
+            wave.sort(key=followers.__contains__)
             # Sidecars come first, so that their main tasks are placed with room for them.
             wave.sort(key=lambda name: not main_name_in(self._changes[name].spec.labels))
             ids |= {name: self._apply(name) for name in wave}

@@ -37,13 +37,21 @@ def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
     if view.volumes:
         for ident in change.nodes | change.services:
             names.update(view.volumes.related(ident))
+        if change.nodes:  # it may be the first node that can take the volumes of a drained one
+            for node in filter(lambda node: node.is_drained, view.nodes()):
+                names.update(view.volumes.related(node.id))
     tasks = [task for task in change.tasks.values() if task.has_mounts]
-    for service in filter(None, map(view.service, change.services)):
-        if labels.is_managed(service.spec):
+    # The cluster's default policy may have changed.
+    services = view.services() if change.cluster else map(view.service, change.services)
+    for service in filter(None, services):
+        if service.spec.task_template.container.mounts or labels.is_managed(service.spec):
             tasks += view.active_tasks(service.id)
+    if change.cluster:
+        names.update(group.id for group in view.volumes.ordered())
     for task in tasks + volumes.tasks_of(view, *change.volumes):
         names.update(volumes.unlocated(view, task))
-        names.update(own.id for own in volumes.groups_of(view, task))
+        # Also groups that it does not follow: it may have ceased to, or block their move.
+        names.update(filter(view.volumes.get, task_volumes(task)))
     dirty = set(change.volumes)
     for name in names:
         group = view.volumes.get(name)
@@ -372,6 +380,8 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
         protected=group.protected and other.protected,
         stamp=min(group.stamp, other.stamp),  # the higher one would make a good volume outdated
         idle_since=0,
+        by_default=group.by_default and other.by_default,
+        apart=tuple(sorted({*group.apart, *other.apart})),
     )
     for stale in minor.stale:
         merged = operations.with_stale(merged, stale)

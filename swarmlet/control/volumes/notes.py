@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.control.budgets import Gate
-from swarmlet.control.volumes import left_data, protection
+from swarmlet.control.volumes import default_policy, left_data, protection
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model.cron import NEVER
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
@@ -54,13 +54,19 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
         yield SpecNotice(missing)
     # With one node, no task can start away from its data.
     if len(view.nodes()) > 1 and not _is_managed_by_other(view, spec):
-        for text in labels.unmanaged_warnings(spec):
+        for text in _unmanaged_warnings(view, spec):
             yield SpecNotice(text, NoticeCause.VOLUME_UNMANAGED)
     if spec.task_template.container.mounts:
         yield from map(SpecNotice, _writer_warnings(view, spec))
     if not labels.is_opted_out(spec.labels):
         yield from map(SpecNotice, _second_user_warnings(view, spec))
     yield from map(SpecNotice, left_data.warnings(view, spec))
+
+
+def _unmanaged_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    if spec.task_template.container.mounts and volumes.is_default_on(view):
+        return default_policy.warnings(view, spec)
+    return labels.unmanaged_warnings(spec)
 
 
 def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
@@ -71,14 +77,16 @@ def _is_managed_by_other(view: StoreView, spec: ServiceSpec) -> bool:
         owner = view.service_by_name(main)
         if owner is None or labels.is_managed(owner.spec):
             return True
-    return any(view.volumes.get(mount.source) for mount in spec.task_template.container.mounts)
+    groups = (view.volumes.get(mount.source) for mount in spec.task_template.container.mounts)
+    return any(group and not group.by_default for group in groups)
 
 
 def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if another service has a managed volume open that one task of this service writes."""
     for source in labels.exclusive_sources(spec):
-        if view.volumes.get(source) is None:
-            continue
+        group = view.volumes.get(source)
+        if group is None or group.by_default:
+            continue  # under the default, services share a volume as they do under Compose
         # A service and its sidecars share their volumes on purpose.
         main = main_name(spec) or spec.name
         members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}

@@ -1,6 +1,6 @@
 """Plans the next operation of a volume group: one in the foreground, one in the background."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control import restart
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import change_commands, shut_down
-from swarmlet.control.volumes import grouping, operations, protection, settings
+from swarmlet.control.volumes import default_policy, grouping, operations, protection, settings
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
@@ -144,8 +144,13 @@ class _Planner:
     def _next_write(self) -> ReplaceVolumeGroups | None:
         """The most urgent change of the group's record. Each rule relies on those before it."""
         group = self._group
-        # First, or a failover would be decided on outdated owners, idle time and time of loss.
+        # Before the owners are refreshed: who follows the group decides who owns it.
+        if command := default_policy.review(self._view, group):
+            return command
+        # Next, or a failover would be decided on outdated owners, idle time and time of loss.
         refreshed = self._with_awaited_since(grouping.refresh(self._view, group, self._now))
+        if refreshed.owners and not group.owners:
+            refreshed = default_policy.with_new_owner(self._view, refreshed)
         if refreshed != group:
             return write(refreshed)
         for op in group.operations:
@@ -274,7 +279,7 @@ class _Planner:
 
     def _without_surplus_copy(self, group: VolumeGroup) -> VolumeGroup:
         """Give up one copy if there are more than the labels ask for; a cleanup deletes it."""
-        if not group.owners:
+        if not volumes.has_settings(self._view, group):
             # No labels apply, which reads as "no copies". Removing a service, or a deployment that
             # forgets its labels, would delete them all.
             return group
@@ -670,20 +675,24 @@ class _Planner:
         # Preemption may make room, but it brings no partner.
         yield from (copy for copy in copies if settings.has_partners(view, group, copy.node_id))
 
-    def _to_best_node(self, kind: Kind) -> VolumeOperation | None:
-        target = settings.choose_target(
-            self._view, self._group, kind, lambda node: self._inputs.format_of(node) > formats.FIRST
-        )
+    def _to_best_node(self, kind: Kind, among: Collection[str] = ()) -> VolumeOperation | None:
+        def is_capable(node_id: str) -> bool:
+            is_allowed = not among or node_id in among
+            return is_allowed and self._inputs.format_of(node_id) > formats.FIRST
+
+        target = settings.choose_target(self._view, self._group, kind, is_capable)
         if not target:
             self._delays.append(TARGET_RECHECK)
         return self._new_operation(kind, target) if target else None
 
     def _must_move(self) -> bool:
-        """Whether volumes must move: their node is drained, or unsuitable after a failover."""
+        """Whether volumes must move: their node is drained, or their tasks cannot start there."""
         view = self._view
         group = self._group
         if self._is_requested(Kind.MOVE):
             return False
+        if default_policy.gathering_nodes(view, group):
+            return True
         return volumes.moves_with_drain(view, group) or (
             settings.is_pending_since_failover(view, group)
             and not settings.can_start_on(view, group, group.primary)
@@ -691,11 +700,18 @@ class _Planner:
 
     def _due_move(self) -> VolumeOperation | None:
         is_due = self._must_move() and self._knows_all_volumes() and self._may_retry(Kind.MOVE)
-        return self._to_best_node(Kind.MOVE) if is_due else None
+        if not is_due:
+            return None
+        return self._to_best_node(
+            Kind.MOVE, default_policy.gathering_nodes(self._view, self._group)
+        )
 
     def _due_stamping(self) -> VolumeOperation | None:
         """The operation that stamps the primary's volumes, or checks their stamps, if it is due."""
         group = self._group
+        if group.by_default and not group.protected:
+            # Its node would refuse docker volume rm, on which scripts rely that reset a stack.
+            return None
         if not group.protected:
             # Before a task has run, the volumes may not exist, and the operation would fail.
             is_due = any(task.running_at for task in self._tasks)

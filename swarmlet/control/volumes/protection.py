@@ -213,6 +213,8 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     """A group's problems that follow from the state, without those of overdue copies or backups."""
     group_labels = volumes.group_labels(view, group)
     wanted_copies = labels.COPIES.get(group_labels, 1) - 1
+    if volumes.is_unneeded(view, group):
+        return
     if group.shared:
         if wanted_copies or labels.REPOSITORY.name in group_labels:
             # Its owner would otherwise rely on copies and backups that are never made.
@@ -237,7 +239,9 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     yield from _primary_problems(view, group)
     # A writer on the node of a copy would otherwise be noticed only when it blocks the failover.
     copy_nodes = (copy.node_id for copy in group.copies)
-    yield from writing_services(view, group.names, group.primary, *copy_nodes)
+    # The default has promised no failover or restore, so there a writer matters only for a drain.
+    if not group.by_default or volumes.moves_with_drain(view, group):
+        yield from writing_services(view, group.names, group.primary, *copy_nodes)
     yield from _copy_problems(view, group, wanted_copies)
     yield from _failed_operations(view, group)
     yield from _warnings_of_tasks(view, group)
@@ -353,6 +357,10 @@ def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
         advice = f"start {node} again; only if it is lost for good, {advice}"
     if note := takeover_note(view, group):
         advice = f"{note}; {advice}"  # a user must know that waiting may drop writes too
+    if group.by_default:
+        for service in settings.services_of(view, group)[:1]:
+            command = f"swarmlet service update {labels.POLICY.flag} none {service.spec.name}"
+            advice += f"; if it is only a cache, and need never be waited for: {command}"
     return advice
 
 
@@ -360,7 +368,7 @@ def _copy_problems(view: StoreView, group: VolumeGroup, wanted: int) -> Iterator
     copies = complete_copies(group)
     if not wanted:
         is_used = any(task.is_active for task in volumes.tasks_of(view, *group.names))
-        if copies and is_used and not group.owners:
+        if copies and is_used and not volumes.has_settings(view, group):
             yield Problem(
                 "its service has no settings for volumes any more, so its copies grow old",
                 f"set {labels.COPIES.name} again; 1 removes the copies",
@@ -468,6 +476,8 @@ def losses(view: StoreView, node_id: str) -> Iterator[tuple[VolumeGroup, str]]:
     """The volume groups that would lose data if a node left the cluster, each with a message."""
     node = node_name(view, node_id)
     for group in volumes.related_groups(view, node_id):
+        if volumes.is_unneeded(view, group):
+            continue
         if group.primary == node_id:
             if loss := _loss_with_primary(view, group):
                 yield group, loss

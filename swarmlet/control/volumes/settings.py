@@ -21,7 +21,7 @@ from swarmlet.model.volumes.retention import Retention
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import follows_volumes, group_labels, tasks_of
+from swarmlet.state.volumes import default_keepers, follows, group_labels, tasks_of
 
 #: This many nodes are tried in search of one where the tasks could start from a copy at once.
 _COPY_TRIALS: Final = 16
@@ -48,9 +48,10 @@ def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int]
     """The (service ID, slot) pairs that manage a volume group, even those without tasks now."""
     slots = [*group.owners, *((t.service_id, t.number) for t in tasks_of(view, *group.names))]
     owners: dict[str, int] = {}
+    keepers = {service.id for name in group.names for service in default_keepers(view, name)}
     for service_id, number in slots:
         service = None if service_id in owners else view.service(service_id)
-        if service and labels.is_managed(service.spec):
+        if service and (labels.is_managed(service.spec) or service_id in keepers):
             names = slot_volumes(service.spec.task_template, service_id, service.spec.name, number)
             if set(names) & set(group.names):
                 owners[service_id] = number
@@ -68,9 +69,15 @@ def other_users(
 ) -> Iterator[tuple[Task, Mount]]:
     """A node's tasks that mount these volumes without following them, each with such a mount."""
     for task in view.tasks_on_node(node_id):
-        if task.has_mounts and task.is_active and not (task.slot and follows_volumes(view, task)):
-            mounts = filter(labels.is_local_volume, task.spec.container.mounts)
-            yield from ((task, mount) for mount in mounts if mount.source in names)
+        if task.has_mounts and task.is_active:
+            for mount in filter(labels.is_local_volume, task.spec.container.mounts):
+                if mount.source in names and not (task.slot and follows(view, task, mount.source)):
+                    yield task, mount
+
+
+def has_other_writer(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
+    """Whether a task that does not follow a group writes to a volume of its names on a node."""
+    return any(not mount.read_only for _, mount in other_users(view, group.names, node_id))
 
 
 def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
@@ -206,6 +213,8 @@ def choose_target(
         and node.schedulable
         and is_capable(node.id)
         and can_receive(view, group, node)
+        # It would block the install, after the tasks have stopped for the move.
+        and not (group.by_default and has_other_writer(view, group, node.id))
         # Tasks follow their data, so they would stay pending on a node that they may not use.
         and all(suits_group(view, service, node) for service in services)
     )

@@ -334,7 +334,7 @@ def require_unused(view: StoreView, name: str, *, force: bool) -> None:
         return
     # No container has the volume now, but the next task of these slots would start empty.
     slots = [(task.service_id, task.number) for task in tasks if task.is_active]
-    if group:
+    if group and not group.by_default:  # to scale to 0 and remove the volume resets a service
         slots += group.owners
     for service_id, number in slots:
         service = view.service(service_id)
@@ -366,7 +366,7 @@ def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCom
     rest = grouping.part_of(group, set(group.names) - {name})
     # An empty record stays. Without one, the leader would look for the volume again, and bind the
     # tasks to the lost node on which it was last used.
-    groups = [VolumeGroup(names=(name,))]
+    groups = [VolumeGroup(names=(name,), by_default=group.by_default, apart=group.apart)]
     if rest.names:
         groups.append(rest)
     lost = [task for task in tasks_of(view, name) if task.is_active and task.is_placed]

@@ -30,6 +30,7 @@ from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
+from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_reports import (
     DeploymentProgress,
@@ -41,7 +42,7 @@ from swarmlet.model.stack_reports import (
 )
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
-from swarmlet.model.volumes.labels import has_local_data, is_managed
+from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
@@ -49,6 +50,7 @@ from swarmlet.state import formats
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
 from swarmlet.state.stacks import earlier_specs, is_removed, stack_services
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import policy_of
 
 #: A stored failure message is cut to this length.
 _MESSAGE_CHARS: Final = 500
@@ -353,8 +355,13 @@ def _warnings(
             if step.service is not None:
                 yield from texts_of(changed_volume_warnings(step.service.spec, spec))
                 yield from write_warnings(view, spec, step.service.spec)
-            elif has_local_data(spec.task_template, spec.labels) and not is_managed(spec):
+            elif _may_leave_data(view, spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
+
+
+def _may_leave_data(view: StoreView, spec: ServiceSpec) -> bool:
+    has_policy = bool(policy_of(view, Service(id="", spec=spec)))
+    return has_local_data(spec.task_template, spec.labels) and not has_policy
 
 
 def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:

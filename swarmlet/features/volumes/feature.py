@@ -14,6 +14,7 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/nodes/{id}/moving-volumes", ADMIN, cluster_volumes.list_moving),
     ("GET", "/swarmlet/nodes/{id}/volume-losses", ADMIN, cluster_volumes.list_losses),
     ("GET", "/swarmlet/volume-protection", VIEW, cluster_volumes.list_protection),
+    ("GET", "/swarmlet/services-at-risk", VIEW, cluster_volumes.list_services_at_risk),
     ("POST", "/volumes/create", ADMIN, engine_volumes.create_volume),
     ("POST", "/volumes/prune", ADMIN, engine_volumes.prune_volumes),
     ("PUT", "/volumes/{name}", ADMIN, engine_volumes.refuse_csi),

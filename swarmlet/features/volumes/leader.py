@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import (
+    default_policy,
     grouping,
     left_data,
     node_requests,
@@ -171,6 +172,7 @@ class VolumeController(LeaderTask):
                     self._unlocated.remove(name)
                 elif not survey.errors or may_give_up:
                     group = grouping.locate(view, name, survey.listings)
+                    group = default_policy.adopt(view, group)
                     others = left_data.note_others(view, name, group.primary, survey.listings)
                     if await self._propose(operations.write(group), *filter(None, [others])):
                         self._unlocated.remove(name)

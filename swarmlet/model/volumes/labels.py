@@ -210,10 +210,14 @@ def is_opted_out(labels: Mapping[str, str]) -> bool:
     return labels.get(POLICY.name) == "none"
 
 
+def has_settings(spec: ServiceSpec) -> bool:
+    """Whether a service has any volume label, so that the cluster's default does not apply."""
+    return not spec.labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
+
+
 def is_managed(spec: ServiceSpec) -> bool:
-    """Whether a service's tasks must stay with their volumes. Any volume label implies this."""
-    is_unlabelled = spec.labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
-    return not (is_unlabelled or is_opted_out(spec.labels) or spec.is_global)
+    """Whether a service's own labels keep its tasks with their volumes. Any volume label does."""
+    return has_settings(spec) and not is_opted_out(spec.labels) and not spec.is_global
 
 
 def is_local_volume(mount: Mount) -> bool:
@@ -225,10 +229,11 @@ def is_local_volume(mount: Mount) -> bool:
 
 def has_local_data(spec: TaskSpec, labels: Mapping[str, str]) -> bool:
     """Whether a task would leave data behind on its node. ``labels`` are its service's."""
-    return not is_opted_out(labels) and any(map(_holds_local_data, spec.container.mounts))
+    return not is_opted_out(labels) and any(map(holds_local_data, spec.container.mounts))
 
 
-def _holds_local_data(mount: Mount) -> bool:
+def holds_local_data(mount: Mount) -> bool:
+    """Whether a mount's data is on the disk of its node."""
     if mount.type in {"", "bind"}:
         return not mount.read_only and not mount.source.endswith(".sock")
     driver = mount.volume_options.driver_config if mount.volume_options else None
@@ -266,20 +271,31 @@ def contested_sources(owner: ServiceSpec, other: ServiceSpec) -> list[str]:
     return sorted(source for source in written if any(re.fullmatch(n, source) for n in names))
 
 
-def _is_stable(source: str) -> bool:
+def is_stable(source: str) -> bool:
+    """Whether a volume has the same name for every task of a slot, on every node."""
     return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))
+
+
+def is_pinned(spec: ServiceSpec) -> bool:
+    """Whether a constraint names the one node on which a service can run."""
+    rules = (rule.replace(" ", "") for rule in spec.task_template.effective_placement.constraints)
+    return any(rule.startswith(("node.hostname==", "node.id==")) for rule in rules)
 
 
 def unmanaged_warnings(spec: ServiceSpec) -> Iterator[str]:
     """Warn if a task may start on another node with an empty volume."""
-    rules = (rule.replace(" ", "") for rule in spec.task_template.effective_placement.constraints)
-    is_pinned = any(rule.startswith(("node.hostname==", "node.id==")) for rule in rules)
-    sources = dict.fromkeys(filter(_is_stable, _local_sources(spec)))
-    if sources and not is_pinned and not spec.is_global and _NAMES.isdisjoint(spec.labels):
-        yield (
-            f"a task that starts on another node finds local volume {', '.join(sources)} empty; "
-            f"set the service label {POLICY.name} to stay, or to none if that is fine"
-        )
+    sources = list(filter(is_stable, _local_sources(spec)))
+    if sources and not is_pinned(spec) and not spec.is_global and not has_settings(spec):
+        yield empty_elsewhere(sources)
+
+
+def empty_elsewhere(sources: list[str]) -> str:
+    """The warning for local volumes that tasks do not follow, with the way out."""
+    names = ", ".join(dict.fromkeys(sources))
+    return (
+        f"a task that starts on another node finds local volume {names} empty; "
+        f"set the service label {POLICY.name} to stay, or to none if that is fine"
+    )
 
 
 def _label_errors(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
@@ -295,7 +311,7 @@ def _label_errors(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     if spec.is_global:
         yield first, "a global service has a volume on each node; use a replicated service"
     for source in _local_sources(spec):
-        if not _is_stable(source):
+        if not is_stable(source):
             # A name that depends on the node or the task would give the next task an empty volume.
             templates = "{{.Service.Name}}, {{.Service.ID}} and {{.Task.Slot}}"
             yield first, f"volume {source} needs a name with no other templates than {templates}"

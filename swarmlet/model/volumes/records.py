@@ -209,6 +209,10 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     awaited_since: Instant = Instant(0)
     #: The event of the last automatic failover that lost writes.
     loss: ClusterProblem | None = None
+    #: Only the cluster's default policy has made this group: no label, and no request of a user.
+    by_default: bool = False
+    #: The names of the services that mount these volumes, but cannot run on their node.
+    apart: tuple[str, ...] = ()
 
     @property
     def id(self) -> str:

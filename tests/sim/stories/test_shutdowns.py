@@ -7,6 +7,7 @@ import trio
 from swarmlet.control.host_shutdown import REBOOT_WAIT
 from swarmlet.control.service_notes import service_notes
 from swarmlet.model.objects import HostShutdown, NodeState, TaskState
+from swarmlet.model.volumes.default_policy import SETTING
 
 from tests.sim.cluster import traffic
 from tests.sim.cluster.engine import service_of
@@ -31,6 +32,13 @@ async def create_on(world, machine, spec: dict) -> None:
     await set_others("pause")
     await world.create(spec)
     await set_others("active")
+
+
+async def act_as_swarm(world) -> None:
+    """Turn the default volume policy off, under which a task waits for its node for ever."""
+    swarm = await world.request("GET", "/swarm")
+    spec = swarm["Spec"] | {"Labels": {SETTING.name: "none"}}
+    await world.request("POST", f"/swarm/update?version={swarm['Version']['Index']}", spec)
 
 
 def containers(machine) -> set[str]:
@@ -117,6 +125,7 @@ async def test_a_database_stops_after_the_tasks_that_may_need_it(world, n1):
 
 @story(workers=1)
 async def test_a_task_with_a_volume_waits_for_its_node_to_reboot(world, n2):
+    await act_as_swarm(world)
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     before = containers(n2)
     await n2.shut_down()
@@ -132,6 +141,7 @@ async def test_a_task_with_a_volume_waits_for_its_node_to_reboot(world, n2):
 
 @story(workers=1)
 async def test_a_task_that_waits_for_a_reboot_is_reported_as_stopped_and_with_its_cause(world, n2):
+    await act_as_swarm(world)
     spec = service_spec("store", "serves:1", container=VOLUME, EndpointSpec=PUBLISHED)
     await create_on(world, n2, spec)
     n2.engine.shutdown_seconds = (3, 3)  # long enough to report that it takes no clients
@@ -149,6 +159,7 @@ async def test_a_task_that_waits_for_a_reboot_is_reported_as_stopped_and_with_it
 
 @story(workers=1)
 async def test_a_task_with_a_volume_starts_elsewhere_if_its_node_does_not_boot(world, n1, n2):
+    await act_as_swarm(world)
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     await n2.shut_down()
     await world.until(lambda: world.running("store") == [n1], REBOOT_WAIT / SECOND + 30, every=1)
@@ -169,6 +180,7 @@ async def test_a_job_with_a_volume_is_not_said_to_wait_for_the_reboot(world, n2)
 
 @story(workers=1)
 async def test_no_task_waits_for_a_node_that_is_switched_off(world, n1, n2):
+    await act_as_swarm(world)
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     await n2.shut_down(HostShutdown.POWER_OFF)
     await world.until(lambda: world.running("store") == [n1], within=10)
@@ -177,6 +189,7 @@ async def test_no_task_waits_for_a_node_that_is_switched_off(world, n1, n2):
 
 @story(workers=1)
 async def test_a_database_stays_with_its_volume_if_the_manager_reboots_first(world, n1, n2):
+    await act_as_swarm(world)
     await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
     before = containers(n2)
     await n1.shut_down()
@@ -189,6 +202,21 @@ async def test_a_database_stays_with_its_volume_if_the_manager_reboots_first(wor
     worst, *_, down = await world.request("GET", "/swarmlet/problems")
     assert worst["Title"] == "store is down: 0 of 1 tasks serve"
     assert (worst["Since"], worst["CausedBy"]) == (down["Since"], [down["ID"]])
+    n2.power_on()
+    await world.until(lambda: world.running("store"))
+    await trio.sleep(20)
+    assert containers(n2) == before
+
+
+@story(workers=1)
+async def test_under_the_default_policy_a_database_outwaits_any_reboot(world, n2):
+    await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
+    before = containers(n2)
+    await n2.shut_down()
+    await trio.sleep(REBOOT_WAIT / SECOND + 30)
+    assert not world.running("store")
+    notes = dict(service_notes(world.view, world.view.service_by_name("store")))
+    assert "reboot" not in notes
     n2.power_on()
     await world.until(lambda: world.running("store"))
     await trio.sleep(20)

@@ -12,6 +12,7 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.volumes import (
+    default_policy,
     left_data,
     notes,
     operations,
@@ -41,6 +42,7 @@ from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import find_node, node_name
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import is_unneeded
 
 #: Attempts at a change, since the leader updates a volume group several times per operation.
 TRIES: Final = 10
@@ -127,7 +129,9 @@ async def _survey_with_view(
 async def list_volumes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
     survey, view = await _survey_with_view(call, sizes=call.flag("size"))
-    stored = [name for group in view.volumes.ordered() for name in group.names]
+    # The engine may have removed a volume that no service needs, and nothing is wrong with that.
+    needed = (group for group in view.volumes.ordered() if not is_unneeded(view, group))
+    stored = [name for group in needed for name in group.names]
     entries = await run_steps(_listing_entries(view, survey, stored, call.backend.now()))
     return ApiResponse({"Volumes": entries, "Warnings": _unasked_nodes(view, survey)})
 
@@ -337,6 +341,11 @@ async def list_protection(call: ApiCall) -> ApiResponse:
         for group in view.volumes.ordered()
     )
     return ApiResponse(await run_steps(entries))
+
+
+async def list_services_at_risk(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/services-at-risk``: those that the default volume policy would protect."""
+    return ApiResponse(default_policy.services_at_risk(await fresh_view(call)))
 
 
 async def list_losses(call: ApiCall) -> ApiResponse:

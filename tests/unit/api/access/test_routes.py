@@ -40,6 +40,7 @@ VERDICTS = {
         GET /swarmlet/stacks/{name}/deployments, GET /swarmlet/stacks/{name}/deployments/{id},
         GET /swarmlet/jobs, GET /swarmlet/jobs/{id}, GET /swarmlet/images,
         GET /swarmlet/volumes, GET /swarmlet/volumes/{name}, GET /swarmlet/volume-protection,
+        GET /swarmlet/services-at-risk,
         GET /swarmlet/volumes/{name}/requests/{id},
     """,
     Permission.VIEW_ALL: """
