@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control.gaps import is_in_gap
 from swarmlet.control.host_shutdown import starts_successor_first
 from swarmlet.control.https.route_notes import passwords_of
 from swarmlet.control.network_policies.records import policy_record
@@ -267,6 +268,8 @@ def _service_with_policy(view: StoreView, ident: str) -> ServiceRecord | None:
     guarded = policy_record(view, ident)
     service = service and replace(service, attachments=enforced_attachments(view, service))
     record = service_record(service, tuple(_routes_for_nodes(view, ident))) if service else None
+    if record and service and is_in_gap(view, service):
+        record = replace(record, in_gap=True)
     if record and guarded:
         return replace(record, policy=guarded.policy, host_ports=guarded.host_ports)
     return record or guarded

@@ -81,6 +81,8 @@ class Fanout:
         self._sessions: dict[str, tuple[DispatcherSession, ForwardingSync]] = {}
         self._task_backlog: dict[str, Task] = {}
         self._other_backlog: set[str] = set()
+        # Services whose tasks have changed, which may begin or end a gap.
+        self._gap_backlog: set[str] = set()
         # The registry logins last sent with each service's tasks.
         self._logins: dict[str, tuple[str, str]] = {}
         self._serving_rules: dict[str, ServingRule] = {}
@@ -208,6 +210,9 @@ class Fanout:
                 return False
             elif self._task_backlog:
                 self._refresh_task(view, self._task_backlog.popitem()[1])
+            elif self._gap_backlog:
+                # Published with the withdrawal of the last task, or nodes would refuse clients.
+                self._table.refresh(view, self._gap_backlog.pop())
             else:
                 self._publish()
                 if self._table.urgent:
@@ -323,6 +328,8 @@ class Fanout:
             elif not session.is_up_to_date(current):
                 session.assign(view, current)
         self._delay_shutdown(view, task)
+        if task.service_id in self._table.records:
+            self._gap_backlog.add(task.service_id)
         if self._has_leftover_record(view, task.service_id):
             self._other_backlog.add(task.service_id)  # or the record would stay after the last task
         record_id = task.main_task or task.id  # a sidecar stops after its main task's withdrawal

@@ -159,6 +159,13 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     host_ports: tuple[PublishedPort, ...] = ()
     #: Whether a task whose host shuts down gets its successor while it still serves.
     starts_first: bool = False
+    #: Whether a task was stopped for a successor that does not serve yet, so that clients wait.
+    in_gap: bool = False
+
+    @property
+    def lets_clients_wait(self) -> bool:
+        """Whether new connections wait, and are not refused, while no task takes them."""
+        return self.on_demand or self.in_gap
 
     @property
     def is_exposed(self) -> bool:

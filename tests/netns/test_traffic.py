@@ -82,3 +82,27 @@ def test_clients_of_a_sleeping_service_wait_until_its_task_listens(fresh):
         for sock in (*clients, flow):
             sock.settimeout(PATIENCE)
             assert exchange(sock).startswith("late ")
+
+
+def test_clients_wait_in_a_gap_and_reach_the_next_task_with_their_own_address(fresh):
+    fresh.network("blue", 10)
+    fresh.service("other", Attachment("blue", "10.10.10.200"))
+    fresh.task("other1", 1, Attachment("blue", "10.10.10.11"))
+    paths = prepare(fresh, in_gap=True)
+    fresh.change("web2", serving=False)
+    fresh.settle()
+    assert fresh.hosts[2].order("differences") == []
+    with pytest.raises(ConnectionRefusedError):
+        connect(fresh.containers["other1"].space, (VIP, 80))
+    with ExitStack() as stack:
+        clients = [stack.enter_context(space.socket()) for space, _, _ in paths]
+        for sock, (_, address, port) in zip(clients, paths, strict=True):
+            sock.settimeout(0)
+            sock.connect_ex((address, port))
+        assert select.select([], clients, [], 0.2) == ([], [], [])
+        fresh.change("web2", serving=True)
+        for sock in clients:
+            sock.settimeout(PATIENCE)
+        answers = [exchange(sock) for sock in clients]
+    assert answers[:2] == ["web2 10.88.0.100"] * 2
+    assert {answer.split()[0] for answer in answers} == {"web2"}

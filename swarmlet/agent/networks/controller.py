@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from swarmlet.agent.networks import diagnostics, drain, peer_health
 from swarmlet.agent.networks.bridges import BridgeManager
+from swarmlet.agent.networks.gaps import GapLimit
 from swarmlet.agent.networks.port_owners import PortOwnerResolver
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver, has_new_policy
 from swarmlet.engine.client import Engine
@@ -194,6 +195,7 @@ class NetworkManager:
         self._pruning = Setbacks()
         self.follower: RecordFollower | None = None
         self._routed = drain.RoutedServices()
+        self._gaps = GapLimit(self._forward)
         self._version = 1  # incremented with each change that must be saved
         self._updated = Wakeup()
         self._follow_scope = trio.CancelScope()
@@ -209,7 +211,7 @@ class NetworkManager:
 
     def _forward(self) -> None:
         tables = self._reachable_tables()
-        self._forwarder.set_tables(tables)
+        self._forwarder.set_tables(self._gaps.apply(tables))
         self._relay.set_tables(tables)
         self._routed.update(tables.services, trio.current_time())
         if self.follower is not None:
@@ -272,6 +274,7 @@ class NetworkManager:
                 nursery.start_soon(self._dns.run)
                 nursery.start_soon(self._relay.run)
                 nursery.start_soon(self._keep_pruned)
+                nursery.start_soon(self._gaps.run)
                 task_status.started()
 
     async def leave(self) -> None:

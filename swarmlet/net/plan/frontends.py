@@ -27,8 +27,8 @@ class Frontends(msgspec.Struct, frozen=True, kw_only=True):
 
     ``balanced`` has the backends of each frontend, by its key as text. ``vips``, ``ports`` and
     ``ports_at`` (ports on one host address) map frontends to ``chains``. ``udp_targets`` has the
-    target port of each published UDP port. The keys of ``held`` are the services whose clients wait
-    for a backend.
+    target port of each published UDP port. The keys of ``held`` are the services that a waiting
+    client wakes.
     """
 
     balanced: dict[str, Backends] = {}
@@ -77,7 +77,7 @@ def build_frontends(
             if member:  # the node's proxy waits at this address for a task that serves
                 rules = frontends.chains[name].rules
                 frontends.chains[name] = NftChain(("fib saddr type local return", *rules))
-            if service.on_demand and not backends:
+            if service.lets_clients_wait and not backends:
                 _hold(frontends, service, name, published=False)
     published_backends = _published_backends(topology, service, serving) if service.ports else ()
     published_backends = split_traffic(published_backends, service.canary_share)
@@ -111,15 +111,16 @@ def _publish(
     port_map[key] = Goto(name)
     frontends.balanced[frontend] = backends
     frontends.chains[name] = _port_chain(port, backends, sticky=service.sticky)
-    if service.on_demand and not backends:
+    if service.lets_clients_wait and not backends:
         _hold(frontends, service, name, published=True)
     if port.protocol == "udp":
         frontends.udp_targets[frontend] = port.target
 
 
 def _hold(frontends: Frontends, service: ServiceRecord, chain: str, *, published: bool) -> None:
-    frontends.chains[chain] = holding_chain(service.id, published=published)
-    frontends.held[service.id] = ""
+    frontends.chains[chain] = holding_chain(service, published=published)
+    if service.on_demand:
+        frontends.held[service.id] = ""
 
 
 def _backends(topology: Topology, serving: Collection[TaskAddresses], network: str) -> Backends:

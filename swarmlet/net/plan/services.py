@@ -329,8 +329,9 @@ def _part(
         for task, addresses in paced(attached)
         if encrypted and addresses.keys() & encrypted and (task.node != own_number or is_published)
     }
-    if service and service.on_demand and encrypted & {a.network_id for a in service.attachments}:
-        # Otherwise each wake-up would build the tunnels of all nodes again.
+    is_encrypted = service and encrypted & {a.network_id for a in service.attachments}
+    if service and service.lets_clients_wait and is_encrypted:
+        # Otherwise each wake-up or gap would build the tunnels of all nodes again.
         encrypted_nodes.add(own_number)
     return ServicePlan(
         tasks=tuple(task.id for task in tasks),

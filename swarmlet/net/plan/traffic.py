@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.net.plan.constants import CHECK, CHECK_PACKET, EMPTY, LOG_GROUP, TABLE
 from swarmlet.net.plan.ruleset import (
     NftChain,
@@ -91,10 +92,11 @@ def with_meters(table: NftTable, services: Collection[MeteredService]) -> NftTab
     return replace(table, sets=table.sets | sets, chains=table.chains | _CHAINS)
 
 
-def holding_chain(service_id: str, *, published: bool) -> NftChain:
-    """The chain of a service scaled to zero: it logs and drops packets, so that clients retry.
+def holding_chain(service: ServiceRecord, *, published: bool) -> NftChain:
+    """The chain of a service that sleeps or is in a gap: it drops packets, so that clients retry.
 
-    A packet that could not open a connection returns, and is refused as by any empty service.
+    Those for a service that may sleep are logged, which wakes it. A packet that could not open a
+    connection returns, and is refused as by any empty service.
     """
     if published:
         exceptions = (
@@ -106,8 +108,8 @@ def holding_chain(service_id: str, *, published: bool) -> NftChain:
             "meta l4proto != { tcp, udp, sctp } return",
             "ip saddr . ip daddr != @pairs fib saddr type != local return",
         )
-    log = _LogRule(f'{_LOG} prefix "{service_id}"')
-    return NftChain((*exceptions, "tcp flags and syn == 0 return", log, "drop"))
+    log = [_LogRule(f'{_LOG} prefix "{service.id}"')] if service.on_demand else []
+    return NftChain((*exceptions, "tcp flags and syn == 0 return", *log, "drop"))
 
 
 def without_log(chains: Mapping[str, NftChain]) -> dict[str, NftChain]:

@@ -158,7 +158,7 @@ def expected(view: StoreView, node_id: str) -> dict[str, ForwardingRecord]:
         return near or forwarding.is_published(view, view.service(service_id))
 
     records = [
-        *(forwarding.service_record(s) for s in view.services() if concerns(s, s.id)),
+        *(forwarding.find_record(view, s.id) for s in view.services() if concerns(s, s.id)),
         *(forwarding.task_record(view, t) for t in view.tasks() if concerns(t, t.service_id)),
     ]
     return {record.id: record for record in records if record}

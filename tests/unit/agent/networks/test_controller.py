@@ -20,6 +20,7 @@ from structlog.testing import capture_logs
 from swarmlet.agent.networks import controller
 from swarmlet.agent.networks import diagnostics as networks_diagnostics
 from swarmlet.agent.networks.controller import NetworkManager
+from swarmlet.agent.networks.gaps import LONGEST_GAP
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import NETWORK_LABEL
@@ -858,6 +859,25 @@ async def test_a_task_is_not_drained_if_its_service_has_no_other_backend(node, o
     node.forwarder.busy = [1] * 1000
     await node.networking.drain_connections(assignment)
     assert node.forwarder.count_calls == 0
+
+
+async def test_a_node_ends_a_long_gap_without_word_from_the_managers(node, autojump_clock):
+    def send(*, in_gap: bool, name: str = "web") -> None:
+        node.send_records(FRONT, services=(ServiceRecord(id="web", name=name, in_gap=in_gap),))
+
+    def clients_wait() -> bool:
+        return node.forwarder.tables.services["web"].in_gap
+
+    for _ in range(2):  # the next gap has the whole time again
+        send(in_gap=True)
+        await trio.sleep(LONGEST_GAP - 1)
+        send(in_gap=True, name="changed")
+        assert clients_wait()
+        await trio.sleep(2)
+        assert not clients_wait()
+        send(in_gap=True)
+        assert not clients_wait()
+        send(in_gap=False)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,106 @@
+"""When the clients of a service without a serving task wait, and when they are refused."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import forwarding
+from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.specs import Availability
+
+from tests.fakes.world import World, a_network, a_node, a_service
+
+
+def web(image: str = "app:1", replicas: int | None = 1):
+    return a_service(replicas=replicas, image=image, networks=("net",))
+
+
+class WatchedWorld(World):
+    """Notes what a new client would meet after each command."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.answers: list[str] = []
+        self.fates |= {"slow": TaskState.STARTING, "broken": TaskState.FAILED}
+
+    def do(self, *commands):
+        outcomes = []
+        for command in commands:
+            outcomes += super().do(command)
+            if self.store.service("web") and self.answers[-1:] != [self.answer()]:
+                self.answers.append(self.answer())
+        return outcomes
+
+    def answer(self) -> str:
+        tasks = self.store.active_tasks("web")
+        if any(task.serves and task.node_id not in self.store.down_nodes() for task in tasks):
+            return "served"
+        return "waits" if forwarding.find_record(self.store, "web").in_gap else "refused"
+
+
+@pytest.fixture
+def world():
+    """A service whose only task serves."""
+    world = WatchedWorld()
+    world.nodes(a_node("n0"), a_node("n1"))
+    world.networks(a_network("net"))
+    world.service(web())
+    world.run()
+    assert world.answers == ["refused", "served"], "its first start is no gap"
+    world.answers = ["served"]
+    world.pass_time(100)
+    return world
+
+
+@pytest.mark.parametrize("history", [0, 1, 5])
+def test_clients_wait_during_the_whole_gap_of_an_update(world, history):
+    world.history_limit(history)
+    world.update(web("app:2"))
+    world.finish()
+    assert world.answers == ["served", "waits", "served"]
+
+
+def test_clients_wait_during_the_whole_gap_of_a_drain(world):
+    (task,) = world.running()
+    node = world.store.node(task.node_id)
+    world.nodes(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    world.run()
+    assert world.answers == ["served", "waits", "served"]
+
+
+def test_clients_go_on_waiting_when_an_update_replaces_one_that_had_not_come_up(world):
+    world.update(web("slow"))
+    world.run()
+    world.update(web("app:2"))
+    world.finish()
+    assert world.answers == ["served", "waits", "served"]
+
+
+def test_the_wait_ends_when_the_successor_fails(world):
+    world.update(web("slow"))
+    world.run()
+    world.pass_time(1)
+    (successor,) = world.wanted()
+    world.report(successor.id, TaskState.FAILED)
+    world.settle()
+    assert world.answers == ["served", "waits", "refused"]
+
+
+@pytest.mark.parametrize("fault", ["crash", "unready", "halted", "lost node", "scaled to zero"])
+def test_clients_of_a_service_that_is_down_are_refused_although_it_had_a_gap_before(world, fault):
+    world.update(web("app:2"))
+    world.finish()
+    world.pass_time(100)
+    world.answers = ["served"]
+    (task,) = world.running()
+    match fault:
+        case "crash":
+            world.report(task.id, TaskState.FAILED)
+        case "unready":
+            world.report(task.id, TaskState.RUNNING, unready="its check fails")
+        case "halted":
+            world.report(task.id, TaskState.RUNNING, halted=True)
+        case "lost node":
+            world.node_state(task.node_id, NodeState.DOWN)
+        case _:
+            world.update(web("app:2", replicas=0))
+    world.settle()
+    assert world.answers == ["served", "refused"]
