@@ -71,7 +71,8 @@ SUSPECT_AFTER: Final = Label(
 DOWN_AFTER: Final = Label(
     "swarmlet.failure.down-after",
     _parse_seconds,
-    help="Seconds without a heartbeat until a node's tasks are replaced (update --down-after).",
+    help="Seconds without a heartbeat until a node's tasks are replaced (update --down-after). "
+    "If it is not set, jobs and the only task of a stop-first service wait 30 s.",
     places=(Place.CLUSTER,),
 )
 
