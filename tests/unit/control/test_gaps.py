@@ -6,30 +6,32 @@ from swarmlet.control import forwarding
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability
 
-from tests.fakes.world import World, a_network, a_node, a_service
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_network, a_service
 
 
-def web(image: str = "app:1", replicas: int | None = 1):
+def web(image: str = "app:1", replicas: int = 1):
     return a_service(replicas=replicas, image=image, networks=("net",))
 
 
-class WatchedWorld(World):
+class WatchedWorld(VolumeWorld):
     """Notes what a new client would meet after each command."""
 
     def __init__(self) -> None:
-        super().__init__()
         self.answers: list[str] = []
-        self.fates |= {"slow": TaskState.STARTING, "broken": TaskState.FAILED}
+        super().__init__()
+        self.networks(a_network("net"))
+        self.fates["slow"] = TaskState.STARTING
 
     def do(self, *commands):
         outcomes = []
         for command in commands:
             outcomes += super().do(command)
-            if self.store.service("web") and self.answers[-1:] != [self.answer()]:
-                self.answers.append(self.answer())
+            if self.store.service("web") and self.answers[-1:] != [self.new_client()]:
+                self.answers.append(self.new_client())
         return outcomes
 
-    def answer(self) -> str:
+    def new_client(self) -> str:
         tasks = self.store.active_tasks("web")
         if any(task.serves and task.node_id not in self.store.down_nodes() for task in tasks):
             return "served"
@@ -40,8 +42,6 @@ class WatchedWorld(World):
 def world():
     """A service whose only task serves."""
     world = WatchedWorld()
-    world.nodes(a_node("n0"), a_node("n1"))
-    world.networks(a_network("net"))
     world.service(web())
     world.run()
     assert world.answers == ["refused", "served"], "its first start is no gap"
@@ -60,10 +60,20 @@ def test_clients_wait_during_the_whole_gap_of_an_update(world, history):
 
 def test_clients_wait_during_the_whole_gap_of_a_drain(world):
     (task,) = world.running()
-    node = world.store.node(task.node_id)
-    world.nodes(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+    world.availability(task.node_id, Availability.DRAIN)
     world.run()
     assert world.answers == ["served", "waits", "served"]
+
+
+def test_clients_wait_during_the_whole_gap_of_a_volumes_move():
+    world = WatchedWorld()
+    service = with_volumes("web", "data", volumes_policy="move")
+    template = replace(service.spec.task_template, networks=web().spec.task_template.networks)
+    world.service(replace(service, spec=replace(service.spec, task_template=template)))
+    world.rest()
+    world.availability(world.group().primary, Availability.DRAIN)
+    world.rest()
+    assert world.answers == ["refused", "served", "waits", "served"]
 
 
 def test_clients_go_on_waiting_when_an_update_replaces_one_that_had_not_come_up(world):
