@@ -32,7 +32,7 @@ def test_an_interrupted_reboot_resumes_and_a_task_returns_to_its_volume(make_lap
             eventually(lambda: reboots.hosts or process.poll(), "b is off", within=180)
             process.send_signal(signal.SIGINT)
             assert "Stopped at b. It stays drained" in process.stdout.read()
-        assert "its volumes are on node b" in laptop.run("service", "ps", "--no-trunc", "db")
+        assert "volume data is on node b" in laptop.run("service", "ps", "--no-trunc", "db")
         laptop.playground.start("b")
         assert "Rebooted 2 nodes." in laptop.run(*command)
 

@@ -47,11 +47,16 @@ def _with_one_primary(view: StoreView, group: VolumeGroup) -> VolumeGroup:
         return group
     own = {task.node_id for task in _placed_tasks(view, group, keeper)}
     holders = set(group.candidates or filter(None, [group.primary]))
+    suitable = [node_id for node_id in holders if _suits(view, keeper, node_id)]
+    if group.candidates and not own and len(suitable) == 1:
+        # Its constraints have chosen, as those of an import do. Replicas keep their several nodes.
+        spread = (s.spec for s in _users(view, group) if default_policy.most_replicas(s.spec) > 1)
+        apart = tuple(spec.name for spec in spread)
+        return replace(group, primary=suitable[0], candidates=(), apart=apart)
     if len(own) > 1 or not holders or not all(_is_used_on(view, group, n) for n in holders):
         return group
     if own:
         return replace(group, primary=own.pop(), candidates=())
-    suitable = [node_id for node_id in holders if _suits(view, keeper, node_id)]
     if suitable:
         last_runs = {task.node_id: task.running_at for task in _tasks(view, group, keeper)}
         primary = max(suitable, key=lambda node_id: (last_runs.get(node_id, 0), node_id))

@@ -56,6 +56,22 @@ def test_status_prints_one_line_if_there_is_no_problem(api, cli):
     assert cli("status", "--format", "json") == (0, "", "")
 
 
+def test_status_names_the_services_at_risk_and_the_command_without_an_alarm(api, cli):
+    listing(api)
+    api.on("GET /swarmlet/services-at-risk", ["app_db", "app_files"])
+    done = cli("status")
+    assert done.status == 0
+    assert "with an empty volume: app_db, app_files\n" in done.out
+    assert "swarmlet update --default-volume-policy move\n" in done.out
+    assert cli("status", "--format", "json") == (0, "", "")
+
+
+def test_the_default_volume_policy_is_refused_for_a_manager_that_would_ignore_it(cli):
+    done = cli("update", "--default-volume-policy", "move")
+    assert done.status
+    assert "would ignore --default-volume-policy" in done.err
+
+
 def test_status_prints_each_problem_with_its_reason_cause_and_next_command(api, cli):
     listing(api, WEB, NODE)
     done = cli("status")

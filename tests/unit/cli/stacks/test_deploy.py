@@ -703,6 +703,24 @@ def test_validate_and_config_need_no_daemon(cli, api, shop):
     assert not api.requests
 
 
+def test_validate_says_where_the_default_volume_policy_cannot_apply(cli, tmp_path):
+    file = tmp_path / "data.yml"
+    file.write_text("""\
+services:
+  db: {image: a, volumes: ["rows:/d"]}
+  web: {image: a, volumes: ["media:/d"], deploy: {replicas: 2}}
+  cache: {image: a, volumes: ["media:/d"], deploy: {x-swarmlet: {volumes: {policy: none}}}}
+  left: {image: a, volumes: ["both:/d"], deploy: {placement: {constraints: [node.role==worker]}}}
+  right: {image: a, volumes: ["both:/d"], deploy: {placement: {constraints: [node.role!=worker]}}}
+volumes: {rows: {}, media: {}, both: {}}
+""")
+    done = cli("stack", "validate", str(file))
+    replicas, parted, verdict = done.err.splitlines()
+    assert "services.web.volumes: several replicas are not kept with their volumes" in replicas
+    assert "stack_left and stack_right do not share volume stack_both" in parted
+    assert (done.status, verdict) == (0, "valid: 5 services")
+
+
 def test_deploy_lists_the_ports_that_are_published_on_every_node():
     """Consecutive ports form a range, and ports in host mode are omitted."""
     ports = [

@@ -7,12 +7,13 @@ from swarmlet.control.volumes import default_policy, notes, protection, user_req
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa
 from swarmlet.model.reboots import PROGRESS, Reboot
-from swarmlet.model.specs import Availability, ClusterSpec, Placement
+from swarmlet.model.specs import Availability, ClusterSpec, Placement, ReplicatedJob, ServiceMode
 from swarmlet.model.volumes.default_policy import SETTING
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state import commands, formats, volumes
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_service
 from tests.unit.control.volumes.cluster import wait
 
 NODES = ("n1", "n2", "n3")
@@ -390,6 +391,35 @@ def test_parted_services_keep_their_own_data_whichever_is_deployed_again_first()
     deploy(world, service("web", on="n2"))
     deploy(world, service("db", on="n1"))
     assert (data_of(world, "db"), data_of(world, "web")) == before
+
+
+def test_data_on_two_nodes_needs_a_choice_unless_constraints_have_made_it():
+    world = cluster()
+    for name in ("data", "files"):
+        world.disks["n1"].volumes[name] = ("one",)
+        world.disks["n2"].volumes[name] = ("two",)
+    deploy(world, service("db", on="n2"), service("web", on="n1"), service("free", "files"))
+    assert (data_of(world, "db"), data_of(world, "web")) == (("two",), ("one",))
+    assert world.group("files").candidates == ("n1", "n2")
+
+
+def test_a_sidecar_keeps_its_main_service_with_its_volume():
+    world = cluster()
+    sidecar = service("side", sidecar_of="name-main")
+    deploy(world, sidecar, a_service("main", replicas=1))
+    world.write()
+    (home,) = nodes_of(world, "main")
+    drain(world, home)
+    assert nodes_of(world, "main") == nodes_of(world, "side") != [home]
+    assert data_of(world, "side") == (0,)
+
+
+def test_a_job_runs_beside_the_volume_of_a_service():
+    world, home = with_database()
+    job = service("dump")
+    mode = ServiceMode(replicated_job=ReplicatedJob(max_concurrent=2, total_completions=2))
+    deploy(world, replace(job, spec=replace(job.spec, mode=mode)))
+    assert {task.node_id for task in world.store.tasks_of_service("dump")} == {home}
 
 
 def test_a_label_that_leaves_a_node_does_not_part_a_service_from_its_data():

@@ -1,0 +1,86 @@
+"""What the default volume policy says of specs for which it cannot do all."""
+
+import msgspec
+import pytest
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.default_policy import conflict, follows_one_of, warnings
+
+DATA = {"Type": "volume", "Source": "data", "Target": "/data"}
+HOST_PORT = {"Ports": [{"PublishedPort": 80, "TargetPort": 80, "PublishMode": "host"}]}
+TWO = {"Replicated": {"Replicas": 2}}
+
+
+def spec(name="db", mounts=(DATA,), constraints=(), **fields):
+    template = {
+        "ContainerSpec": {"Image": "a", "Mounts": mounts},
+        "Placement": {"Constraints": constraints},
+    }
+    return msgspec.convert({"Name": name, "TaskTemplate": template, **fields}, ServiceSpec)
+
+
+def with_driver(name="local", **options):
+    return spec(
+        mounts=[DATA | {"VolumeOptions": {"DriverConfig": {"Name": name, "Options": options}}}]
+    )
+
+
+@pytest.mark.parametrize(
+    ("service", "text"),
+    [
+        (spec(Mode={"Global": {}}), "each node has its own local volume data"),
+        (spec(Mode={"ReplicatedJob": {}}), "a job is not kept"),
+        (spec(Mode=TWO), "several replicas are not kept"),
+        (spec(mounts=[DATA | {"ReadOnly": True}]), "volumes that it only reads"),
+        (spec(UpdateConfig={"Order": "start-first"}), "updates stop first"),
+        (with_driver("rexray"), "is left to its driver"),
+        (with_driver(type="nfs", device=":/a"), "is left to its driver"),
+        (with_driver(type="none", o="bind", device="/srv"), "has options, and is not moved"),
+        (spec(mounts=[DATA, {"Type": "bind", "Source": "/srv", "Target": "/a"}]), "/srv stays"),
+    ],
+)
+def test_each_limit_has_one_warning_with_a_way_out(service, text):
+    (warning,) = warnings(service, [])
+    assert text in warning
+    assert "swarmlet.volumes.policy" in warning
+
+
+@pytest.mark.parametrize(
+    "service",
+    [
+        spec(),
+        spec(Mode=TWO, constraints=["node.hostname == a"]),
+        spec(Mode=TWO, Labels={"swarmlet.volumes.policy": "none"}),
+        spec(Mode={"Global": {}}, mounts=[DATA | {"ReadOnly": True}]),
+        with_driver(type="tmpfs", device="tmpfs"),
+    ],
+)
+def test_a_service_that_loses_nothing_unasked_has_no_warning(service):
+    assert not list(warnings(service, []))
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_parted"),
+    [
+        ("node.hostname==a", "node.hostname==b", True),
+        ("node.hostname==a", "node.hostname!=A", True),
+        ("node.hostname!=a", "node.hostname!=b", False),
+        ("node.labels.x==a", "node.labels.y==b", False),
+        ("node.platform.arch==amd64", "node.platform.arch==x86_64", False),
+    ],
+)
+def test_constraints_part_services_only_if_they_contradict(first, second, is_parted):
+    assert bool(conflict(spec(constraints=[first]), spec("web", constraints=[second]))) == is_parted
+
+
+def test_host_ports_and_anti_affinities_part_services():
+    assert conflict(spec(EndpointSpec=HOST_PORT), spec("web", EndpointSpec=HOST_PORT))
+    assert conflict(spec(), spec("web", EndpointSpec=HOST_PORT, Mode=TWO))
+    assert conflict(spec(), spec("web", Labels={"swarmlet.placement.anti-affinity": "db"}))
+    assert not conflict(spec(), spec("web", EndpointSpec=HOST_PORT))
+
+
+def test_only_replicas_that_share_a_kept_volume_are_deployed_after_others():
+    web = spec("web", Mode=TWO)
+    assert follows_one_of(web, [web, spec()])
+    assert not follows_one_of(web, [web, spec(mounts=[])])
+    assert not follows_one_of(spec(), [web, spec()])
