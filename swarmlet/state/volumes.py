@@ -59,7 +59,11 @@ def _has_several_slots(view: StoreView, service: Service) -> bool:
     """Whether a service has several replicas, or still has them while it is scaled down."""
     if default_policy.most_replicas(service.spec) > 1:
         return True
-    return not service.spec.is_job and len({t.slot for t in view.active_tasks(service.id)}) > 1
+    if service.spec.is_job:
+        return False
+    slots = (task.slot for task in view.active_tasks(service.id))
+    first = next(slots, 0)
+    return any(slot != first for slot in slots)
 
 
 def written_volumes(view: StoreView, service: Service, slot: int = 0) -> list[str]:

@@ -221,8 +221,10 @@ def _parting_reasons(view: StoreView, group: VolumeGroup) -> dict[str, str]:
             continue
         if reason := _parting_reason(view, group, service, together):
             reasons[name] = reason
-        elif name not in reasons or _placed_tasks(view, group, service):
-            reasons.pop(name, None)  # all its tasks are on the primary
+            continue
+        nodes = {task.node_id for task in _placed_tasks(view, group, service)}
+        if name not in reasons or nodes == {group.primary}:
+            reasons.pop(name, None)
             together.append(service)
     return reasons
 
@@ -344,7 +346,7 @@ def _can_move(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
         node is not None
         and settings.is_usable(view, group, node_id)
         and settings.can_receive(view, group, node)
-        and not settings.has_other_writer(view, group, node_id)
+        and not settings.has_other_data(view, group, node_id)
         and settings.can_start_on(view, group, node_id)
     )
 

@@ -44,7 +44,7 @@ def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
     # The cluster's default policy may have changed.
     services = view.services() if change.cluster else map(view.service, change.services)
     for service in filter(None, services):
-        if service.spec.task_template.container.mounts or labels.is_managed(service.spec):
+        if volumes.policy_of(view, service):
             tasks += view.active_tasks(service.id)
     if change.cluster:
         names.update(group.id for group in view.volumes.ordered())

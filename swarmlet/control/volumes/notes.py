@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import default_policy, left_data, protection
-from swarmlet.control.volumes.settings import is_lost
+from swarmlet.control.volumes.settings import has_other_data, is_lost
 from swarmlet.model.cron import NEVER
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
 from swarmlet.model.objects import Service, TaskState
@@ -206,6 +206,8 @@ def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
     primary = view.node(group.primary)
     if primary and primary.behind_nat:
         message += " and is not behind NAT too"
+    if group.by_default and any(has_other_data(view, group, node.id) for node in view.nodes()):
+        message += ", and has no other data of this name (see swarmlet volume ls)"
     return DrainWait(message, lacks_target=True)
 
 

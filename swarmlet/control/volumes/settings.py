@@ -11,6 +11,7 @@ from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
 from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes import left_data
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.objects import Node, NodeState, Service, Task
@@ -75,9 +76,13 @@ def other_users(
                     yield task, mount
 
 
-def has_other_writer(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
-    """Whether a task that does not follow a group writes to a volume of its names on a node."""
-    return any(not mount.read_only for _, mount in other_users(view, group.names, node_id))
+def has_other_data(view: StoreView, group: VolumeGroup, node_id: str) -> bool:
+    """Whether a node's volume of a group's names is no place for a move that nobody asked for."""
+    if any(not mount.read_only for _, mount in other_users(view, group.names, node_id)):
+        return True  # its writer would block the install, after the tasks have stopped for it
+    # Data that was left behind may be the better one. A user has yet to choose.
+    found = filter(None, (left_data.find(view, name) for name in group.names))
+    return any(node_id in left.left_on for left in found)
 
 
 def unsuitable_reason(view: StoreView, group: VolumeGroup, node: Node) -> str:
@@ -213,8 +218,7 @@ def choose_target(
         and node.schedulable
         and is_capable(node.id)
         and can_receive(view, group, node)
-        # It would block the install, after the tasks have stopped for the move.
-        and not (group.by_default and has_other_writer(view, group, node.id))
+        and not (group.by_default and has_other_data(view, group, node.id))
         # Tasks follow their data, so they would stay pending on a node that they may not use.
         and all(suits_group(view, service, node) for service in services)
     )

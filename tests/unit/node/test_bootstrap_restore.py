@@ -15,6 +15,7 @@ from swarmlet.security import ca, tokens
 from swarmlet.state import snapshot
 from swarmlet.state.commands import FORMAT, PutCluster
 from swarmlet.state.store import Store
+from swarmlet.state.volumes import is_default_on
 
 from tests.fakes.world import START, World, a_job, a_node, a_secret, a_service
 
@@ -72,6 +73,14 @@ def test_restore_restarts_services_but_does_not_repeat_completed_jobs(world):
     again.run()
     assert [task.node_id for task in again.running()] == [node.id] * 3
     assert {task.id for task in again.store.tasks_of_service("job")} == before
+
+
+@pytest.mark.parametrize("policy", ["move", "none"])
+def test_a_restored_cluster_has_the_default_volume_policy_of_its_backup(world, policy):
+    cluster = replace(CLUSTER, volume_policy=policy)
+    world.ok(PutCluster(cluster=cluster, expect=world.store.cluster.version))
+    again, _ = restored(world)
+    assert is_default_on(again.store) == (policy == "move")
 
 
 def test_restored_cluster_has_a_new_id_but_the_same_ca_tokens_and_secrets(world):

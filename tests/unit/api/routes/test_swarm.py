@@ -40,6 +40,7 @@ from swarmlet.state.commands import (
     PutService,
     SetUpdateStatus,
 )
+from swarmlet.state.formats import V0_4
 
 from tests.fakes.backend import START, FakeBackend
 from tests.fakes.volumes import with_volumes
@@ -1188,3 +1189,20 @@ async def test_cluster_encryption_needs_wireguard_on_nodes_and_survives_an_updat
     assert (await update(encrypted)).status == 200
     assert (await update({})).status == 200
     assert (await get(api, "/swarm"))["Spec"]["Labels"] == encrypted
+
+
+async def test_the_default_volume_policy_needs_new_managers_and_survives_an_update_without_labels(
+    api, backend
+):
+    async def update(labels):
+        path = f"/swarm/update?version={(await get(api, '/swarm'))['Version']['Index']}"
+        return await ask(api, "POST", path, {"Labels": labels})
+
+    moving = {"swarmlet.volumes.default-policy": "move"}
+    backend.store.format = backend.store.effective_format = V0_4
+    assert "older release" in (await update(moving)).message
+    backend.store.format = backend.store.effective_format = FORMAT
+    assert "one of move, none" in (await update(dict.fromkeys(moving, "stay"))).message
+    assert (await update(moving)).status == 200
+    assert (await update({})).status == 200
+    assert (await get(api, "/swarm"))["Spec"]["Labels"] == moving

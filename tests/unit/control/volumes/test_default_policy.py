@@ -6,6 +6,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import default_policy, notes, protection, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa
+from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import Availability, ClusterSpec, Placement, ReplicatedJob, ServiceMode
 from swarmlet.model.volumes.default_policy import SETTING
@@ -405,6 +406,9 @@ def test_data_on_two_nodes_needs_a_choice_unless_constraints_have_made_it():
 
 def test_a_sidecar_keeps_its_main_service_with_its_volume():
     world = cluster()
+    for node in list(world.store.nodes()):
+        description = replace(node.description, network_version=NETWORK_VERSION)
+        world.nodes(replace(node, description=description))
     sidecar = service("side", sidecar_of="name-main")
     deploy(world, sidecar, a_service("main", replicas=1))
     world.write()
@@ -468,14 +472,13 @@ def test_a_drain_moves_no_volume_to_a_node_on_which_another_service_writes_its_o
     deploy(world, service("db"))
     (home,) = nodes_of(world, "db")
     world.write()
-    world.failing.add(OperationKind.MOVE)
     taken = other_than(home)
     deploy(world, service("web", on=taken, volumes_policy="none"))
     world.availability(other_than(home, taken), Availability.PAUSE)
-    world.failing.clear()
     drain(world, home)
     assert nodes_of(world, "db") == [home]
-    assert world.group().operation is None
+    (line,) = notes.drain_waits(world.store, home)
+    assert "has no other data of this name" in line.message
 
 
 def test_a_volume_that_is_only_read_may_be_on_every_node():
@@ -536,6 +539,16 @@ def test_the_setting_restarts_nothing_even_where_services_have_drifted_apart():
     written = data_of(world, "own", "x")
     drain(world, home)
     assert data_of(world, "own", "x") == written
+
+
+def test_an_empty_volume_is_not_moved_over_data_that_was_left_behind():
+    world, home = with_database("none")
+    drain(world, home)
+    world.availability(home, Availability.ACTIVE)
+    choose(world, "move")
+    deploy(world, service("db", on=home))
+    assert world.group().primary != home
+    assert world.disks[home].volumes["data"] == (0,)
 
 
 def test_the_setting_none_releases_a_service_that_waits():
