@@ -14,7 +14,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.model.volumes.uses import VolumeUse, written_volumes
-from swarmlet.state import formats
+from swarmlet.state import formats, volumes
 from swarmlet.state.commands import NoteVolumeData
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
@@ -91,47 +91,51 @@ class LeftData(NamedTuple):
 
 def find(view: StoreView, name: str) -> LeftData | None:
     """The data of a volume that a service has left behind, if any."""
-    uses = [use for use in view.volume_uses.get(name, ()) if view.node(use.node_id)]
     group = view.volumes.get(name)
-    if not uses or (group and (group.shared or group.candidates)):
+    if name not in view.volume_uses or (group and (group.shared or group.candidates)):
         return None  # a choice among candidates is a problem of the group
-    tasks = [task for task in map(view.task, sorted(view.volumes.task_ids(name))) if task]
-    running = [task for task in tasks if task.is_active and task.running_at]
+    tasks = filter(None, map(view.task, view.volumes.task_ids(name)))
+    active = [task for task in tasks if task.is_active]
 
-    by_service = defaultdict[str, list[VolumeUse]](list)
-    for task in running:
-        by_service[task.service_name] = []
-    for service_id, _ in group.owners if group else ():
-        if owner := view.service(service_id):
-            by_service[owner.spec.name] = []
-    for use in uses:
-        by_service[use.service].append(use)
-
-    cared_for: set[str] = set()
-    if group:
-        cared_for = {group.primary, *(stale.node_id for stale in group.stale if stale.volumes)}
+    # A cleanup sets such data aside, and reports that.
+    excused = {stale.node_id for stale in group.stale if stale.volumes} if group else set[str]()
     users: list[LeftData] = []
     unclaimed: set[str] = set()
-    for service_name, own in sorted(by_service.items()):
-        nodes = {use.node_id for use in own}
+    for service_name, uses in sorted(_uses_by_service(view, name, active).items()):
+        nodes = {use.node_id for use in uses}
         service = view.service_by_name(service_name)
-        if service is None or not _still_writes(service, name, own):
+        if service is None or not _still_writes(service, name, uses):
             unclaimed |= nodes
         elif labels.is_opted_out(service.spec.labels):
-            cared_for |= nodes  # its owner has asked for a volume on each node
+            excused |= nodes  # its owner has asked for a volume on each node
         else:
-            used = _nodes_in_use(view, own, (t for t in running if t.service_id == service.id))
-            if group and group.primary and not used:
-                used = {group.primary}
+            own = [task for task in active if task.service_id == service.id]
+            used = _nodes_in_use(view, name, uses, own)
             users.append(LeftData(name, service, sorted(nodes - used), sorted(used)))
 
     # What a removed service has written is left behind only if no other one goes on with it.
     unclaimed.difference_update(_nodes_that_mount(view, name, unclaimed))
     unclaimed.difference_update(*(user.used_on for user in users))
     for user in users:
-        if left_on := unclaimed.union(user.left_on) - cared_for:
+        if left_on := unclaimed.union(user.left_on) - excused:
             return user._replace(left_on=sorted(left_on))
     return None
+
+
+def _uses_by_service(view: StoreView, name: str, active: list[Task]) -> dict[str, list[VolumeUse]]:
+    """A volume's uses by the names of services, also of those that use it and have no record."""
+    by_service = defaultdict[str, list[VolumeUse]](list)
+    for task in active:
+        if task.running_at:
+            by_service[task.service_name] = []
+    group = view.volumes.get(name)
+    for service_id, _ in group.owners if group else ():
+        if owner := view.service(service_id):
+            by_service[owner.spec.name] = []
+    for use in view.volume_uses[name]:
+        if view.node(use.node_id):
+            by_service[use.service].append(use)
+    return by_service
 
 
 def _still_writes(service: Service, name: str, uses: list[VolumeUse]) -> bool:
@@ -142,12 +146,18 @@ def _still_writes(service: Service, name: str, uses: list[VolumeUse]) -> bool:
     return name in written_volumes(spec.task_template, service.id, spec.name, uses[-1].slot)
 
 
-def _nodes_in_use(view: StoreView, uses: list[VolumeUse], running: Iterable[Task]) -> set[str]:
+def _nodes_in_use(
+    view: StoreView, name: str, uses: list[VolumeUse], active: list[Task]
+) -> set[str]:
     """The nodes whose volume the slots of a service have now, or will have when they run again."""
+    group = view.volumes.get(name)
+    if group and group.primary and all(group in volumes.groups_of(view, t) for t in active):
+        return {group.primary}
     by_slot = {use.slot: {use.node_id} for use in uses}  # the latest use of each slot comes last
     occupied = defaultdict[int, set[str]](set)
-    for task in running:
-        occupied[task.slot].add(task.node_id)
+    for task in active:
+        if task.running_at:
+            occupied[task.slot].add(task.node_id)
     for slot, nodes in occupied.items():
         # A task on a down node stays active beside its successor, which has all the clients.
         by_slot[slot] = nodes.difference(view.down_nodes()) or nodes
@@ -198,8 +208,8 @@ def note_gone(
     left: LeftData, listings: Mapping[str, Collection[NodeVolume]]
 ) -> NoteVolumeData | None:
     """The command that ends a problem as far as the nodes show that nothing is left behind."""
-    volumes = (volume for listed in listings.values() for volume in listed)
-    if any(volume.name == left.name and volume.storage for volume in volumes):
+    all_listed = (volume for listed in listings.values() for volume in listed)
+    if any(volume.name == left.name and volume.storage for volume in all_listed):
         gone = set(left.left_on)  # it was made by hand, on storage that all nodes share
     else:
         gone = set(left.left_on).intersection(listings) - _nodes_with_files(left.name, listings)
