@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.control import updater
+from swarmlet.control import trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.budgets import Gate
@@ -160,6 +160,7 @@ class ServiceReconciler(BaseReconciler):
             return
         self._skip_feasible()
         if not self.service.is_updating:
+            self._update_command = self._judge_trial()
             self._advance()
             return
         step = updater.UpdateStep(self.service, self.now, view=self.view)
@@ -181,6 +182,26 @@ class ServiceReconciler(BaseReconciler):
             self._update_command = step.report_reason(WaitCause.BUDGET, self._waits_for)
         else:
             self._update_command = step.report_waiting(self._awaited_task())
+
+    def _judge_trial(self) -> AnyCommand | None:
+        """The command that fails a completed update that is on trial, or ends its trial."""
+        if not self.service.is_on_trial:
+            return None
+        failed = [
+            s.attempt for s in self.index.slots(SlotCondition.FAILED, self.cutoff) if s.attempt
+        ]
+        total = self._count_slots(SlotCondition.IN_SCOPE)
+        step = updater.UpdateStep(self.service, self.now, view=self.view)
+        news = [task for task in failed if trial.is_news(self.service, task)]
+        if news and step.is_failed(len(failed), total):
+            return step.check_failures(news[-1])
+        ends_at = trial.ends_at(self.service, self.now)
+        if ends_at > self.now:
+            self.requeue_at(ends_at)
+            return None
+        # A task that has stopped serving gets its time to serve again, as during the update.
+        has_lapsed = any(s.runs_on for s in self.index.slots(SlotCondition.WAITING))
+        return None if has_lapsed else trial.end(self.service)
 
     def _awaited_task(self) -> Task | None:
         """The first new task that holds up the update, if one does."""

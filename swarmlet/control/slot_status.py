@@ -10,7 +10,7 @@ from functools import cache, cached_property
 
 import msgspec
 
-from swarmlet.control import fallback, host_shutdown, lost_nodes, restart, stalls, updater
+from swarmlet.control import fallback, host_shutdown, lost_nodes, restart, stalls, trial, updater
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
@@ -186,6 +186,8 @@ class SlotEvaluator:
         node = self._view.node(key[2])
         if node is not None and not is_eligible(version.spec.task_template, node):
             return None
+        if trial.gives_slot_back(self._service, tasks):
+            return version
         last = fallback.last_old_task(version, tasks)
         if self._updating and last is not None and restart.ended_by_itself(last):
             return None  # the update may fix the failure, and must not wait for this slot
@@ -597,12 +599,13 @@ class SlotEvaluator:
             if slot.decided_at is None and not is_done_unplaced:
                 yield SlotCondition.UNFINISHED
 
-        failed = False
-        if self._updating and attempt:
-            failed = updater.has_failed(self._service, attempt, self._now)
+        failed = None
+        if (self._updating or self._service.is_on_trial) and attempt:
+            failed = updater.failed_attempt(self._service, attempts, self._now)
             if failed:
+                slot.attempt = failed
                 yield SlotCondition.FAILED
-            elif attempt is slot.task and _has_lapsed(attempt):
+            elif attempt is slot.task and self._has_lapsed(attempt):
                 # It came up, and then stopped serving. If that counted as a success, the update
                 # would go on to replace the tasks that still serve.
                 self._watch_progress(slot, self._service, attempt)
@@ -619,6 +622,12 @@ class SlotEvaluator:
         is_coming_up = down and not failed and not skipped
         if waits_out_delay or has_two_tasks or awaits_sidecar or is_coming_up:
             yield SlotCondition.BUSY
+
+    def _has_lapsed(self, task: Task) -> bool:
+        """Whether an update's task has served and does so no longer, although its process runs."""
+        if not (is_running(task) and task.status.unready):
+            return False
+        return self._updating or trial.has_lapsed_early(self._view, task)
 
     def _update_conditions(self, slot: SlotStatus, task: Task) -> Iterator[SlotCondition]:
         """The conditions that determine when the update replaces an outdated task."""
@@ -651,11 +660,6 @@ class SlotEvaluator:
         status = self._service.update_status
         is_earlier = status is not None and 0 < task.unready_since < status.started_at
         return is_earlier and self._is_due(slot, task.unready_since + BROKEN_AFTER)
-
-
-def _has_lapsed(task: Task) -> bool:
-    """Whether a task has served and does so no longer, although its process runs."""
-    return is_running(task) and bool(task.status.unready)
 
 
 def is_running(task: Task) -> bool:

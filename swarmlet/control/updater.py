@@ -13,9 +13,10 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import fallback, restart
+from swarmlet.control import fallback, restart, trial
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling.edits import keep_replicas
+from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
@@ -129,7 +130,8 @@ def _status_of_update(
     if spec.is_job:
         return None  # a job is not updated: it runs again
     if main_name(spec) != main_name(old):
-        return None  # a service that joins or leaves a group loses all its tasks at once
+        # A service that joins or leaves a group loses all its tasks at once.
+        return status_of_new_sidecar(view, replace(service, spec=spec), now)
     # What ports and networks the service will have is only known once the change is written.
     endpoint_changed = old.ports != spec.ports or needs_first_network(view, service, spec)
     affects_tasks = old.template != spec.template or endpoint_changed
@@ -144,6 +146,9 @@ def _status_of_update(
     if running and not affects_tasks:
         # A new start, as after each scaling, would forget the update's failures and its delay.
         return running
+    if service.update_status and service.is_on_trial and not affects_tasks:
+        # Scaling or a new label must not end the trial of the version.
+        running = replace(service.update_status, is_outdated=True)
     tasks = view.active_tasks(service.id)
     if not tasks:
         return running
@@ -163,6 +168,19 @@ def _wakes_for_update(view: StoreView, service: Service, spec: ServiceSpec) -> b
     else:
         is_woken = is_asleep(service.spec) and spec.replicas > 0
     return is_woken and not is_same_version(service.spec, spec)
+
+
+def status_of_new_sidecar(view: StoreView, service: Service, now: Instant) -> UpdateStatus | None:
+    """An update for a sidecar that joins a service that sleeps, or may do so at any moment.
+
+    It keeps the group awake until the sidecar has run. Otherwise a broken sidecar would be found by
+    the next client, long after its deployment has succeeded.
+    """
+    main = main_of(view, service)
+    if main is None or not may_sleep(main.spec):
+        return None
+    has_run = any(task.running_at for task in view.active_tasks(main.id))
+    return release.started_status(now) if is_asleep(main.spec) or has_run else None
 
 
 def previous_spec(service: Service) -> ServiceSpec:
@@ -323,6 +341,8 @@ def has_failed(service: Service, task: Task, now: Instant) -> bool:
         return True  # or a task that hangs at its start would hold the update for ever
     if not restart.ended_by_itself(task):
         return False  # a drain or a lost node says nothing about the new version
+    if task.status.stopped_by_hand:
+        return False
     policy = restart_policy(service.spec.task_template)
     if task.status.state is TaskState.COMPLETE and not restart.should_restart(policy, task):
         # The restart policy allows this exit. Otherwise each update of a service that does its
@@ -336,8 +356,25 @@ def has_failed(service: Service, task: Task, now: Instant) -> bool:
     return ended_at - task.running_at <= active_policy(service).monitor
 
 
+def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> Task | None:
+    """The task by which the update has failed in a slot, if it has."""
+    first = deciding_attempt(attempts, now)
+    if first is None or has_failed(service, first, now):
+        return first
+    if not trial.is_watched(service):
+        return None
+    # Later attempts count too, or a drain in the first minute would hide a version that dies.
+    began = min((task.running_at for task in attempts if task.running_at), default=0)
+    crashed = (task for task in attempts if trial.has_crashed(service.spec, task))
+    in_time = (task for task in crashed if task.ended_at - began <= trial.FIRST_MINUTE)
+    return min(in_time, key=lambda task: (task.ended_at, task.id), default=None)
+
+
 class UpdateStep:
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
+        if service.is_on_trial:
+            # Scaling may have made the failing version the previous spec, too.
+            service = fallback.with_working_predecessor(trial.reopened(service))
         self.service = service
         self.policy = active_policy(service)
         self._now = now
@@ -382,7 +419,7 @@ class UpdateStep:
 
     def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """The command that completes the update. Its message names some of the skipped tasks."""
-        status = final_status(self._status, self._now)
+        status = trial.begin(self._view, self.service, final_status(self._status, self._now))
         if count and status.state is UpdateState.COMPLETED:
             message = f"{status.message}; {self._without_place(skipped, count)}"
             status = replace(status, message=message)
@@ -518,10 +555,11 @@ def tasks_to_retain(
     # Without it, a slot that the update has emptied would look like one that never had a place,
     # and an update that fits nowhere would go on and stop all other tasks.
     needed_tasks = [replaced_task(view, tasks)]
-    if service.is_updating:
-        # Without it, the update would forget that the slot has failed.
+    if service.is_updating or service.is_on_trial:
+        # Without them, the update would forget that the slot has failed.
         current_tasks = [task for task in tasks if task.spec_version == service.spec_version]
         needed_tasks.append(deciding_attempt(current_tasks, now))
+        needed_tasks.append(failed_attempt(service, current_tasks, now))
     if old_version := service.fallback:
         # They show whether the update has taken the slot. If it has not, a restart must get the
         # version that worked.

@@ -141,6 +141,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     spared_service: str = ""
     #: A plain container that could write to the task's volumes when the task started.
     other_writer: str = ""
+    #: For an ended task: somebody has stopped or removed its container through the engine.
+    stopped_by_hand: bool = False
 
     @property
     def reason(self) -> str:
@@ -435,7 +437,7 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     aborted: bool = False
     #: This update is start-first despite the spec: it undoes a stack's start-first update.
     starts_first: bool = False
-    #: Kept until the update has succeeded.
+    #: Kept until the update has succeeded, and its trial is over.
     fallback: Fallback | None = None
     #: Steps of its release, counted from 1, that have passed by their time alone.
     untested_steps: tuple[int, ...] = ()
@@ -450,6 +452,10 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     #: canary, its ID stands in the place of that name.
     reason: str = ""
     wait: UpdateWait | None = None
+    #: The update has completed, but its version can still fail (:mod:`swarmlet.control.trial`).
+    on_trial: bool = False
+    #: The spec was changed since, as by scaling. The status is kept only for its trial.
+    is_outdated: bool = False
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -524,6 +530,11 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
         return self.update_status is not None and self.update_status.state.paused
 
     @property
+    def is_on_trial(self) -> bool:
+        """Whether an update has completed, and a failure of its version would still undo that."""
+        return self.update_status is not None and self.update_status.on_trial
+
+    @property
     def has_open_update(self) -> bool:
         return self.is_updating or self.is_paused
 
@@ -554,7 +565,7 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     def fallback(self) -> "Service | None":
         """The service as it worked before its unfinished update, if that is known."""
         before = self.update_status.fallback if self.update_status else None
-        if before is None:
+        if before is None or self.is_on_trial:
             return None
         return msgspec.structs.replace(
             self,

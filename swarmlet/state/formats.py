@@ -64,6 +64,7 @@ V0_4: Final = 8
 #: The status of a down node says whether it is still awaited.
 #: The cluster remembers the nodes on which volumes without a group were written.
 #: A cluster has a default volume policy, which keeps services without settings with their volumes.
+#: A completed update is on trial, and a deployment that has succeeded can fail after a later one.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -91,6 +92,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "failed_task": V0_5,
         "reason": V0_5,
         "wait": V0_5,
+        "on_trial": V0_5,
+        "is_outdated": V0_5,
     },
     Release: {"wait_cause": V0_5},
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},
@@ -121,6 +124,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "lacks_room": V0_5,
         "spared_service": V0_5,
         "other_writer": V0_5,
+        "stopped_by_hand": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
     volumes.OperationResult: {"output": V0_4},

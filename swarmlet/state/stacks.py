@@ -99,19 +99,13 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
 @applies
 def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
     last = latest(store, command.stack)
+    if last is not None and last.id != command.id and store.effective_format >= formats.V0_5:
+        return _fail_earlier(store, command, now)
     if last is None or last.id != command.id or command.expect not in {None, last.version}:
         return STALE
     if last.needs_rollback:
         return STALE
-    ended_at = Instant(0) if command.state.is_open else now
-    new = replace(
-        last,
-        state=command.state,
-        message=command.message,
-        failed_service=command.failed_service,
-        plain_message=command.plain_message,
-        ended_at=ended_at,
-    )
+    new = _with_state(last, command, now)
     earlier = store.deployments[command.stack][:-1]
     is_repetition = earlier and earlier[-1].state is DeploymentState.SUCCEEDED
     if new.state is DeploymentState.SUCCEEDED and is_repetition and not new.has_changes:
@@ -121,6 +115,34 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
         _replace_latest(store, command.stack, new)
     if new.state is DeploymentState.FAILED and last.state is not DeploymentState.FAILED:
         _announce_failure(store, command.stack, new)
+    return None
+
+
+def _with_state(deployment: Deployment, command: SetDeploymentState, now: Instant) -> Deployment:
+    return replace(
+        deployment,
+        state=command.state,
+        message=command.message,
+        failed_service=command.failed_service,
+        plain_message=command.plain_message,
+        ended_at=Instant(0) if command.state.is_open else now,
+    )
+
+
+def _fail_earlier(store: Store, command: SetDeploymentState, now: Instant) -> Outcome:
+    """Record that a deployment has failed after its success, although a later one has begun.
+
+    Otherwise a rollback would choose it as a version that worked.
+    """
+    history = store.deployments[command.stack]
+    old = next((d for d in history if d.id == command.id), None)
+    if old is None or old.version != command.expect:
+        return STALE  # only the leader names a version; a client's late report changes nothing
+    if (old.state, command.state) != (DeploymentState.SUCCEEDED, DeploymentState.FAILED):
+        return STALE
+    new = replace(_with_state(old, command, now), version=store.index)
+    _put_history(store, command.stack, tuple(new if d is old else d for d in history))
+    _announce_failure(store, command.stack, new)
     return None
 
 

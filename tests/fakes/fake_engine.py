@@ -96,6 +96,10 @@ class FakeEngine:
         if not silent:
             self._emit("die", container, exitCode=str(code))
 
+    def signal(self, container_id: str, number: int) -> None:
+        """Announce a signal that a client of the engine has sent to a container."""
+        self._emit("kill", self.containers[container_id], signal=str(number))
+
     def rename(self, container_id: str, name: str) -> None:
         self.containers[container_id]["Name"] = f"/{name}"
         self._emit("rename", self.containers[container_id])

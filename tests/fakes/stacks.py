@@ -5,7 +5,7 @@ from typing import Any
 from msgspec.structs import replace
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
-from swarmlet.control.updater import with_new_spec
+from swarmlet.control.updater import status_of_new_sidecar, with_new_spec
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Author, Service, TaskState
 from swarmlet.model.stacks import Deployment, DeploymentState
@@ -73,7 +73,9 @@ class StackWorld(World):
     def write(self, service: Service, deployment: str = "", author: Author = ANN) -> Outcome:
         """Create or update a service as the API does."""
         old = self.store.service_by_name(service.spec.name)
-        new = with_new_spec(old, service.spec, self.store, self.now) if old else service
+        new = replace(service, update_status=status_of_new_sidecar(self.store, service, self.now))
+        if old:
+            new = with_new_spec(old, service.spec, self.store, self.now)
         expect = old.version if old else 0
         command = PutService(service=new, expect=expect, author=author, deployment=deployment)
         return self.do(command)[0]

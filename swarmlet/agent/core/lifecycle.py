@@ -81,6 +81,8 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     other_writer: str = ""
     failed_check: str = ""
     serving: Serving = Serving()
+    #: The engine has sent the process a signal to stop, as for ``docker stop``.
+    was_signalled: bool = False
 
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
@@ -144,7 +146,7 @@ def _step_stopping(observed: ObservedTask, now: Instant) -> LifecycleStep:
 def _step_absent(task: Assignment, observed: ObservedTask, now: Instant) -> LifecycleStep:
     state = observed.state(task)
     if state >= TaskState.STARTING:
-        return _fail(observed, now, "the container was removed, but not by swarmlet")
+        return _by_hand(_fail(observed, now, "the container was removed, but not by swarmlet"))
     if state < TaskState.ACCEPTED:
         return _report(observed, now, TaskState.ACCEPTED, "accepted", TaskAction.WAIT)
     if state < TaskState.PREPARING:
@@ -245,10 +247,19 @@ def _step_exited(
         )
         return _fail(observed, now, exit_status + UNHEALTHY)
     if succeeded:
-        return _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
-    is_plain_exit = not (container.error or container.oom_killed)
-    cause = TaskCause.EXIT_CODE if is_plain_exit else TaskCause.FAILED
-    return _fail(observed, now, _exit_message(container), cause)
+        step = _report(observed, now, TaskState.COMPLETE, "finished", TaskAction.WAIT)
+    else:
+        is_plain_exit = not (container.error or container.oom_killed)
+        cause = TaskCause.EXIT_CODE if is_plain_exit else TaskCause.FAILED
+        step = _fail(observed, now, _exit_message(container), cause)
+    return _by_hand(step) if observed.was_signalled else step
+
+
+def _by_hand(step: LifecycleStep) -> LifecycleStep:
+    """The step that ends a task, marked so that no update blames the task's version for it."""
+    if step.status is None:
+        return step
+    return replace(step, status=replace(step.status, stopped_by_hand=True))
 
 
 def _starts_again(

@@ -7,6 +7,7 @@ because the engine may have restarted. A container that ended with its engine do
 
 import math
 import os
+import signal
 from collections.abc import Callable
 from functools import partial
 from typing import Final, NoReturn
@@ -40,7 +41,12 @@ log = structlog.get_logger(__name__)
 # --- containers ---------------------------------------------------------------------------------
 
 #: The container events that supervisors need. The engine filters out all others.
-ACTIONS: Final = ("die", "oom", "health_status", "start", "destroy", "pause", "unpause")
+ACTIONS: Final = ("die", "kill", "oom", "health_status", "start", "destroy", "pause", "unpause")
+
+#: The signals that ask a program to reload or to reopen its logs, as an event names them.
+_RELOAD_SIGNALS: Final = frozenset(
+    str(number.value) for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+)
 
 #: Timeout in seconds for opening the engine's event stream.
 OPEN_TIMEOUT: Final = 30.0
@@ -206,7 +212,7 @@ class EngineWatcher:
 
     def mark_running(self, handle: TaskHandle) -> None:
         """Record that a task's container has started, so that its next exit counts as its own."""
-        handle.observe(host_ended=False)
+        handle.observe(host_ended=False, was_signalled=False)
         if handle.observed.interrupted and not handle.awaits_boot:
             handle.observe(interrupted=False)
             self._changed()
@@ -317,6 +323,10 @@ class EngineWatcher:
         runs = container is not None and container.running
         if event.action == "start" and (handle.acting or runs):
             return  # caused by our own call
+        if event.action == "kill":
+            if event.attributes.get("signal") not in _RELOAD_SIGNALS:
+                handle.observe(was_signalled=True)
+            return
         handle.stale = True
         if event.action == "die":
             # Do not wait for an inspection: a stopping engine answers no requests.

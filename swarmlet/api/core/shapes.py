@@ -200,7 +200,8 @@ def service_to_json(
     if service.previous_spec is not None:
         document["PreviousSpec"] = service_spec_to_json(service.previous_spec)
     document["Endpoint"] = _endpoint_to_json(service, view)
-    if service.update_status is not None:
+    # At the sight of a completed update, Docker's client would not wait for the later change.
+    if service.update_status is not None and not service.update_status.is_outdated:
         document["UpdateStatus"] = _update_status(service.update_status)
     if service.job_status is not None:
         document["JobStatus"] = {

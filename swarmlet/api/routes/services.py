@@ -21,6 +21,7 @@ from swarmlet.control.images import logins
 from swarmlet.control.updater import (
     MANUAL_ROLLBACK,
     previous_spec,
+    status_of_new_sidecar,
     with_new_spec,
     with_previous_spec,
 )
@@ -115,6 +116,8 @@ async def create_service(call: ApiCall) -> ApiResponse:
     ident = call.backend.new_id()
     admitted = await _admit_new(call, ident)
     service = Service(id=ident, spec=admitted.spec, registry_auth=_registry_auth(call))
+    status = status_of_new_sidecar(call.backend.view(), service, call.backend.now())
+    service = replace(service, update_status=status)
     author = await service_history.identify_author(call)
     command = PutService(service=service, expect=0, author=author, deployment=_deployment(call))
     if service.spec.is_job and call.flag("stopped"):

@@ -42,9 +42,10 @@ _MODES: Final = {
 #: Lists that Docker's client sorts.
 _SORTED: Final = ("Ulimits", "CapabilityAdd", "CapabilityDrop")
 
-#: The defaults of a new update or rollback section, as Docker's client sends them. Without the
-#: parallelism, an update would replace all tasks at once.
-_UPDATE: Final = {"Parallelism": 1, "Monitor": 5 * quantities.NANOS}
+#: The defaults of a new update or rollback section. Without the parallelism, an update would
+#: replace all tasks at once. A monitor time, as Docker's client sends it, would end the trial of
+#: new versions early.
+_UPDATE: Final = {"Parallelism": 1}
 _SECTIONS: Final[dict[tuple[str, ...], Json]] = {
     ("UpdateConfig",): _UPDATE,
     ("RollbackConfig",): _UPDATE,

@@ -35,7 +35,7 @@ def specs_in_use(service: Service) -> Iterator[ServiceSpec]:
     """A service's spec, and those that tasks can still get while its update has not ended."""
     yield service.spec
     status = service.update_status
-    if status and service.has_open_update:
+    if status and (service.has_open_update or service.is_on_trial):
         yield from filter(None, (service.previous_spec, status.fallback and status.fallback.spec))
 
 

@@ -400,6 +400,12 @@ def sidecar_reason(view: StoreView, service: Service) -> str:
     return f"its sidecar {sidecar.spec.name} is being updated" if sidecar else ""
 
 
+def trial_reason(view: StoreView, service: Service) -> str:
+    """A message that names a new version in the group, which could not fail while it sleeps."""
+    tried = next((s for s in (service, *sidecars_of(view, service)) if s.is_on_trial), None)
+    return f"the new version of {tried.spec.name} is in its first minute" if tried else ""
+
+
 def backup_reason(view: StoreView, service_id: str) -> str:
     """A message that names a running backup, which keeps a service awake, or ""."""
     for group in related_groups(view, service_id):

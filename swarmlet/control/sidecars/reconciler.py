@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
 
-from swarmlet.control import fallback, restart, updater
+from swarmlet.control import fallback, restart, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import Decision, change_commands, earlier, is_far_ahead, shut_down
@@ -57,14 +57,14 @@ class _Pair:
         #: The task that runs, and the one that starts or waits to replace it.
         self.running = next(filter(is_running, self.active), None)
         self.starting = next((t for t in reversed(self.active) if not is_running(t)), None)
-        attempts = [
+        self.attempts = [
             task
             for task in self.tasks
             if task.spec_version == sidecar.spec_version
             and (task.is_active or updater.decided_at(task, now))
         ]
         #: The update's deciding attempt (:mod:`swarmlet.control.updater`).
-        self.attempt = updater.deciding_attempt(attempts, now)
+        self.attempt = updater.deciding_attempt(self.attempts, now)
         self.decided_at = updater.decided_at(self.attempt, now) if self.attempt else None
 
 
@@ -315,7 +315,7 @@ class _SidecarReconciler:
     def _is_outdated(self, pair: _Pair) -> bool:
         return pair.running is not None and not self._template.is_up_to_date(pair.running)
 
-    def _has_failed(self, pair: _Pair) -> bool:
+    def _failed_attempt(self, pair: _Pair) -> Task | None:
         attempt = pair.attempt
         main = self._main
         if (
@@ -324,8 +324,8 @@ class _SidecarReconciler:
             and main
             and main.is_canary(pair.main)
         ):
-            return True  # as for a canary, a late failure counts too
-        return attempt is not None and updater.has_failed(self._service, attempt, self._now)
+            return attempt  # as for a canary, a late failure counts too
+        return updater.failed_attempt(self._service, pair.attempts, self._now)
 
     def _is_busy(self, pair: _Pair) -> bool:
         """Whether a group counts for the parallelism: being replaced, down, or in its delay."""
@@ -333,7 +333,7 @@ class _SidecarReconciler:
             return True
         if pair.running is not None:
             return pair.starting is not None or awaits_update(self._view, pair.main)
-        return not self._has_failed(pair) and self._next_start(pair, self._service) is not None
+        return not self._failed_attempt(pair) and self._next_start(pair, self._service) is not None
 
     def _advance_update(self, pairs: list[_Pair], limit: int) -> None:
         """Stop the old tasks whose replacements are prepared, and prepare further ones."""
@@ -382,20 +382,27 @@ class _SidecarReconciler:
 
     def _check_failures(self, pairs: list[_Pair]) -> list[AnyCommand]:
         """The commands that pause or roll back the update, if too many groups have failed."""
-        if not self._service.is_updating:
+        is_on_trial = self._service.is_on_trial
+        if not (self._service.is_updating or is_on_trial):
             return []
         step = updater.UpdateStep(self._service, self._now, view=self._view)
-        failed = [pair.attempt for pair in pairs if pair.attempt and self._has_failed(pair)]
+        failed = list(filter(None, map(self._failed_attempt, pairs)))
+        if is_on_trial and not any(trial.is_news(self._service, task) for task in failed):
+            return []
         total = sum(pair.attempt is not None or self._is_outdated(pair) for pair in pairs)
         if not step.is_failed(len(failed), total):
             return []
         own = step.check_failures(failed[-1])
-        if self._main and versions.is_with_main(self._service) and not isinstance(own, PutService):
+        is_joint = self._main and versions.is_tried_with(self._service, self._main)
+        if self._main and is_joint and not isinstance(own, PutService):
             return [own, *versions.fail_main(self._view, self._main, failed[-1], self._now)]
         return [own]
 
     def _next_status(self, pairs: list[_Pair], update_ahead: Service | None) -> AnyCommand | None:
         """The command that completes the update, or names what it waits for."""
+        if self._service.is_on_trial:
+            is_over = self._is_due(trial.ends_at(self._service, self._now))
+            return trial.end(self._service) if is_over else None
         if not self._service.is_updating:
             return None
         step = updater.UpdateStep(self._service, self._now, view=self._view)

@@ -36,6 +36,16 @@ def is_with_main(sidecar: Service) -> bool:
     return status is not None and status.with_main and status.state in _FORWARD
 
 
+def is_tried_with(sidecar: Service, main: Service) -> bool:
+    """Whether a sidecar's update, open or on trial, shares the fate of the main service's."""
+    own = sidecar.update_status
+    mains = main.update_status
+    if own is None or mains is None or not own.on_trial:
+        return is_with_main(sidecar)
+    # An automatic rollback keeps the time of its update. A later update stands for itself.
+    return own.with_main and mains.started_at < own.completed_at
+
+
 def release_owner(view: StoreView, service: Service) -> Service:
     """The service whose release a service takes part in: its main service, or itself."""
     return (main_of(view, service) if is_with_main(service) else None) or service
@@ -82,19 +92,20 @@ def follow(view: StoreView, sidecar: Service, main: Service, now: Instant) -> An
         joined = replace(status, with_main=True)
         command = SetUpdateStatus(id=sidecar.id, expect=sidecar.version, update_status=joined)
         return command if status.state is state is UpdateState.UPDATING else None
-    if status.state in _FORWARD and state in updater.ROLLBACK_STATES:
+    if is_tried_with(sidecar, main) and state in updater.ROLLBACK_STATES:
         return updater.UpdateStep(sidecar, now, view=view).roll_back_with(main)
-    is_left = state in _FORWARD and main.spec_version < sidecar.spec_version
+    is_left = (state in _FORWARD or main.is_on_trial) and main.spec_version < sidecar.spec_version
     follows = is_left and status.state in updater.ROLLBACK_STATES
     return updater.UpdateStep(main, now, view=view).roll_back_with(sidecar) if follows else None
 
 
 def fail_main(view: StoreView, main: Service, failed: Task, now: Instant) -> list[AnyCommand]:
     """The failure action of a main service whose update includes a sidecar that has failed."""
-    if _update_state(main) is not UpdateState.UPDATING:
+    if _update_state(main) is not UpdateState.UPDATING and not main.is_on_trial:
         return []
     step = updater.UpdateStep(main, now, view=view)
-    if main.previous_spec and is_same_version(main.previous_spec, main.spec):
+    previous = step.service.previous_spec
+    if previous and is_same_version(previous, main.spec):
         step.policy = replace(step.policy, failure_action="rollback")  # only the sidecar changed
     return [step.check_failures(failed)] if step.is_failed(1, 1) else []
 

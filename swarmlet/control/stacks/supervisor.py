@@ -3,10 +3,11 @@
 So an atomic deployment is rolled back, and a rollback is completed, even if its client is gone.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from swarmlet.control import restart
 from swarmlet.control.access.denials import describe
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.sidecars.versions import is_broken
@@ -18,13 +19,14 @@ from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Action, Deployment, DeploymentState, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
 from swarmlet.state.commands import (
     AnyCommand,
     BeginDeployment,
     DeleteDeployments,
     SetDeploymentState,
 )
-from swarmlet.state.stacks import SAME_DEPLOYMENT, is_removed
+from swarmlet.state.stacks import SAME_DEPLOYMENT, is_removed, latest
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.
@@ -35,6 +37,9 @@ MONITOR: Final = 5 * SECOND
 CLIENT_SILENCE: Final = 30 * SECOND
 #: A crash loop is a failure when nothing else has been starting for this long.
 CRASH_LOOP_GRACE: Final = 30 * SECOND
+#: A failure that began in a version's first minute may take this long to become certain: by further
+#: crashes, or by the time that a task has to serve. After that, a deployment's success is final.
+FINAL_AFTER: Final = 600 * SECOND
 
 
 @dataclass
@@ -81,7 +86,14 @@ class DeploymentSupervisor:
 
     @staticmethod
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
-        return set(change.of(view.deployments))
+        stacks = set(change.of(view.deployments))
+        # These may fail a deployment that has succeeded. An open one is checked by its timer.
+        ended = {t.service_id for t in change.tasks.values() if restart.ended_by_itself(t)}
+        for service in filter(None, map(view.service, change.services | ended)):
+            last = latest(view, stack_of(service.spec))
+            if last is not None and not last.state.is_open:
+                stacks.add(stack_of(service.spec))
+        return stacks
 
     def decide(
         self,
@@ -95,6 +107,7 @@ class DeploymentSupervisor:
         wakeups: dict[DirtyKey, Instant] = {}
         for stack in sorted(stacks):
             history = view.deployments.get(stack, ())
+            commands += _late_failures(view, stack, history, now)
             if not history or not history[-1].state.is_open:
                 self._timers.pop(stack, None)
                 if history and history[-1].needs_rollback:
@@ -298,23 +311,41 @@ class _OpenDeployment:
         return rollback.command(self._view, step, self._deployment, self._new_id(), self._now)
 
     def _fail(self, failure: Verdict) -> list[AnyCommand]:
-        last = self._deployment
-        command = SetDeploymentState(
-            stack=self._stack,
-            id=last.id,
-            expect=last.version,
-            state=DeploymentState.FAILED,
-            message=failure.reason,
-            plain_message=failure.plain_reason or failure.reason,
-            failed_service=failure.service,
-        )
-        return [command]
+        return [_fail_command(self._stack, self._deployment, failure)]
 
     def _set_state(self, state: DeploymentState) -> list[AnyCommand]:
         last = self._deployment
         if state is last.state:
             return []
         return [SetDeploymentState(stack=self._stack, id=last.id, expect=last.version, state=state)]
+
+
+def _late_failures(
+    view: StoreView, stack: str, history: Sequence[Deployment], now: Instant
+) -> Iterator[AnyCommand]:
+    """Fail the deployments that have just succeeded, if a version of theirs has failed since."""
+    changed_later: set[str] = set()
+    for deployment in reversed(history):
+        is_recent = abs(now - deployment.ended_at) < FINAL_AFTER
+        is_rollback = deployment.returns_to is not None
+        if deployment.state is DeploymentState.SUCCEEDED and is_recent and not is_rollback:
+            if failure := verdict.late_failure(view, deployment, changed_later):
+                yield _fail_command(stack, deployment, failure)
+        if view.format < formats.V0_5:
+            return  # only the newest deployment can be written
+        changed_later.update(name for name, c in deployment.changes.items() if c.before != c.after)
+
+
+def _fail_command(stack: str, deployment: Deployment, failure: Verdict) -> SetDeploymentState:
+    return SetDeploymentState(
+        stack=stack,
+        id=deployment.id,
+        expect=deployment.version,
+        state=DeploymentState.FAILED,
+        message=failure.reason,
+        plain_message=failure.plain_reason or failure.reason,
+        failed_service=failure.service,
+    )
 
 
 def _failure(reason: str, service: str = "") -> Verdict:

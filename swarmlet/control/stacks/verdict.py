@@ -1,16 +1,19 @@
 """Decides whether the services of a deployment run as specified, are starting, or have failed."""
 
 import enum
+from collections.abc import Container
 from typing import Final, NamedTuple
 
-from swarmlet.control import failure_texts
-from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
+from swarmlet.control import failure_texts, restart, trial, updater
+from swarmlet.control.health import ServiceHealth, SlotProblem, Steps, evaluate_health
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import older_texts
-from swarmlet.model.objects import Service
+from swarmlet.model.defaults import restart_policy
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
+from swarmlet.runtime.clock import Instant
 from swarmlet.state.stacks import is_same_version, stack_services
 from swarmlet.state.store import StoreView
 
@@ -92,6 +95,66 @@ def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
             if verdict.progress is Readiness.FAILED:
                 return verdict.of(name)
     return None
+
+
+def late_failure(
+    view: StoreView, deployment: Deployment, skipped: Container[str]
+) -> Verdict | None:
+    """The verdict on a service whose new version has failed after its deployment succeeded.
+
+    ``skipped`` has the names of the services that later deployments have changed.
+    """
+    for name, change in deployment.changes.items():
+        service = view.service_by_name(name)
+        if service is None or name in skipped or not change.after or change.before == change.after:
+            continue
+        if not trial.applies_to(service.spec):
+            continue
+        if _has_failed_update(service, deployment):
+            verdict = _judge_service(view, service, change)
+            if verdict.progress is Readiness.FAILED:
+                return verdict.of(name)
+        elif crashed := _last_of_early_crashes(view, service, deployment):
+            problem = SlotProblem(SlotProblemCause.FAILING, crashed)
+            verdict = Verdict(Readiness.FAILED, problem.message, problem.plain_message)
+            return verdict.with_ending(", in its first minute").of(name)
+    return None
+
+
+def _has_failed_update(service: Service, deployment: Deployment) -> bool:
+    """Whether the update that a deployment began has paused, or was rolled back by the cluster."""
+    status = service.update_status
+    if status is None or not deployment.started_at <= status.started_at <= deployment.ended_at:
+        return False
+    return service.is_paused or updater.is_automatic_rollback(service)
+
+
+def _last_of_early_crashes(
+    view: StoreView, service: Service, deployment: Deployment
+) -> Task | None:
+    """The last crash of a replica that has not recovered from one in its first minute.
+
+    This is for a service that has no update to fail, such as a new one. One crash is not enough: it
+    may only have started before its database.
+    """
+    policy = restart_policy(service.spec.task_template)
+    for key in view.unsteady_slots(service.id):
+        tasks = [t for t in view.tasks_in_slot(key) if t.spec_version == service.spec_version]
+        crashes = [t for t in tasks if _is_early_crash(service, t, deployment)]
+        crashes.sort(key=lambda task: (task.ended_at, task.id))
+        if not crashes or crashes[0].running_at > deployment.ended_at:
+            continue
+        start = restart.next_start(policy, tasks, spec_version=service.spec_version, now=Instant(0))
+        if len(crashes) >= CRASH_LOOP or start is None:
+            return crashes[-1]
+    return None
+
+
+def _is_early_crash(service: Service, task: Task, deployment: Deployment) -> bool:
+    """Whether a task that is no older than a deployment has crashed soon, and after its success."""
+    is_new = task.created_at >= deployment.started_at and task.ended_at >= deployment.ended_at
+    is_early = task.ended_at - task.running_at <= trial.FIRST_MINUTE
+    return is_new and is_early and trial.has_crashed(service.spec, task)
 
 
 def failed_service(deployment: Deployment) -> str:

@@ -18,6 +18,7 @@ from swarmlet.control.autoscaling.autoscaler import (
     affinity_reason,
     backup_reason,
     sidecar_reason,
+    trial_reason,
     wake_command,
 )
 from swarmlet.control.autoscaling.task_load import LoadCounter, MetricReading, failing_slots
@@ -206,7 +207,7 @@ class Autoscaler(LeaderTask):
                 load = load._replace(idle=idle, sleep_problem=self._traffic.sleep_problem(view))
             if policy.sleeps:
                 reason = affinity_reason(view, self._placement, service_id)
-                reason = reason or sidecar_reason(view, service)
+                reason = reason or sidecar_reason(view, service) or trial_reason(view, service)
                 load = load._replace(
                     needed_for=reason or backup_reason(view, service_id),
                     data_nodes=sleepers.data_nodes(view, service),

@@ -847,3 +847,16 @@ async def test_a_task_does_not_serve_while_somebody_else_has_paused_it(rig, fake
     container["State"]["Status"] = "running"
     fake._emit("unpause", container)
     await eventually(lambda: not rig.status(assignment.task_id).unready, what="the end")
+
+
+@pytest.mark.parametrize(("signals", "is_by_hand"), [([], False), ([1], False), ([15], True)])
+async def test_an_exit_after_a_stop_signal_from_the_engine_is_marked(
+    rig, fake, signals, is_by_hand
+):
+    assignment = task()
+    rig.assign(assignment)
+    container_id = (await rig.until(assignment, TaskState.RUNNING)).container.container_id
+    for number in signals:
+        fake.signal(container_id, number)
+    fake.exit(container_id, 143)
+    assert (await rig.until(assignment, TaskState.FAILED)).stopped_by_hand is is_by_hand

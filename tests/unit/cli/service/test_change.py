@@ -113,11 +113,11 @@ FLAGS = [
     (["--restart-condition", "on-failure", "--restart-delay", "0s"], "RestartPolicy", {
         "Condition": "on-failure", "Delay": 0}),
     (["--update-parallelism", "2", "--update-order", "start-first"], {
-        "UpdateConfig": {"Parallelism": 2, "Order": "start-first", "Monitor": 5 * 10**9}}),
+        "UpdateConfig": {"Parallelism": 2, "Order": "start-first"}}),
     (["--rollback-failure-action", "continue"], {
-        "RollbackConfig": {"FailureAction": "continue", "Parallelism": 1, "Monitor": 5 * 10**9}}),
+        "RollbackConfig": {"FailureAction": "continue", "Parallelism": 1}}),
     (["--update-parallelism", "0", "--update-delay", "1s"], {
-        "UpdateConfig": {"Parallelism": 0, "Delay": 1_000_000_000, "Monitor": 5 * 10**9}}),
+        "UpdateConfig": {"Parallelism": 0, "Delay": 1_000_000_000}}),
     (["-p", "published=8080,target=80,mode=host"], {"EndpointSpec": {"Ports": [
         {"Protocol": "tcp", "TargetPort": 80, "PublishMode": "host", "PublishedPort": 8080}]}}),
     (["-p", "8080:80/udp"], {"EndpointSpec": {"Ports": [

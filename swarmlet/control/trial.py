@@ -1,0 +1,129 @@
+"""The trial of a new version: unless ``monitor`` is set, it can fail throughout its first minute.
+
+A server may open its port, and die while it loads its application. To wait for that would delay
+every good update. So an update completes after the monitor period, and stays *on trial*: it keeps
+its fallback, and a crash still pauses it or rolls it back.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control import restart
+from swarmlet.control.decision import is_far_ahead
+from swarmlet.model.defaults import restart_policy, update_policy
+from swarmlet.model.https.routes import has_routes
+from swarmlet.model.objects import Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.labels import has_local_data
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import SetUpdateStatus
+from swarmlet.state.store import StoreView
+
+FIRST_MINUTE: Final = 60 * SECOND
+
+
+def applies_to(spec: ServiceSpec) -> bool:
+    """Whether a service's versions get a trial. A ``monitor`` of the user keeps its meaning."""
+    has_monitor = spec.update_config is not None and spec.update_config.monitor > 0
+    return not (has_monitor or spec.is_job)
+
+
+def is_watched(service: Service) -> bool:
+    """Whether a crash in the first minute fails the service's update.
+
+    A rollback is left out: if it paused, the version that it undoes would keep its other slots.
+    """
+    status = service.update_status
+    is_updating = status is not None and status.state is UpdateState.UPDATING
+    return (is_updating or service.is_on_trial) and applies_to(service.spec)
+
+
+def has_crashed(spec: ServiceSpec, task: Task) -> bool:
+    """Whether a task has run, and then ended in a way that speaks against its version."""
+    if not task.running_at or task.status.stopped_by_hand:
+        return False
+    if task.status.state is TaskState.COMPLETE:
+        # Exit code 0 means "done", except for a server that is meant to go on.
+        is_server = bool(spec.ports) or has_routes(spec)
+        return is_server and restart.should_restart(restart_policy(task.spec), task)
+    return task.status.state is TaskState.FAILED
+
+
+def has_lapsed_early(view: StoreView, task: Task) -> bool:
+    """Whether a task stopped serving in its first minute, and not for its node's sake."""
+    node = view.node(task.node_id)
+    if node is None or node.is_shutting_down or node.id in view.down_nodes():
+        return False
+    return task.unready_since - task.running_at <= FIRST_MINUTE
+
+
+def gives_slot_back(service: Service, tasks: Iterable[Task]) -> bool:
+    """Whether a paused start-first update gives a slot the old version again.
+
+    Start-first promises that a bad version costs no replica, but the old task has stopped for one
+    that died afterwards. With local data the slot stays: the new version may have migrated it.
+    """
+    status = service.update_status
+    spec = service.spec
+    if status is None or status.state is not UpdateState.PAUSED or not applies_to(spec):
+        return False
+    if has_local_data(spec.task_template, spec.labels):
+        return False
+    if not (status.starts_first or update_policy(spec.update_config).start_first):
+        return False
+    own = (task for task in tasks if task.spec_version == service.spec_version)
+    return any(has_crashed(spec, task) for task in own)
+
+
+def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateStatus:
+    """The status with which a service's update completes: on trial, if it gets one."""
+    # An older manager would take the fallback of a completed update for that of an open one.
+    if view.format < formats.V0_5 or not is_watched(service):
+        return completed
+    assert service.update_status is not None
+    return replace(completed, on_trial=True, fallback=service.update_status.fallback)
+
+
+def ends_at(service: Service, now: Instant) -> Instant:
+    """When the last task of a completed update has had its minute."""
+    assert service.update_status is not None
+    end = Instant(service.update_status.completed_at + FIRST_MINUTE)
+    return now if is_far_ahead(end, FIRST_MINUTE, now) else end
+
+
+def end(service: Service) -> SetUpdateStatus:
+    """The command that makes the success of an update final."""
+    assert service.update_status is not None
+    status = replace(service.update_status, on_trial=False, fallback=None)
+    return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
+
+
+def is_news(service: Service, failed: Task) -> bool:
+    """Whether a failure on trial is one that the update did not know when it completed.
+
+    Otherwise scaling could fail a version: by fewer slots beside the failures that were tolerated,
+    or by a new slot whose node cannot start the task.
+    """
+    assert service.update_status is not None
+    failed_at = failed.ended_at or failed.late_at
+    return bool(failed.running_at) and failed_at >= service.update_status.completed_at
+
+
+def reopened(service: Service) -> Service:
+    """The service as if its update still ran, so that a failure on trial is like any other."""
+    assert service.update_status is not None
+    previous = service.previous_spec
+    if previous is not None and service.update_status.is_outdated:
+        # A rollback undoes the version, and not the scaling that was done meanwhile.
+        previous = replace(previous, mode=service.spec.mode)
+    status = replace(
+        service.update_status,
+        state=UpdateState.UPDATING,
+        completed_at=Instant(0),
+        on_trial=False,
+        is_outdated=False,
+    )
+    return replace(service, previous_spec=previous, update_status=status)

@@ -1,0 +1,248 @@
+"""A version that fails within its first minute has failed, also after its update has completed."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.api.core.shapes import service_to_json
+from swarmlet.control.autoscaling.autoscaler import trial_reason, wake_command
+from swarmlet.control.placement.preferences import PolicyIndex
+from swarmlet.control.stacks import rollback
+from swarmlet.control.traffic import TrafficTable
+from swarmlet.model.objects import TaskState, UpdateState
+from swarmlet.model.sidecars import OF
+from swarmlet.model.specs import Availability, PortConfig, RestartPolicy, UpdateConfig
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state import formats
+
+from tests.fakes.deployers import current_node
+from tests.fakes.stacks import StackWorld, member
+from tests.fakes.world import a_network
+from tests.unit.control.sidecars.test_groups import with_volume
+
+WEB, LOG = "shop_web", "shop_log"
+OLD, NEW = "app:1", "app:2"
+ROLLS_BACK = UpdateConfig(parallelism=1, failure_action="rollback")
+START_FIRST = UpdateConfig(parallelism=1, order="start-first")
+PORTS = (PortConfig(target_port=80, published_port=80),)
+
+
+@pytest.fixture
+def world():
+    world = StackWorld()
+    world.nodes(current_node("n1"))
+    world.networks(a_network("ingress"))
+    return world
+
+
+def web(image=OLD, **how):
+    return member(WEB, image, **({"replicas": 1} | how))
+
+
+def log(image="log:1", **how):
+    return member(LOG, image, labels={OF.name: WEB}, **how)
+
+
+def release(world, *, atomic=False, **how):
+    """Deploy the old and then the new version, until the latter has succeeded."""
+    world.deploy(web(**how))
+    world.deploy(web(NEW, **how), atomic=atomic)
+    assert world.states() == ["succeeded", "succeeded"]
+    assert state(world) is UpdateState.COMPLETED
+
+
+def state(world, name=WEB):
+    return world.named(name).update_status.state
+
+
+def end_task(world, name=WEB, how=TaskState.FAILED, **details):
+    world.report(world.running(name)[0].id, how, err="exit 3", **details)
+    world.tick(25)
+
+
+def test_a_late_crash_pauses_the_update_of_a_service_without_settings(world):
+    release(world)
+    world.tick(30)
+    end_task(world)
+    assert state(world) is UpdateState.PAUSED
+    assert world.states() == ["succeeded", "failed"]
+    assert "exit 3" in world.history[1].message
+
+
+@pytest.mark.parametrize("how", [{"update": ROLLS_BACK}, {"update": START_FIRST}, {"atomic": True}])
+@pytest.mark.parametrize("history_limit", [0, 5])
+def test_the_old_version_comes_back_after_a_late_crash(world, how, history_limit):
+    world.history_limit(history_limit)
+    release(world, **how)
+    world.elect()
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+    assert world.states()[1] == "failed"
+
+
+def test_start_first_does_not_give_data_that_the_new_version_used_to_the_old_one(world):
+    world.deploy(with_volume(web(update=START_FIRST)))
+    world.deploy(with_volume(web(NEW, update=START_FIRST)))
+    end_task(world)
+    assert (state(world), world.running_images(WEB)) == (UpdateState.PAUSED, [NEW])
+
+
+def test_a_crash_after_the_first_minute_is_left_to_the_restart_policy(world):
+    release(world, update=ROLLS_BACK, atomic=True)
+    world.tick(60)
+    assert not world.named(WEB).is_on_trial
+    assert world.named(WEB).update_status.fallback is None
+    for _ in range(4):
+        end_task(world)
+    assert (world.states(), world.running_images(WEB)) == (["succeeded"] * 2, [NEW])
+
+
+def test_a_monitor_time_keeps_its_meaning(world):
+    release(world, update=replace(ROLLS_BACK, monitor=5 * SECOND), atomic=True)
+    for _ in range(3):
+        end_task(world)
+    assert (world.states(), world.running_images(WEB)) == (["succeeded"] * 2, [NEW])
+
+
+def test_a_crash_in_the_first_minute_stops_an_update_that_still_runs(world):
+    update = replace(ROLLS_BACK, delay=40 * SECOND)
+    world.deploy(web(replicas=2, update=update))
+    world.send(web(NEW, replicas=2, update=update))
+    world.tick(30)
+    (new,) = (t for t in world.running(WEB) if t.spec.container.image == NEW)
+    world.report(new.id, TaskState.FAILED)
+    world.tick(20)
+    assert world.running_images(WEB) == [OLD, OLD]
+
+
+@pytest.mark.parametrize(
+    ("how", "ending", "fails"),
+    [
+        ({}, {"stopped_by_hand": True}, False),
+        ({}, {"how": TaskState.COMPLETE}, False),
+        ({"ports": PORTS}, {"how": TaskState.COMPLETE}, True),
+        ({"ports": PORTS}, {"how": TaskState.COMPLETE, "stopped_by_hand": True}, False),
+    ],
+)
+def test_a_stop_by_hand_and_the_end_of_a_one_shot_program_are_no_failures(
+    world, how, ending, fails
+):
+    release(world, update=ROLLS_BACK, **how)
+    end_task(world, **ending)
+    assert world.images() == {WEB: OLD if fails else NEW}
+
+
+def test_a_drain_is_no_failure_and_hides_none(world):
+    release(world, update=ROLLS_BACK)
+    node = world.store.node("n1")
+    drained = replace(node, spec=replace(node.spec, availability=Availability.DRAIN))
+    world.nodes(current_node("n2"), drained)
+    world.tick(20)
+    assert (state(world), world.running(WEB)[0].node_id) == (UpdateState.COMPLETED, "n2")
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
+
+
+def test_scaling_is_no_failure_and_does_not_end_the_trial(world):
+    release(world, update=ROLLS_BACK, replicas=2)
+    for replicas in (1, 3):
+        world.write(web(NEW, update=ROLLS_BACK, replicas=replicas))
+        world.tick(5)
+    assert state(world) is UpdateState.COMPLETED
+    assert "UpdateStatus" not in service_to_json(world.named(WEB), world.store)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD] * 3
+    assert "UpdateStatus" in service_to_json(world.named(WEB), world.store)
+
+
+def test_a_new_replica_that_cannot_start_does_not_fail_the_version(world):
+    release(world, update=ROLLS_BACK)
+    world.fates[NEW] = TaskState.REJECTED
+    world.write(web(NEW, update=ROLLS_BACK, replicas=2))
+    world.tick(20)
+    assert world.images() == {WEB: NEW}
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_a_task_that_stops_serving_in_its_first_minute_gets_its_time_to_serve(world, recovers):
+    release(world, update=ROLLS_BACK)
+    (task,) = world.running(WEB)
+    world.report(task.id, TaskState.RUNNING, unready="it does not listen")
+    world.tick(100)
+    if recovers:
+        world.report(task.id, TaskState.RUNNING)
+    world.tick(230)
+    assert world.running_images(WEB) == [NEW if recovers else OLD]
+    assert world.states()[1] == ("succeeded" if recovers else "failed")
+    assert not world.named(WEB).is_on_trial
+
+
+def test_while_a_manager_is_older_a_completed_update_is_final(world):
+    world.deploy(web())
+    world.send(web(NEW))
+    world.tick(3)
+    world.store.format = formats.V0_4
+    world.pass_time(10)
+    world.run()
+    status = world.named(WEB).update_status
+    assert (status.state, status.on_trial, status.fallback) == (UpdateState.COMPLETED, False, None)
+
+
+@pytest.mark.parametrize(("crashes", "outcome"), [(2, "succeeded"), (3, "failed")])
+def test_a_new_service_fails_its_deployment_at_its_third_early_crash(world, crashes, outcome):
+    world.deploy(web())
+    world.deploy(web(), member("api", replicas=1), atomic=True)
+    for _ in range(crashes):
+        end_task(world, "api")
+    assert world.states()[1] == outcome
+    assert ("api" in world.images()) == (outcome == "succeeded")
+
+
+def test_a_new_service_that_is_not_restarted_fails_its_deployment_at_once(world):
+    world.deploy(web(restart=RestartPolicy(condition="none")))
+    end_task(world)
+    assert world.history[0].message == "shop_web: exit 3, in its first minute"
+
+
+def test_a_deployment_fails_after_a_later_one_which_stays(world):
+    release(world, atomic=True)
+    world.deploy(web(NEW), member("api"))
+    end_task(world)
+    assert world.states() == ["succeeded", "failed", "succeeded"]
+    assert rollback.default_target("shop", world.history) == 1
+    assert "api" in world.images()
+
+
+def test_the_end_of_a_task_wakes_the_supervisor_of_its_stack(world):
+    release(world)
+    world.report(world.running(WEB)[0].id, TaskState.FAILED)
+    assert world.supervisor.dirty(world.store, world.store.change) == {"shop"}
+
+
+@pytest.mark.parametrize("crashing", [WEB, LOG])
+def test_a_group_is_rolled_back_as_one_after_a_late_crash(world, crashing):
+    world.deploy(web(update=ROLLS_BACK), log(update=ROLLS_BACK))
+    world.deploy(log("log:2", update=ROLLS_BACK), web(NEW, update=ROLLS_BACK))
+    assert world.states() == ["succeeded", "succeeded"]
+    end_task(world, crashing)
+    assert world.images() == {WEB: OLD, LOG: "log:1"}
+
+
+def test_a_sidecar_on_trial_is_not_rolled_back_with_a_later_update_of_its_main_service(world):
+    world.deploy(web(update=ROLLS_BACK), log())
+    world.deploy(log("log:2"), web(NEW, update=ROLLS_BACK))
+    world.deploy(log("log:2"), web("bad", update=ROLLS_BACK))
+    world.tick(20)
+    assert world.images() == {WEB: NEW, LOG: "log:2"}
+
+
+@pytest.mark.parametrize("image", ["bad", "log:1"])
+def test_a_sidecar_that_is_added_in_sleep_wakes_its_service_for_a_trial(world, image):
+    sleeper = web(replicas=0, labels={"swarmlet.scale.min": "0"}, ports=PORTS)
+    world.deploy(sleeper)
+    world.send(sleeper, log(image), atomic=True)
+    world.ok(wake_command(world.store, world.named(WEB), TrafficTable(), PolicyIndex(), world.now))
+    world.conclude()
+    if image != "bad":
+        assert world.states() == ["succeeded", "succeeded"]
+        assert LOG in trial_reason(world.store, world.named(WEB))
+        end_task(world, LOG)
+    assert (world.states()[1], world.images()) == ("failed", {WEB: OLD})
