@@ -66,7 +66,10 @@ class ProblemTracker:
         present = {problem.id: problem for problem in problems}
         silenced = {problem.id for problem in problems if is_silenced(view, problem, now)}
         news = [_with_covering_causes(p, present, silenced) for p in problems if _is_news(view, p)]
-        self._record_sightings(view, news, silenced, now, seconds)
+        returned = [replace(p, caused_by=()) for p in problems if _was_gone(view, p)]
+        self._record_sightings(view, [*news, *returned], silenced, now, seconds)
+        # A return must last as long as a beginning, or each short stall would put off the end.
+        brief = {p.id for p in returned if seconds - self._sightings[p.id].first < REPORT_AFTER}
         candidates = [
             *self._beginnings(view, news, now),
             *self._ends(view, present, now, seconds),
@@ -79,7 +82,7 @@ class ProblemTracker:
         reported = tuple(_completed(view, record, present) for _, record in due[:MAX_ENTRIES])
         command = ReportProblems(
             reported=reported,
-            updated=tuple(islice(_gone_or_back(view, present, now), MAX_ENTRIES)),
+            updated=tuple(islice(_gone_or_back(view, present.keys() - brief, now), MAX_ENTRIES)),
             forgotten=_forgotten(view, present, now),
         )
         return command if command != ReportProblems() else None
@@ -155,6 +158,12 @@ def _is_news(view: StoreView, problem: ClusterProblem) -> bool:
     if old is None or old.status == "resolved":
         return is_known_in(view.format, problem.kind)
     return not (has_older or old.ended_at) and problem.severity > old.problem.severity
+
+
+def _was_gone(view: StoreView, problem: ClusterProblem) -> bool:
+    """Whether a problem has come back during the long wait for the message about its end."""
+    record = view.reported_problems.get(problem.id)
+    return record is not None and bool(record.gone_at) and not record.ended_at
 
 
 def _with_covering_causes(

@@ -152,7 +152,7 @@ def _missing_tasks(
         task = task or _task_awaiting_reboot(view, service, now)
     # Without a task to blame, the service is merely starting, which is no problem. But a reported
     # one lasts until all tasks serve, or each attempt at a correction would announce its end.
-    if task is None and not open_problem(view, kind.id_for(service.spec.name)):
+    if task is None and not _has_lasted(view, kind.id_for(service.spec.name)):
         return None
 
     since = Instant(0)
@@ -166,6 +166,11 @@ def _missing_tasks(
     if is_short:
         problem = _with_shortage(problem, counts)
     return _with_causes(view, service, task, problem)
+
+
+def _has_lasted(view: StoreView, ident: str) -> bool:
+    """Whether a problem was reported, and has not been gone since."""
+    return bool(open_problem(view, ident)) and not view.reported_problems[ident].gone_at
 
 
 def _why_missing(

@@ -206,13 +206,37 @@ def test_the_long_wait_for_the_end_of_a_returned_problem_outlasts_leaders(world)
         world.node_state("a", state)
         world.watch(200)
     world.node_state("a", NodeState.DOWN)
-    world.watch(10)
+    world.watch(70)
     world.node_state("a", NodeState.READY)
     messages = []
     for _ in range(6):
         world.tracker = ProblemTracker()
         messages.append(world.watch(55))
     assert messages == [[], [], [], [], [], [UP]]
+
+
+def test_short_returns_of_a_problem_do_not_put_off_the_message_about_its_end(world):
+    for state in (NodeState.DOWN, NodeState.READY, NodeState.DOWN):
+        world.node_state("a", state)
+        world.watch(200)
+    messages = []
+    for _ in range(4):
+        world.node_state("a", NodeState.READY)
+        messages += world.watch(90)
+        world.node_state("a", NodeState.DOWN)
+        messages += world.watch(10)
+    assert messages == [UP]
+
+
+def test_a_replica_that_starts_slowly_does_not_continue_a_problem_that_has_gone(world):
+    world.service(a_service(replicas=1))
+    world.run()
+    for unready in ("it is busy", "", "it is busy", ""):
+        world.report(world.running()[0].id, TaskState.RUNNING, unready=unready)
+        world.watch(150)
+    world.fates["app:1"] = TaskState.PREPARING
+    world.service(a_service(replicas=2))
+    assert world.watch(200) == [[("resolved", "service-unhealthy/name-web")]]
 
 
 def test_a_new_leader_neither_repeats_nor_forgets(world):
