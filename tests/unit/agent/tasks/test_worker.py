@@ -858,5 +858,5 @@ async def test_an_exit_after_a_stop_signal_from_the_engine_is_marked(
     container_id = (await rig.until(assignment, TaskState.RUNNING)).container.container_id
     for number in signals:
         fake.signal(container_id, number)
-    fake.exit(container_id, 143)
+    fake.end(container_id, 143)
     assert (await rig.until(assignment, TaskState.FAILED)).stopped_by_hand is is_by_hand
