@@ -163,7 +163,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         node=host.number,
         hostname=_task_hostname(view, task, host) or _default_hostname(task),
         attachments=enforced_attachments(view, task),
-        serving=task.serves,
+        serving=task.serves and not task.status.stands_by,
         weight=0 if is_canary else _task_weight(task),
         canary_weight=_task_weight(task) if is_canary else 0,
         no_process=no_process and bool(task.spec.container.hostname),

@@ -1,14 +1,92 @@
-"""Warns where clients may reach a task that does not serve."""
+"""What other replicas mean for the ports that a task must open, and warnings about serving."""
 
+from collections import Counter
 from collections.abc import Iterator
+from itertools import islice
+from typing import Final
 
+from msgspec.structs import replace
+
+from swarmlet.control.evictions import slot_name
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.https.routes import changed_ports
+from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
-from swarmlet.model.serving import moved_targets, readiness_check
+from swarmlet.model.serving import (
+    DEFAULT_TIMEOUT,
+    TIMEOUT,
+    ServingRule,
+    moved_targets,
+    readiness_check,
+)
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
+from swarmlet.state.serving import MAX_COMPARED, serving_tasks
 from swarmlet.state.store import StoreView
+
+#: The least time for which a task must keep a port closed before it counts as a standby.
+STANDBY_AFTER: Final = 10 * SECOND
+
+
+def _listeners(view: StoreView, service_id: str) -> list[Task]:
+    """The tasks of a service that take clients at some port; in a large service, some of them."""
+    if not any(ports for _, ports in view.listened.get(service_id, ())):
+        return []  # or each task of a service without ports would read all others
+    listening = (task for task in serving_tasks(view, service_id) if task.status.listens)
+    return list(islice(listening, MAX_COMPARED))
+
+
+def listener_summary(view: StoreView, service_id: str) -> object:
+    """A value that changes whenever :func:`with_other_replicas` may give another rule."""
+    tasks = _listeners(view, service_id)
+    counts = Counter((task.spec_version, task.status.listens) for task in tasks)
+    shared = {kind: count > 1 for kind, count in counts.items()}
+    return shared, view.exclusive_ports.get(service_id)
+
+
+def with_other_replicas(
+    view: StoreView, service: Service, task: Task, rule: ServingRule
+) -> ServingRule:
+    """A task's rule with what follows from the other tasks that listen."""
+    others = [other for other in _listeners(view, service.id) if other.id != task.id]
+    # An old task does not stand in if its clients are sent to a new port already.
+    targets = set(rule.routed) | set(rule.declared).intersection(rule.inherited)
+    has_stand_in = any(
+        other.ports == task.ports and targets.issubset(other.status.listens or ())
+        for other in others
+    )
+    rule = replace(rule, has_stand_in=has_stand_in)
+    # An older manager would send clients to a standby. A group has no use for a standby sidecar.
+    if view.format < formats.V0_5 or task.main_task:
+        return rule
+
+    known = view.exclusive_ports.get(service.id, ())
+    # Where a task has listened before, one that does not is slow or broken. If it counted as a
+    # standby, an update or a drain would go on to stop the last task that listens.
+    is_first = not any(t.running_at for t in view.tasks_in_slot(task.slot_key))
+    ports: list[int] = []
+    wait = STANDBY_AFTER
+    for port in sorted({*rule.routed, *rule.inherited}):
+        listening = [other for other in others if port in (other.status.listens or ())]
+        if len(listening) != 1:
+            continue
+        active = listening[0]
+        if port in known:
+            ports.append(port)
+        elif is_first and active.spec_version == task.spec_version:
+            ports.append(port)
+            # It may only be slower than the task that listens.
+            wait = STANDBY_AFTER + 2 * max(0, active.running_at - active.created_at)
+    limit = TIMEOUT.get(service.spec.labels, DEFAULT_TIMEOUT) // 2
+    return replace(rule, standby_ports=tuple(ports), standby_after=min(wait, limit) if ports else 0)
+
+
+def standby_notes(view: StoreView, service: Service) -> Iterator[str]:
+    """A line for each task that runs as a standby."""
+    tasks = view.active_tasks(service.id) if service.id in view.exclusive_ports else ()
+    for name in sorted(slot_name(task) for task in tasks if task.status.stands_by):
+        yield f"{name} counts as a standby: it gets no clients until it listens as the other does"
 
 
 def warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None = None) -> Iterator[str]:

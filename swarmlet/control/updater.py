@@ -474,7 +474,13 @@ class UpdateStep:
         if error:
             docker_reason += f": {docker_error}"
             reason += f": {error}"
-        return UpdateFailure(UpdateCause.TASK_FAILED, docker_reason, reason, task.id)
+        failure = UpdateFailure(UpdateCause.TASK_FAILED, docker_reason, reason, task.id)
+        has_check = serving.readiness_check(task.spec.container.labels) is not None
+        if has_check or not (task.status.unready and missed_deadline(task, self._now)):
+            return failure
+        if self.policy.start_first:
+            failure = failure.with_note("if it waits for the old task's lock, use stop-first")
+        return failure.with_note(f"if it need not listen, set {serving.LISTEN.name}=false")
 
     def _can_roll_back(self) -> bool:
         """Whether there is a previous spec to which the cluster may return by itself."""

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
-from swarmlet.control import external_proxies, forwarding
+from swarmlet.control import external_proxies, forwarding, serving
 from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.network_policies.records import PolicyDependants
 from swarmlet.manager.core.drain import DrainTracker
@@ -86,6 +86,7 @@ class Fanout:
         # The registry logins last sent with each service's tasks.
         self._logins: dict[str, tuple[str, str]] = {}
         self._serving_rules: dict[str, ServingRule] = {}
+        self._listener_summaries: dict[str, object] = {}
         # Batches of tasks affected by a change, too many to enter the backlog in one step.
         self._dependants: list[list[Task]] = []
         self._withdrawals = DrainTracker()
@@ -297,12 +298,27 @@ class Fanout:
         service = view.service(ident)
         before = self._serving_rules.pop(ident, None)
         if service is None:
+            self._listener_summaries.pop(ident, None)
             return
         rule = self._serving_rules[ident] = rule_of(service.spec)
         for member in (service, *sidecars_of(view, service)) if rule != (before or rule) else ():
             for task in view.active_tasks(member.id):
                 if session := self._session_of(task.node_id):
                     session.resend(task.id)
+
+    def _renew_waiting_rules(self, view: StoreView, changed: Task) -> None:
+        """Resend the tasks that may wait for a port, if other tasks listen than before."""
+        ident = changed.service_id
+        if changed.status.listens is None or view.service(ident) is None:
+            return
+        summary = serving.listener_summary(view, ident)
+        if summary == self._listener_summaries.get(ident):
+            return
+        self._listener_summaries[ident] = summary
+        for task in view.active_tasks(ident):
+            is_waiting = task.status.stands_by or not task.serves
+            if is_waiting and (session := self._session_of(task.node_id)):
+                session.resend(task.id)
 
     def _renew_logins(self, view: StoreView, ident: str) -> None:
         """Resend a service's tasks that may still pull their image, if its login has changed."""
@@ -327,6 +343,7 @@ class Fanout:
                 self._schedule(task.node_id)
             elif not session.is_up_to_date(current):
                 session.assign(view, current)
+        self._renew_waiting_rules(view, task)
         self._delay_shutdown(view, task)
         if task.service_id in self._table.records:
             self._gap_backlog.add(task.service_id)

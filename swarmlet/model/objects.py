@@ -143,6 +143,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     other_writer: str = ""
     #: For an ended task: somebody has stopped or removed its container through the engine.
     stopped_by_hand: bool = False
+    #: It runs, but gets no clients until it opens a port at which another replica listens.
+    stands_by: bool = False
 
     @property
     def reason(self) -> str:

@@ -119,6 +119,9 @@ class ServingRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     ``routed`` ports are required. ``inherited`` ones are required if they are ``declared``, or if
     the image exposes them. ``http_port`` is for a readiness check that names no port.
+
+    ``has_stand_in``: another task takes the clients, so that a new one can wait for all its ports.
+    A task that lacks only ``standby_ports`` is a standby after ``standby_after`` nanoseconds.
     """
 
     listen: bool = True
@@ -126,6 +129,9 @@ class ServingRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     declared: tuple[int, ...] = ()
     inherited: tuple[int, ...] = ()
     http_port: int = 0
+    has_stand_in: bool = False
+    standby_ports: tuple[int, ...] = ()
+    standby_after: int = 0
 
 
 def rule_of(spec: ServiceSpec) -> ServingRule:

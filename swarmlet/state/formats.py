@@ -65,6 +65,7 @@ V0_4: Final = 8
 #: The cluster remembers the nodes on which volumes without a group were written.
 #: A cluster has a default volume policy, which keeps services without settings with their volumes.
 #: A completed update is on trial, and a deployment that has succeeded can fail after a later one.
+#: The cluster remembers the ports at which only one replica of a service listens.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -125,6 +126,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "spared_service": V0_5,
         "other_writer": V0_5,
         "stopped_by_hand": V0_5,
+        "stands_by": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
     volumes.OperationResult: {"output": V0_4},

@@ -671,6 +671,7 @@ def _report_tasks(store: Store, command: commands.ReportTasks, now: Instant) -> 
         _update_task(
             store, task, now, status=status, late_at=Instant(0) if in_time else task.late_at
         )
+        serving.remember_standbys(store, task.service_id)
 
 
 @applies

@@ -1,6 +1,7 @@
 """Remembers at which ports the versions of a service listened, also when their tasks are gone."""
 
 import zlib
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -12,6 +13,9 @@ from swarmlet.state.store import Store, StoreView
 
 #: Versions that are remembered for each service.
 _VERSIONS: Final = 8
+
+#: A service with more tasks than this has no standbys. Each report would have to read them all.
+MAX_COMPARED: Final = 16
 
 
 def _digest(task: Task) -> int:
@@ -31,6 +35,39 @@ def remember_ports(store: Store, task: Task, listens: tuple[int, ...] | None) ->
     after = (*versions.items(), (digest, tuple(sorted(ports)[:MAX_PORTS])))[-_VERSIONS:]
     if after != before:
         store.put(store.listened, task.service_id, after)
+
+
+def serving_tasks(view: StoreView, service_id: str) -> Iterator[Task]:
+    """The tasks of a service that serve on live nodes, and whose ports are known."""
+    down = view.down_nodes()
+    for task in view.active_tasks(service_id):
+        if task.status.listens is not None and task.serves and task.node_id not in down:
+            yield task
+
+
+def remember_standbys(store: Store, service_id: str) -> None:
+    """Record the ports that one replica has open and another has not, until two have them open.
+
+    The roles change during an update or a failover, so the tasks alone do not show them then.
+    """
+    if store.effective_format < formats.V0_5 or store.service(service_id) is None:
+        return
+    is_small = len(store.active_tasks(service_id)) <= MAX_COMPARED
+    tasks = list(serving_tasks(store, service_id)) if is_small else []
+    before = store.exclusive_ports.get(service_id, ())
+    ports = set(before) if is_small else set()
+    for port in {port for task in tasks for port in task.status.listens or ()}:
+        listening = [task for task in tasks if port in (task.status.listens or ())]
+        silent = [task for task in tasks if port not in (task.status.listens or ())]
+        if len(listening) > 1:
+            ports.discard(port)
+        elif any(task.spec_version == listening[0].spec_version for task in silent):
+            ports.add(port)
+    after = tuple(sorted(ports)[:MAX_PORTS])
+    if after and after != before:
+        store.put(store.exclusive_ports, service_id, after)
+    elif before and not after:
+        store.delete(store.exclusive_ports, service_id)
 
 
 def inherited_ports(view: StoreView, task: Task) -> tuple[int, ...]:

@@ -171,6 +171,8 @@ class StoreView:
         self.confined = KeyedTable(tuple[str, ...], since=formats.V0_4, watched=False)
         #: Where each volume was written without a group, the latest use last (:mod:`.volume_uses`).
         self.volume_uses = KeyedTable(tuple[VolumeUse, ...], since=formats.V0_5)
+        #: The ports of each service at which one replica listens while others stand by.
+        self.exclusive_ports = KeyedTable(tuple[int, ...], since=formats.V0_5, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -558,6 +560,7 @@ class Store(StoreView):
         self.delete(self.histories, service_id)
         self.delete(self.schedules, service_id)
         self.delete(self.listened, service_id)
+        self.delete(self.exclusive_ports, service_id)
         self.delete(self.confined, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)

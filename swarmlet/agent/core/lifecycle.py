@@ -230,6 +230,7 @@ def _with_serving(step: LifecycleStep, observed: ObservedTask, serving: Serving)
     if status is None or Serving.reported_in(status) == serving:
         return step
     status = replace(status, listens=serving.listens, unready=serving.unready, cause=serving.cause)
+    status = replace(status, stands_by=serving.stands_by)
     return replace(step, status=status)
 
 

@@ -6,7 +6,7 @@ from swarmlet.engine.core.convert import Container
 from swarmlet.model import causes
 from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.serving import MAX_PORTS, ServingRule
-from swarmlet.runtime.clock import Seconds
+from swarmlet.runtime.clock import SECOND, Seconds
 
 #: A task that starts sooner reports no reason: each report is a write to the cluster's log.
 QUIET_START: Final = Seconds(2.0)
@@ -18,6 +18,9 @@ STEADY_PAUSE: Final = Seconds(5.0)
 
 #: The time after its start in which a process is expected to open its ports.
 _YOUNG: Final = Seconds(120.0)
+
+#: How long a task that listens already waits for a further port, which only its image names.
+LEARNED_WAIT: Final = Seconds(30.0)
 
 #: The time before the reason of a failing check is replaced. It doubles each time.
 _REWORD_AFTER: Final = Seconds(10.0)
@@ -33,11 +36,12 @@ class Serving(NamedTuple):
     unready: str = ""
     is_pending: bool = False
     timed_out: bool = False
+    stands_by: bool = False
 
     @classmethod
     def reported_in(cls, status: TaskStatus) -> "Serving":
         timed_out = causes.of_task(status) is TaskCause.CHECK_TIMED_OUT
-        return cls(status.listens, status.unready, timed_out=timed_out)
+        return cls(status.listens, status.unready, timed_out=timed_out, stands_by=status.stands_by)
 
     @property
     def cause(self) -> TaskCause | None:
@@ -57,6 +61,16 @@ def watched_ports(rule: ServingRule, container: Container) -> frozenset[int]:
     """The ports at which a task may have to listen; none if that is off or cannot be seen."""
     is_watched = rule.listen and container.shows_ports
     return container.exposed.union(rule.declared) if is_watched else frozenset()
+
+
+def _is_reachable(rule: ServingRule, required: frozenset[int], ports: frozenset[int]) -> bool:
+    """Whether a task listens at a port to which clients are sent.
+
+    If the service declares no port that is in use, clients come by its name, at any port.
+    """
+    if required.isdisjoint(rule.declared):
+        return bool(ports)
+    return not ports.isdisjoint(rule.declared)
 
 
 def _reports_serving(status: TaskStatus | None, container: Container) -> bool:
@@ -83,6 +97,8 @@ class ServingJudge:
         if self._has_served and self._listens:
             self._open = frozenset(self._listens)
         self._closed: list[int] = []
+        self._stands_by = status is not None and status.stands_by
+        self._reachable_since: float | None = None
         self._local = frozenset[int]()
         self._is_in_doubt = self._is_blind = False
         self._failure = "it has not been checked yet" if has_check and not self._has_served else ""
@@ -96,7 +112,9 @@ class ServingJudge:
     def listens_as_required(self) -> bool:
         return not self._closed
 
-    def see_ports(self, rule: ServingRule, seen: OpenPorts | None, *, runs: bool) -> None:
+    def see_ports(
+        self, rule: ServingRule, seen: OpenPorts | None, now: float, *, runs: bool
+    ) -> None:
         """Record the open ports; None if unknown. ``runs``: the task has reached RUNNING.
 
         A running task needs only the ports at which it has listened before. So a new route with a
@@ -106,6 +124,7 @@ class ServingJudge:
         if not watched:
             self._listens = None
             self._closed = []
+            self._stands_by = False
         self._is_blind = seen is None and bool(rule.routed or rule.inherited)
         if seen is None or not watched:
             return
@@ -114,10 +133,36 @@ class ServingJudge:
         self._is_in_doubt = not present <= ports
         self._open = ports
         required = watched.intersection((*rule.routed, *rule.inherited))
-        if runs:
+        if runs and not self._stands_by:
             required = required.intersection(self._listens or ())
-        self._closed = sorted(required - present)
-        self._listens = tuple(sorted(present.union(self._closed))[:MAX_PORTS])
+        missing = required - present
+        if _is_reachable(rule, required, present | ports):
+            missing &= self._awaited_ports(rule, watched, now, runs=runs)
+
+        is_due = self._stands_by or now >= rule.standby_after / SECOND
+        # A task that stands by runs no readiness check, and so could never pass its own.
+        may_stand_by = is_due and not self._failure
+        self._stands_by = may_stand_by and bool(missing) and missing.issubset(rule.standby_ports)
+        self._closed = sorted(missing)
+        listens = present if self._stands_by else present | missing
+        self._listens = tuple(sorted(listens)[:MAX_PORTS])
+
+    def _awaited_ports(
+        self, rule: ServingRule, watched: frozenset[int], now: float, *, runs: bool
+    ) -> frozenset[int]:
+        """The ports that a task must still open, although clients could reach it already.
+
+        Only routes declare a port for certain. To wait for one that was learned is a guess, which
+        may delay an update while another task takes the clients, but must not turn them away.
+        """
+        if self._reachable_since is None:
+            self._reachable_since = now
+        certain = frozenset(rule.routed).union(rule.standby_ports)
+        if runs or not rule.has_stand_in:
+            return certain
+        if now - self._reachable_since < LEARNED_WAIT:
+            return watched
+        return certain.union(rule.declared)
 
     def see_check(self, failure: str, now: float, *, timed_out: bool = False) -> None:
         """Take in the result of a readiness check; "" if it has passed."""
@@ -152,7 +197,7 @@ class ServingJudge:
         """What to report; None while a process that has just started does not serve yet."""
         unready = self._failure
         timed_out = self._failure_is_timeout
-        if self._closed:
+        if self._closed and not self._stands_by:
             timed_out = False
             ports = ", ".join(map(str, self._closed))
             noun = "ports" if len(self._closed) > 1 else "port"
@@ -163,7 +208,7 @@ class ServingJudge:
         self._has_served |= not (unready or self._is_blind)
         if not self._has_served and now < QUIET_START:
             return None
-        return Serving(self._listens, unready, timed_out=timed_out)
+        return Serving(self._listens, unready, timed_out=timed_out, stands_by=self._stands_by)
 
     def pause(self, rule: ServingRule, now: float) -> Seconds:
         """Seconds until the ports are read again."""

@@ -99,7 +99,7 @@ class ServingWatcher:
             if watched_ports(rule, container):
                 ports = await trio.to_thread.run_sync(open_ports, container)
             runs = handle.observed.state(handle.task) is TaskState.RUNNING
-            judge.see_ports(rule, ports, runs=runs)
+            judge.see_ports(rule, ports, trio.current_time() - began, runs=runs)
 
             # While a port is closed, the task is unready whatever its check says.
             due_check = check if judge.listens_as_required else None

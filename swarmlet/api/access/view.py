@@ -152,6 +152,7 @@ class ScopedView(StoreView):
             "histories": self._history,
             "tombstones": self._row_of_service,
             "listened": self._row_of_service,
+            "exclusive_ports": self._row_of_service,
             "confined": self._row_of_service,
             "schedules": self._row_of_service,
             "deployments": self._deployments,

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 
 from swarmlet.api.core.json_stream import Fragments, json_array, json_object
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.control import connectivity, health
+from swarmlet.control import connectivity, health, serving
 from swarmlet.control.health import SlotProblem, unmet_requirements
 from swarmlet.control.releases.status import awaits_promotion, evidence_warning
 from swarmlet.control.service_notes import service_notes
@@ -100,6 +100,8 @@ def _remarks(
                 "and can write to its volume; a database allows only one writer"
             )
             yield Remark(_host(task, view), text)
+    for line in serving.standby_notes(view, service):
+        yield Remark("", line)
     if not detailed and (warning := evidence_warning(service.update_status)):
         yield Remark("", warning)
     if not detailed and status.converged:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmlet.control.filters import has_runtime
 from swarmlet.control.images.store import image_source
 from swarmlet.control.lost_nodes import is_withdrawn
+from swarmlet.control.serving import with_other_replicas
 from swarmlet.manager.core.peers import manager_peers
 from swarmlet.model import daemon_ports, defaults
 from swarmlet.model.access.grants import VOLUME
@@ -132,7 +133,7 @@ def _serving_rule(view: StoreView, service: Service, task: Task) -> ServingRule 
         # Which of them the group needs depends on the version of its main task.
         needed = main_task.status.listens or inherited_ports(view, main_task)
         inherited = tuple(p for p in inherited if p in needed or p not in shared.declared)
-    return replace(rule, inherited=inherited)
+    return with_other_replicas(view, service, task, replace(rule, inherited=inherited))
 
 
 def _managed_volumes(view: StoreView, task: Task) -> dict[str, int]:

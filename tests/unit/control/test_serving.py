@@ -81,6 +81,82 @@ def test_a_task_inherits_the_ports_of_its_slot_or_in_a_new_slot_of_all_tasks(wor
     assert inherited(world) == {1: (80,), 2: (), 3: (80,)}
 
 
+def rule_of_last(world):
+    task = max(world.wanted(), key=lambda task: task.id)
+    return build_assignment(world.store, task).serving
+
+
+@pytest.mark.parametrize(
+    ("order", "target", "has_stand_in"),
+    [("start-first", 80, True), ("start-first", 90, False), ("stop-first", 80, False)],
+)
+def test_only_an_old_task_that_takes_the_clients_stands_in(world, order, target, has_stand_in):
+    def publishing(target, image):
+        port = PortConfig(target_port=target, published_port=8080, publish_mode="ingress")
+        update = UpdateConfig(parallelism=1, order=order)
+        return a_service(replicas=1, image=image, ports=(port,), update=update)
+
+    world.networks(a_network("ingress"))
+    world.service(publishing(80, "app:1"))
+    world.run()
+    report(world, world.wanted()[0], listens=(80,))
+    world.update(publishing(target, "slow"))
+    world.run()
+    assert rule_of_last(world).has_stand_in is has_stand_in
+
+
+def test_the_second_replica_of_a_new_service_may_stand_by_and_gets_no_clients():
+    world = routing_world()
+    world.fates["app:1"] = TaskState.STARTING
+    service = routed("web", "shop.test")
+    world.service(replace(service, spec=service.spec.with_replicas(2)))
+    world.run()
+    active, standby = world.wanted()
+    assert not rule_of_last(world).standby_ports
+    summary = serving.listener_summary(world.store, "web")
+    world.pass_time(20)
+    report(world, active, listens=(8080,))
+    assert serving.listener_summary(world.store, "web") != summary
+    rule = rule_of_last(world)
+    assert (rule.standby_ports, rule.standby_after) == ((8080,), 50 * SECOND)
+    report(world, standby, listens=(), stands_by=True)
+    assert result_of(health.evaluate_health(world.store, world.found())).converged
+    assert not task_record(world.store, world.task(standby.id)).serving
+    (note,) = serving.standby_notes(world.store, world.found())
+    assert ".2 counts as a standby" in note
+
+
+@pytest.mark.parametrize(("second", "standby_ports"), [((), (80,)), ((80,), ())])
+def test_in_an_update_a_task_may_stand_by_only_if_the_service_had_a_standby(
+    world, second, standby_ports
+):
+    world.service(a_service(replicas=2))
+    world.run()
+    first, other = world.wanted()
+    report(world, other, listens=())
+    report(world, first, listens=(80,))
+    report(world, other, listens=second)
+    world.update(a_service(replicas=2, image="slow"))
+    world.run()
+    report(world, other, listens=(80,))  # it takes over
+    assert rule_of_last(world).standby_ports == standby_ports
+    world.ok(DeleteService(id="web"))
+    assert not world.store.exclusive_ports
+
+
+def test_an_update_that_waits_in_vain_for_a_port_names_the_ways_out(world):
+    update = UpdateConfig(parallelism=1, order="start-first")
+    world.service(a_service(replicas=1, update=update))
+    world.run()
+    world.update(a_service(replicas=1, image="slow", update=update))
+    world.run()
+    new = max(world.wanted(), key=lambda task: task.id)
+    report(world, new, TaskState.STARTING, unready="it does not listen at port 80")
+    reason = world.finish().reason
+    assert "use stop-first" in reason
+    assert "swarmlet.ready.listen=false" in reason
+
+
 @pytest.mark.parametrize(("replicas", "left"), [(2, [2, 3]), (1, [2])])
 def test_scaling_down_removes_a_task_that_does_not_serve_first(world, replicas, left):
     world.service(a_service(replicas=3))

@@ -3,10 +3,11 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.agent.core.lifecycle import ObservedTask, TaskAction, next_step
-from swarmlet.agent.core.serving import QUIET_START, OpenPorts, Serving, ServingJudge
+from swarmlet.agent.core.serving import LEARNED_WAIT, QUIET_START, OpenPorts, Serving, ServingJudge
 from swarmlet.engine.core.convert import Container, parse_container
 from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.serving import ServingRule
+from swarmlet.runtime.clock import SECOND
 
 from tests.rig import task
 
@@ -20,7 +21,7 @@ LATER = QUIET_START
 
 
 def look(judge, *ports, rule=RULE, runs=False, now=LATER, local=()):
-    judge.see_ports(rule, OpenPorts(frozenset(ports), frozenset(local)), runs=runs)
+    judge.see_ports(rule, OpenPorts(frozenset(ports), frozenset(local)), now, runs=runs)
     return judge.verdict(now)
 
 
@@ -43,6 +44,56 @@ def test_a_task_must_listen_at_routed_ports_and_at_declared_ports_of_its_predece
     assert look(new_judge(), rule=rule).unready == unready
 
 
+@pytest.mark.parametrize(
+    ("rule", "ports", "unready"),
+    [
+        (ServingRule(declared=(81,), inherited=(81, 9000)), [81], ""),
+        (ServingRule(declared=(80, 81), inherited=(80, 81)), [81], ""),
+        (ServingRule(inherited=(9000,)), [1234], ""),
+        (RULE, [1234, 9000], DEAF),
+        (ServingRule(routed=(80,), declared=(80, 81), inherited=(81,)), [81], DEAF),
+    ],
+)
+def test_a_learned_port_keeps_no_clients_from_a_task_that_listens_where_they_are_sent(
+    rule, ports, unready
+):
+    assert look(new_judge(), *ports, rule=rule).unready == unready
+
+
+def test_beside_a_task_that_serves_a_port_of_the_image_is_awaited_for_a_while():
+    judge, rule = new_judge(), replace(RULE, inherited=(80, 9000), has_stand_in=True)
+    assert look(judge, rule=rule, now=50).unready
+    assert look(judge, 80, rule=rule, now=100).unready == "it does not listen at port 9000"
+    assert look(judge, 80, rule=rule, now=100 + LEARNED_WAIT) == Serving((80,))
+
+
+def test_a_declared_port_is_awaited_for_as_long_as_another_task_serves():
+    judge = new_judge()
+    rule = ServingRule(declared=(80, 81), inherited=(80, 81), has_stand_in=True)
+    for now in (LATER, 200):
+        assert look(judge, 81, rule=rule, now=now).unready == DEAF
+    assert look(judge, 81, rule=replace(rule, has_stand_in=False), now=201) == Serving((81,))
+
+
+def test_a_running_task_that_closes_one_of_two_ports_keeps_the_clients_of_the_other():
+    judge = new_judge(replace(RUNNING, listens=(80, 9000)))
+    rule = replace(RULE, inherited=(80, 9000), has_stand_in=True)
+    assert [look(judge, 80, rule=rule, runs=True).unready for _ in range(2)] == ["", ""]
+
+
+def test_a_task_stands_by_while_another_listens_in_its_place():
+    judge, rule = new_judge(), replace(RULE, standby_ports=(80,), standby_after=10 * SECOND)
+    standby = Serving((), stands_by=True)
+    assert look(judge, rule=rule, now=9).unready == DEAF
+    assert look(judge, rule=rule, now=10) == standby
+    status = next_step(task(), ObservedTask(container=CONTAINER, serving=standby), 2).status
+    assert (status.state, status.stands_by) == (TaskState.RUNNING, True)
+    judge = new_judge(status)  # its daemon restarts
+    assert look(judge, rule=rule, runs=True, now=0) == standby
+    assert look(judge, runs=True).unready == DEAF  # nobody listens
+    assert look(judge, 80, runs=True) == Serving((80,))
+
+
 def test_a_starting_task_reports_nothing_at_first_and_then_only_its_declared_ports():
     judge = new_judge()
     assert look(judge, now=0) is None
@@ -55,7 +106,7 @@ def test_a_loopback_listener_leaves_a_task_unready_with_advice_to_listen_on_all_
 
 def test_a_process_that_ends_before_its_ports_are_read_is_not_taken_for_serving():
     judge = new_judge()
-    judge.see_ports(RULE, None, runs=False)
+    judge.see_ports(RULE, None, 0, runs=False)
     assert judge.verdict(0) is None
     assert judge.verdict(LATER) == Serving()  # it lives on, so this node cannot see its ports
 
