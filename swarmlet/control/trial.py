@@ -13,8 +13,17 @@ from msgspec.structs import replace
 from swarmlet.control import restart
 from swarmlet.control.decision import is_far_ahead
 from swarmlet.model.defaults import restart_policy, update_policy
-from swarmlet.model.https.routes import has_routes
-from swarmlet.model.objects import Service, Task, TaskState, UpdateState, UpdateStatus
+from swarmlet.model.objects import (
+    Service,
+    Task,
+    TaskState,
+    UpdateCause,
+    UpdateState,
+    UpdateStatus,
+    UpdateWait,
+    WaitCause,
+)
+from swarmlet.model.serving import rule_of
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import SECOND, Instant
@@ -47,7 +56,7 @@ def has_crashed(spec: ServiceSpec, task: Task) -> bool:
         return False
     if task.status.state is TaskState.COMPLETE:
         # Exit code 0 means "done", except for a server that is meant to go on.
-        is_server = bool(spec.ports) or has_routes(spec)
+        is_server = bool(spec.ports or rule_of(spec).declared)
         return is_server and restart.should_restart(restart_policy(task.spec), task)
     return task.status.state is TaskState.FAILED
 
@@ -84,7 +93,12 @@ def begin(view: StoreView, service: Service, completed: UpdateStatus) -> UpdateS
     if view.format < formats.V0_5 or not is_watched(service):
         return completed
     assert service.update_status is not None
-    return replace(completed, on_trial=True, fallback=service.update_status.fallback)
+    wait = UpdateWait(
+        cause=WaitCause.FIRST_MINUTE,
+        subject="the end of the version's first minute",
+        earlier_message=completed.message,
+    )
+    return replace(completed, wait=wait, fallback=service.update_status.fallback)
 
 
 def ends_at(service: Service, now: Instant) -> Instant:
@@ -97,7 +111,7 @@ def ends_at(service: Service, now: Instant) -> Instant:
 def end(service: Service) -> SetUpdateStatus:
     """The command that makes the success of an update final."""
     assert service.update_status is not None
-    status = replace(service.update_status, on_trial=False, fallback=None)
+    status = replace(service.update_status, wait=None, fallback=None)
     return SetUpdateStatus(id=service.id, expect=service.version, update_status=status)
 
 
@@ -116,14 +130,14 @@ def reopened(service: Service) -> Service:
     """The service as if its update still ran, so that a failure on trial is like any other."""
     assert service.update_status is not None
     previous = service.previous_spec
-    if previous is not None and service.update_status.is_outdated:
+    if previous is not None and service.update_status.cause is UpdateCause.OUTDATED:
         # A rollback undoes the version, and not the scaling that was done meanwhile.
         previous = replace(previous, mode=service.spec.mode)
     status = replace(
         service.update_status,
         state=UpdateState.UPDATING,
         completed_at=Instant(0),
-        on_trial=False,
-        is_outdated=False,
+        cause=UpdateCause.REQUESTED,
+        wait=None,
     )
     return replace(service, previous_spec=previous, update_status=status)

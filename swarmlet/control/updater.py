@@ -148,7 +148,7 @@ def _status_of_update(
         return running
     if service.update_status and service.is_on_trial and not affects_tasks:
         # Scaling or a new label must not end the trial of the version.
-        running = replace(service.update_status, is_outdated=True)
+        running = replace(service.update_status, cause=UpdateCause.OUTDATED)
     tasks = view.active_tasks(service.id)
     if not tasks:
         return running

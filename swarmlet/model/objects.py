@@ -366,6 +366,8 @@ class UpdateCause(enum.StrEnum):
     STEP_FAILED = "step-failed"
     #: The service rolls back because its main service or one of its sidecars does.
     WITH_GROUP = "with-group"
+    #: An earlier write began it. Its status was kept for its trial, and is not shown.
+    OUTDATED = "outdated"
 
 
 class WaitCause(enum.StrEnum):
@@ -383,6 +385,8 @@ class WaitCause(enum.StrEnum):
     REPLICA = "replica"
     #: A running task of the stable version.
     OLD_VERSION = "old-version"
+    #: The end of the time in which a completed update can fail (:mod:`swarmlet.control.trial`).
+    FIRST_MINUTE = "first-minute"
 
 
 class UpdateWait(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -454,10 +458,6 @@ class UpdateStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
     #: canary, its ID stands in the place of that name.
     reason: str = ""
     wait: UpdateWait | None = None
-    #: The update has completed, but its version can still fail (:mod:`swarmlet.control.trial`).
-    on_trial: bool = False
-    #: The spec was changed since, as by scaling. The status is kept only for its trial.
-    is_outdated: bool = False
 
 
 class JobStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -534,7 +534,8 @@ class Service(StoreObject, frozen=True, kw_only=True, gc=True, weakref=True):
     @property
     def is_on_trial(self) -> bool:
         """Whether an update has completed, and a failure of its version would still undo that."""
-        return self.update_status is not None and self.update_status.on_trial
+        wait = self.update_status.wait if self.update_status else None
+        return wait is not None and wait.cause is WaitCause.FIRST_MINUTE
 
     @property
     def has_open_update(self) -> bool:

@@ -93,8 +93,6 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "failed_task": V0_5,
         "reason": V0_5,
         "wait": V0_5,
-        "on_trial": V0_5,
-        "is_outdated": V0_5,
     },
     Release: {"wait_cause": V0_5},
     ScalingStatus: {"busy": V0_3, "data_nodes": V0_3},

@@ -201,8 +201,9 @@ def service_to_json(
         document["PreviousSpec"] = service_spec_to_json(service.previous_spec)
     document["Endpoint"] = _endpoint_to_json(service, view)
     # At the sight of a completed update, Docker's client would not wait for the later change.
-    if service.update_status is not None and not service.update_status.is_outdated:
-        document["UpdateStatus"] = _update_status(service.update_status)
+    status = service.update_status
+    if status is not None and status.cause is not UpdateCause.OUTDATED:
+        document["UpdateStatus"] = _update_status(status)
     if service.job_status is not None:
         document["JobStatus"] = {
             "JobIteration": _index_to_json(service.job_status.iteration),

@@ -40,7 +40,7 @@ def is_tried_with(sidecar: Service, main: Service) -> bool:
     """Whether a sidecar's update, open or on trial, shares the fate of the main service's."""
     own = sidecar.update_status
     mains = main.update_status
-    if own is None or mains is None or not own.on_trial:
+    if own is None or mains is None or not sidecar.is_on_trial:
         return is_with_main(sidecar)
     # An automatic rollback keeps the time of its update. A later update stands for itself.
     return own.with_main and mains.started_at < own.completed_at

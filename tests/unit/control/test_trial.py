@@ -183,7 +183,7 @@ def test_while_a_manager_is_older_a_completed_update_is_final(world):
     world.pass_time(10)
     world.run()
     status = world.named(WEB).update_status
-    assert (status.state, status.on_trial, status.fallback) == (UpdateState.COMPLETED, False, None)
+    assert (status.state, status.wait, status.fallback) == (UpdateState.COMPLETED, None, None)
 
 
 @pytest.mark.parametrize(("crashes", "outcome"), [(2, "succeeded"), (3, "failed")])
