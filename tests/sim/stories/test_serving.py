@@ -1,6 +1,7 @@
 """Stories of versions that listen late or never."""
 
 import trio
+from swarmlet.agent.core.serving import OpenPorts
 from swarmlet.model.objects import UpdateState
 
 from tests.fakes.routes import route_labels
@@ -97,3 +98,34 @@ async def test_a_task_serves_once_the_wrong_port_of_its_route_is_corrected(world
         await world.request("POST", path, service["Spec"])
         await trio.sleep(20)
         assert world.view.task(task.id).serves
+
+
+@story()
+async def test_a_crash_after_the_update_has_completed_rolls_it_back(world):
+    await world.create(web())
+    await update(world, "serves:2", UpdateState.COMPLETED)
+    await trio.sleep(20)
+    for machine in world.machines.values():
+        for container in machine.engine.running("web"):
+            machine.engine.end(container["Id"], 3)
+    await world.until(lambda: status(world).state is UpdateState.ROLLBACK_COMPLETED)
+    assert serving(world) == ["serves:1"]
+
+
+@story()
+async def test_a_service_with_a_standby_is_created_and_updated_while_the_roles_change(world):
+    def open_ports(ident: str) -> OpenPorts:
+        """Only the oldest container has the lock, and listens."""
+        running = (c for m in world.machines.values() for c in m.engine.running("web"))
+        oldest = min(running, key=lambda c: (c["RunsSince"], c["Id"]), default={"Id": ""})
+        return OpenPorts(frozenset([80] if oldest["Id"] == ident else []))
+
+    for machine in world.machines.values():
+        machine.engine.open_ports = open_ports
+    await world.create(
+        web(2, order="stop-first", labels=route_labels("a.test", tls="off", port="80"))
+    )
+    for image in ("serves:2", "serves:3"):
+        await update(world, image, UpdateState.COMPLETED)
+        assert serving(world) == [image, image]
+        assert sum(task.status.stands_by for task in world.view.tasks() if task.serves) == 1

@@ -209,7 +209,10 @@ def test_an_update_that_a_budget_holds_says_so(cluster):
         reword_update(world)
     assert causes.update_wait(world.found().update_status).cause is WaitCause.BUDGET
     world.update(a_service(image=NEW))
-    assert causes.update_wait(world.finish()) is None
+    world.finish()
+    world.pass_time(60)
+    world.run()
+    assert causes.update_wait(world.found().update_status) is None
 
 
 @pytest.mark.parametrize("cluster", [Releasing, OlderReleasing])
