@@ -25,7 +25,7 @@ from swarmlet.model.https.routes import (
     route_secrets,
     with_guards_of,
 )
-from swarmlet.model.objects import Config, Secret, Service
+from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
 from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import main_name
@@ -407,6 +407,12 @@ def command(
             budget = budget_labels(old.spec.labels) or status.budget
             status = replace(status, starts_first=starts_first, budget=budget)
             new = replace(new, update_status=status)
+        if (
+            rollback.author == THE_CLUSTER
+            and updater.active_policy(new).failure_action == "rollback"
+        ):
+            # One crash in its first minute would bring back the version that has failed.
+            new = replace(new, previous_spec=None, previous_registry_auth="")
         new = replace(new, registry_auth=step.registry_auth)
     return PutService(
         service=new,

@@ -326,14 +326,16 @@ def _late_failures(
     """Fail the deployments that have just succeeded, if a version of theirs has failed since."""
     changed_later: set[str] = set()
     for deployment in reversed(history):
-        is_recent = abs(now - deployment.ended_at) < FINAL_AFTER
+        if not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER:
+            return
         is_rollback = deployment.returns_to is not None
-        if deployment.state is DeploymentState.SUCCEEDED and is_recent and not is_rollback:
+        if deployment.state is DeploymentState.SUCCEEDED and not is_rollback:
             if failure := verdict.late_failure(view, deployment, changed_later):
                 yield _fail_command(stack, deployment, failure)
         if view.format < formats.V0_5:
             return  # only the newest deployment can be written
-        changed_later.update(name for name, c in deployment.changes.items() if c.before != c.after)
+        changes = deployment.changes
+        changed_later.update(name for name in changes if verdict.is_new_version(changes[name]))
 
 
 def _fail_command(stack: str, deployment: Deployment, failure: Verdict) -> SetDeploymentState:

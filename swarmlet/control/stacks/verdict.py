@@ -102,11 +102,11 @@ def late_failure(
 ) -> Verdict | None:
     """The verdict on a service whose new version has failed after its deployment succeeded.
 
-    ``skipped`` has the names of the services that later deployments have changed.
+    ``skipped`` has the names of the services that later deployments have given another version.
     """
     for name, change in deployment.changes.items():
         service = view.service_by_name(name)
-        if service is None or name in skipped or not change.after or change.before == change.after:
+        if service is None or name in skipped or not is_new_version(change):
             continue
         if not trial.applies_to(service.spec):
             continue
@@ -121,11 +121,18 @@ def late_failure(
     return None
 
 
+def is_new_version(change: ServiceChange) -> bool:
+    """Whether a deployment has created or removed a service, or has done more than adjust it."""
+    before = decode_spec(change.before)
+    after = decode_spec(change.after)
+    return before is None or after is None or not is_same_version(before, after)
+
+
 def _has_failed_update(service: Service, deployment: Deployment) -> bool:
     """Whether the update that a deployment began has paused, or was rolled back by the cluster."""
     status = service.update_status
-    if status is None or not deployment.started_at <= status.started_at <= deployment.ended_at:
-        return False
+    if status is None or status.started_at > deployment.ended_at:
+        return False  # a later update, such as a forced one, says nothing about the deployment
     return service.is_paused or updater.is_automatic_rollback(service)
 
 
@@ -151,10 +158,10 @@ def _last_of_early_crashes(
 
 
 def _is_early_crash(service: Service, task: Task, deployment: Deployment) -> bool:
-    """Whether a task that is no older than a deployment has crashed soon, and after its success."""
-    is_new = task.created_at >= deployment.started_at and task.ended_at >= deployment.ended_at
+    """Whether a task has crashed soon after its start, and after the success of a deployment."""
+    is_news = task.ended_at >= deployment.ended_at
     is_early = task.ended_at - task.running_at <= trial.FIRST_MINUTE
-    return is_new and is_early and trial.has_crashed(service.spec, task)
+    return is_news and is_early and trial.has_crashed(service.spec, task)
 
 
 def failed_service(deployment: Deployment) -> str:

@@ -7,14 +7,16 @@ from swarmlet.control.autoscaling.autoscaler import trial_reason, wake_command
 from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.stacks import rollback
 from swarmlet.control.traffic import TrafficTable
+from swarmlet.control.updater import with_new_spec
 from swarmlet.model.objects import TaskState, UpdateState
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability, PortConfig, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
+from swarmlet.state.commands import PutService
 
 from tests.fakes.deployers import current_node
-from tests.fakes.stacks import StackWorld, member
+from tests.fakes.stacks import ANN, StackWorld, member
 from tests.fakes.world import a_network
 from tests.unit.control.sidecars.test_groups import with_volume
 
@@ -209,6 +211,31 @@ def test_a_deployment_fails_after_a_later_one_which_stays(world):
     assert world.states() == ["succeeded", "failed", "succeeded"]
     assert rollback.default_target("shop", world.history) == 1
     assert "api" in world.images()
+
+
+def test_a_later_deployment_that_only_scales_is_not_blamed(world):
+    release(world)
+    world.deploy(web(NEW, replicas=2), atomic=True)
+    end_task(world)
+    assert world.states() == ["succeeded", "failed", "succeeded"]
+
+
+def test_the_version_of_a_client_that_announces_no_deployment_fails_too(world):
+    world.deploy(web())
+    old = world.named(WEB)
+    new = with_new_spec(old, web(NEW).spec, world.store, world.now)
+    world.pass_time(0.01)  # the version begins with the write, a moment after the update
+    world.ok(PutService(service=new, expect=old.version, author=ANN))
+    world.conclude()
+    end_task(world)
+    assert world.states() == ["succeeded", "failed"]
+
+
+def test_a_crash_after_an_atomic_rollback_does_not_bring_the_failed_version_back(world):
+    world.deploy(web(update=ROLLS_BACK))
+    world.deploy(web(NEW, update=ROLLS_BACK), member("api", "bad"), atomic=True)
+    end_task(world)
+    assert world.running_images(WEB) == [OLD]
 
 
 def test_the_end_of_a_task_wakes_the_supervisor_of_its_stack(world):
