@@ -1,19 +1,18 @@
 """Data that a task leaves behind, and containers outside the cluster that write to its volume."""
 
+from unittest import mock
+
 import trio
+from swarmlet.errors import Unavailable
+from swarmlet.features.volumes.client import VolumeClient
 
 from tests.sim.cluster.keeper import writer_spec
 from tests.sim.cluster.story import story
+from tests.sim.stories.test_shutdowns import act_as_swarm
 from tests.sim.stories.test_volumes import STAY
 
 #: A volume whose writes the simulation does not count, since these stories lose some on purpose.
 VOLUME = "files"
-
-
-async def keep_swarms_behaviour(world):
-    swarm = await world.request("GET", "/swarm")
-    spec = swarm["Spec"] | {"Labels": {"swarmlet.volumes.default-policy": "none"}}
-    await world.request("POST", f"/swarm/update?version={swarm['Version']['Index']}", spec)
 
 
 async def left_behind(world):
@@ -23,7 +22,7 @@ async def left_behind(world):
 
 async def drain_after_writes(world):
     """Drain the node of a service without a policy once it has written; returns that machine."""
-    await keep_swarms_behaviour(world)
+    await act_as_swarm(world)
     await world.create(writer_spec("app", VOLUME, {}))
     (first,) = world.running("app")
     await trio.sleep(3)
@@ -52,6 +51,21 @@ async def test_the_leader_notices_that_data_left_behind_was_removed_on_its_engin
     first.engine._handle("DELETE", f"/volumes/{VOLUME}", {}, {})
     await trio.sleep(40)
     assert not await left_behind(world)
+
+
+@story(workers=1)
+async def test_a_node_that_lists_no_volumes_holds_up_only_a_service_with_a_policy(world, n2):
+    list_volumes = VolumeClient._list
+
+    async def fail_on_n2(client, peer, request):
+        if peer.id == n2.node_id:
+            raise Unavailable("its engine fails")
+        return await list_volumes(client, peer, request)
+
+    with mock.patch.object(VolumeClient, "_list", fail_on_n2):
+        await world.request("POST", "/services/create", writer_spec("store", "data", STAY))
+        await world.create(writer_spec("app", VOLUME, {}))
+        assert not world.running("store")
 
 
 def run_plain_container(machine, image, target):

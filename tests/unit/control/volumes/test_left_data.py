@@ -6,6 +6,7 @@ from swarmlet.control.placement.rebalancer import RebalancePlan
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import grouping, left_data, operations, user_requests
 from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.specs import Availability, Placement, PortConfig, UpdateConfig
 from swarmlet.model.volumes.requests import NodeVolume
@@ -15,6 +16,7 @@ from swarmlet.state.commands import DeleteNode, DeleteService, NoteVolumeData
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_service, result_of
 from tests.unit.control.volumes.cluster import wait
+from tests.unit.control.volumes.test_default_policy import choose, deploy, service, with_database
 from tests.unit.control.volumes.test_volumes import notes
 
 NODES = ("n1", "n2", "n3")
@@ -142,6 +144,23 @@ def test_a_service_that_is_created_again_returns_to_its_data(name):
     world.rest()
     assert [task.node_id for task in world.store.active_tasks("again")] == ["n1"]
     assert not problems(world)
+
+
+def test_a_task_returns_to_the_data_of_its_sidecar():
+    world = VolumeWorld()
+    world.history_limit(0)
+    for node in list(world.store.nodes()):
+        description = replace(node.description, network_version=NETWORK_VERSION)
+        world.nodes(replace(node, description=description))
+    world.service(a_service("web", replicas=1))
+    world.service(database("helper", labels={"swarmlet.sidecar.of": "name-web"}))
+    wait(world, 60)
+    first = nodes_by_slot(world)
+    on_first = Placement(constraints=(f"node.id=={first[1]}",))
+    world.service(a_service("other", replicas=5, placement=on_first))
+    change(world, a_service("web", replicas=0))
+    change(world, a_service("web", replicas=1))
+    assert nodes_by_slot(world) == first
 
 
 def test_another_service_is_not_drawn_to_a_volume_that_is_in_use():
@@ -325,6 +344,30 @@ def test_a_new_policy_restarts_nothing_and_lists_the_data_that_it_passes_over(la
     assert world.group().primary not in {"n1", node_id}
     change(world, database(labels=MOVE, replicas=0))
     assert left_on(world) == ["n1"]
+
+
+@pytest.mark.parametrize("founded_with", ["none", "move"])
+def test_the_clusters_setting_restarts_nothing_and_hides_no_data_that_was_left(founded_with):
+    world, first = with_database(founded_with)
+    choose(world, "none")
+    drain(world, first)
+    world.availability(first, Availability.ACTIVE)
+    [task] = world.store.active_tasks("db")
+    assert left_on(world) == [first]
+    choose(world, "move")
+    wait(world, 60)
+    assert list(world.store.active_tasks("db")) == [task]
+    assert (world.group().primary, left_on(world)) == (task.node_id, [first])
+
+
+def test_replicas_that_spread_under_the_default_return_to_their_data_and_list_what_they_leave():
+    world, first = with_database()
+    for replicas in (0, 2):
+        deploy(world, service("db", replicas=replicas))
+    assert first in {task.node_id for task in world.store.active_tasks("db")}
+    assert not left_on(world)
+    drain(world, first)
+    assert left_on(world) == [first]
 
 
 def test_a_policy_for_a_service_without_tasks_waits_for_a_choice_even_if_a_node_is_down():
