@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control import forwarding
 from swarmlet.model.objects import NodeState, TaskState
+from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
@@ -74,6 +75,18 @@ def test_clients_wait_during_the_whole_gap_of_a_volumes_move():
     world.availability(world.group().primary, Availability.DRAIN)
     world.rest()
     assert world.answers == ["refused", "served", "waits", "served"]
+
+
+def test_clients_wait_while_a_required_sidecar_is_updated(world):
+    def sidecar(image: str):
+        return a_service("log", replicas=1, image=image, labels={OF.name: "name-web"})
+
+    world.service(sidecar("log:1"))
+    world.run()
+    world.answers = ["served"]
+    world.update(sidecar("log:2"))
+    world.finish("log")
+    assert world.answers == ["served", "waits", "served"]
 
 
 def test_clients_go_on_waiting_when_an_update_replaces_one_that_had_not_come_up(world):

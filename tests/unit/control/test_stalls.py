@@ -118,6 +118,15 @@ def test_a_successor_is_waited_for_although_its_predecessor_is_still_lost():
     assert started_in_slot(world, first) == [second]
 
 
+def test_scaling_down_to_one_during_a_stall_keeps_a_task_on_a_live_node():
+    world, first = start(a_service(replicas=2))
+    stall(world, first.node_id)
+    world.update(a_service(replicas=1))
+    world.run()
+    assert sum(task.node_id != first.node_id for task in world.wanted()) == 1
+    assert not list(stalls.notes(world.store, world.found()))
+
+
 def test_a_job_does_not_run_again_while_its_node_is_awaited():
     world, first = start(a_job())
     stall(world, first.node_id)
