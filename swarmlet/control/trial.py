@@ -44,9 +44,12 @@ def is_watched(service: Service) -> bool:
     """Whether a crash in the first minute fails the service's update.
 
     A rollback is left out: if it paused, the version that it undoes would keep its other slots.
+    So is a scheduled restart, whose pause would end all further ones.
     """
     status = service.update_status
-    is_updating = status is not None and status.state is UpdateState.UPDATING
+    if status is None or status.cause is UpdateCause.SCHEDULED:
+        return False
+    is_updating = status.state is UpdateState.UPDATING
     return (is_updating or service.is_on_trial) and applies_to(service.spec)
 
 

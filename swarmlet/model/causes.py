@@ -84,7 +84,7 @@ def update_reason(status: UpdateStatus, task_name: str = "") -> str:
     """
     if status.cause is None:
         return older_texts.update_reason(status.message, task_name)
-    if status.cause is UpdateCause.REQUESTED:
+    if not status.cause.is_failure:
         return status.message
     reason = status.reason
     name = task_name or f"task {status.failed_task}"

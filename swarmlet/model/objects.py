@@ -361,6 +361,8 @@ class UpdateCause(enum.StrEnum):
 
     #: The spec was changed or restored, and no failure has stopped the update.
     REQUESTED = "requested"
+    #: A schedule restarts the service, whose version stays the same.
+    SCHEDULED = "scheduled"
     TASK_FAILED = "task-failed"
     #: A step of a canary release has failed.
     STEP_FAILED = "step-failed"
@@ -368,6 +370,10 @@ class UpdateCause(enum.StrEnum):
     WITH_GROUP = "with-group"
     #: An earlier write began it. Its status was kept for its trial, and is not shown.
     OUTDATED = "outdated"
+
+    @property
+    def is_failure(self) -> bool:
+        return self in {UpdateCause.TASK_FAILED, UpdateCause.STEP_FAILED, UpdateCause.WITH_GROUP}
 
 
 class WaitCause(enum.StrEnum):

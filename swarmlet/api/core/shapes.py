@@ -365,7 +365,7 @@ def _update_status(status: UpdateStatus) -> JsonObject:
     if status.cause is None:  # an older release has stored only the message
         return document
     document["Cause"] = status.cause.value
-    if status.cause is not UpdateCause.REQUESTED:
+    if status.cause.is_failure:
         document["Reason"] = causes.update_reason(status)
     if status.failed_task:
         document["FailedTask"] = status.failed_task

@@ -291,6 +291,9 @@ def _forced_update(view: StoreView, service: Service, now: Instant) -> PutServic
         replicas = schedules.CRONJOB_REPLICAS.get(spec.labels, spec.replicas or 1)
         spec = spec.with_replicas(replicas)
     changed = updater.with_new_spec(service, spec, view, now)
+    if changed.update_status and not service.is_updating:
+        status = replace(changed.update_status, cause=UpdateCause.SCHEDULED)
+        changed = replace(changed, update_status=status)
     return PutService(service=changed, expect=service.version, author=THE_CLUSTER)
 
 

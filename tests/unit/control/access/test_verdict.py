@@ -624,6 +624,9 @@ def test_a_service_exceeds_the_grants_while_an_earlier_spec_can_still_run(world)
     assert verdict.judge_write(world.store, updating)
     assert verdict.judge_stored(world.store, replace(updating, update_status=None))
     world.finish()
+    assert verdict.judge_stored(world.store, world.found())  # a crash would bring it back
+    world.pass_time(60)
+    world.run()
     assert not verdict.judge_stored(world.store, world.found())
     assert verdict.judge_stored(world.store, world.found(), old)
 
