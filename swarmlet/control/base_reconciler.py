@@ -55,7 +55,7 @@ class BaseReconciler:
         raise NotImplementedError
 
     def commands(self) -> list[AnyCommand]:
-        """The collected commands. Stops come first: a slot must never have two active tasks."""
+        """The collected commands. Stops come first: a task that is not held needs its slot."""
         commands = list(change_commands(self._changes))
         commands += (
             CreateTasks(service_id=self.service.id, spec_version=version, tasks=tuple(tasks))
@@ -76,11 +76,21 @@ class BaseReconciler:
         """Stop a task. Returns False, and tries again later, while its budget forbids that."""
         change = self._gate.stop(task)
         if change is None:
-            self.requeue_at(Instant(self.now + RECHECK))
-            self._waits_for = self._gate.waits_for
+            self._wait_for_budget(self._gate.waits_for)
         else:
             self._changes.append(change)
         return change is not None
+
+    def may_stop(self, task: Task) -> bool:
+        """Whether a task's budget would allow its stop now. If not, asks again later."""
+        obstacle = self._gate.obstacle(task)
+        if obstacle:
+            self._wait_for_budget(obstacle)
+        return not obstacle
+
+    def _wait_for_budget(self, obstacle: str) -> None:
+        self.requeue_at(Instant(self.now + RECHECK))
+        self._waits_for = obstacle
 
     def remove_task(self, task: Task) -> None:
         """Mark a task for removal, together with its record and its container."""

@@ -4,8 +4,7 @@ A paused node keeps its tasks, and so does a suspect one (DISCONNECTED): it may 
 on a down node continue if the node returns in time (:mod:`.lost_nodes`). After a day they become
 ORPHANED, and their addresses and other resources are released.
 
-A drain queues the replicas of services with update settings or a proxy for the :mod:`.migrator`.
-Before a reboot it queues those of all services, unless they wait for the node.
+A drain queues the running replicas for the :mod:`.migrator`, unless they wait for a reboot.
 """
 
 from collections.abc import Iterable, Iterator
@@ -25,7 +24,6 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.task_template import TaskTemplate
-from swarmlet.model.external_proxies import is_behind_proxy
 from swarmlet.model.objects import (
     Eviction,
     EvictionReason,
@@ -58,7 +56,8 @@ def decide(
     gate = Gate(view, now)
     for node_id in sorted(set(nodes)):
         for task in _tasks_to_evict(view, node_id, now, steady_since, templates):
-            if _drains_gradually(view, task):
+            # The migrator would cancel the drain of a task that only no longer fits its node.
+            if evictions.is_drained(view, task) and drains_gradually(view, task):
                 if eviction := _drain_eviction(task, now):
                     annotations.append(evictions.record(task, eviction))
             elif stop := gate.stop(task):
@@ -137,20 +136,14 @@ def _drain_eviction(task: Task, now: Instant) -> Eviction | None:
     )
 
 
-def _drains_gradually(view: StoreView, task: Task) -> bool:
-    """Whether a task on a drained node keeps running until the migrator has replaced it."""
+def drains_gradually(view: StoreView, task: Task) -> bool:
+    """Whether a drain of its node would keep a task running until the migrator has replaced it."""
     service = view.service(task.service_id)
     if service is None:
         return False
     reboot = turn_of(view.node(task.node_id))
-    has_update_settings = service.spec.update_config is not None
-    # Other services leave at once, as in Docker. Behind a proxy, that would lose requests.
-    if not (has_update_settings or is_behind_proxy(service.spec) or reboot):
-        return False
     if reboot and service.id in reboot.held:
         return False  # its slot waits for this node, so no successor could start
-    if not evictions.is_drained(view, task):
-        return False  # it no longer fits its node; the migrator would cancel such a drain
     if not evictions.is_movable(task):
         # A global task has no other node, a job's must not run twice, and one that has not
         # started has no clients to keep.
@@ -236,12 +229,21 @@ def _has_misplaced_sidecar(
 def _overcommitted_tasks(view: StoreView, node: Node) -> set[str]:
     """Tasks that hold generic resources which their node no longer has, the youngest first."""
     claimants = [task for task in _active_tasks(view, node.id) if task.generic_resources]
+    # A held task may have the resources of the task that it is to replace.
+    claimants = [task for task in claimants if not _follows_any(task, claimants)]
     inventory = task_claims.node_inventory(node)
     return {
         task.id
         for task in sorted(claimants, key=lambda task: (task.created_at, task.id))
         if not inventory.claim(task.generic_resources)
     }
+
+
+def _follows_any(task: Task, others: list[Task]) -> bool:
+    """Whether a task is held until one of the others has ended."""
+    if task.desired is not TaskState.READY:
+        return False
+    return any(other is not task and other.slot_key == task.slot_key for other in others)
 
 
 def _placement_spec(view: StoreView, task: Task, templates: dict[str, TaskTemplate]) -> TaskSpec:
@@ -251,4 +253,7 @@ def _placement_spec(view: StoreView, task: Task, templates: dict[str, TaskTempla
         return task.spec
     if task.spec.placement == service.spec.task_template.placement:
         return task.spec
+    if service.has_open_update and (node := view.node(task.node_id)):
+        if is_eligible(task.spec, node):
+            return task.spec  # the update replaces it, once its successor has found a node
     return templates.setdefault(service.id, TaskTemplate(view, service)).placement_spec(task)

@@ -2,7 +2,8 @@
 
 While an update is paused, or none of its tasks has come up, a task that is added, moved or replaced
 for another reason than the update gets the old version. A slot that was already updated keeps the
-new version, until the user rolls back.
+new version, until the user rolls back. But if the update pauses before that version has run in a
+slot, the slot gets the old one again.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -16,7 +17,7 @@ from swarmlet.control.autoscaling.sleepers import may_group_sleep
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
-from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskState
+from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskCause, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
@@ -160,6 +161,24 @@ def available(view: StoreView, service: Service) -> Service | None:
     return fallback if has_files else None
 
 
+def kept_by_moves(view: StoreView, service: Service) -> Service | None:
+    """The last working version, while an update is paused or none of its tasks runs."""
+    old = available(view, service)
+    if old is None or service.is_paused:
+        return old
+    new_tasks = (task for task in view.active_tasks(old.id) if task.spec_version > old.spec_version)
+    new_version_runs = any(task.status.state is TaskState.RUNNING for task in new_tasks)
+    return None if new_version_runs else old
+
+
+def version_after_move(service: Service, kept: Service | None, task: Task) -> int:
+    """The spec version of the successor of a task that moves. ``kept``: :func:`kept_by_moves`."""
+    if kept is not None and task.spec_version <= kept.spec_version:
+        # Otherwise a drain would spread the version of a failed or untried update.
+        return kept.spec_version
+    return service.stable.spec_version
+
+
 def last_old_task(fallback: Service, tasks: Iterable[Task]) -> Task | None:
     """A slot's active task of the version from before the update, or else its last such task."""
     old = (
@@ -184,9 +203,8 @@ def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
     last_old = last_old_task(fallback, tasks)
     # The new version may have migrated the data, and the old one could fail on it or damage it.
     has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
-    started_new = [
-        task for task in _started_tasks(tasks) if task.spec_version > fallback.spec_version
-    ]
+    new_tasks = (task for task in tasks if task.spec_version > fallback.spec_version)
+    started_new = list(filter(_may_have_started, new_tasks))
 
     if last_old is None or not (last_old.is_active or last_old.running_at):
         # The update has stopped nothing that ran; the slot may have been added meanwhile.
@@ -207,16 +225,33 @@ def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
     return node is not None and keeps_tasks(node) and is_eligible(last_old.spec, node)
 
 
+def last_that_ran(fallback: Service, tasks: Iterable[Task]) -> Task | None:
+    """A slot's latest task of the new version that came up, or may have changed its data."""
+    new = [task for task in tasks if task.spec_version > fallback.spec_version]
+    mounts = fallback.spec.task_template.container.mounts
+    if any(mount.type != "tmpfs" and not mount.read_only for mount in mounts):
+        ran = list(filter(_may_have_started, new))
+    else:
+        ran = [task for task in new if task.running_at]
+    return max(ran, key=lambda task: (task.created_at, task.id), default=None)
+
+
 def _has_outlived(task: Task, other: Task) -> bool:
     return task.is_active or 0 < other.ended_at <= (task.ended_at or other.ended_at)
 
 
-def _started_tasks(tasks: Iterable[Task]) -> Iterator[Task]:
-    never_started = {TaskState.REJECTED, TaskState.SHUTDOWN}
-    for task in tasks:
-        state = task.status.state
-        if task.running_at or (state >= TaskState.STARTING and state not in never_started):
-            yield task
+def _may_have_started(task: Task) -> bool:
+    """Whether a task has had a process, or its node may be starting one now."""
+    status = task.status
+    if task.running_at:
+        return True
+    if status.state is TaskState.REJECTED or status.cause is TaskCause.NOT_STARTED:
+        return False
+    if status.state is TaskState.SHUTDOWN:
+        return status.container is not None and status.container.exit_code is not None
+    if status.state is TaskState.READY:
+        return task.desired is TaskState.RUNNING
+    return status.state >= TaskState.STARTING
 
 
 def notes(view: StoreView, service: Service) -> Iterator[str]:

@@ -1,8 +1,7 @@
 """Moves the tasks that a drain or a rebalance has queued, by the update settings of each service.
 
-A move creates the successor first. The old task stops when the successor runs (start-first) or is
-prepared (stop-first), so a node that cannot get the image costs no replica. The progress of a move
-is in the :class:`~swarmlet.model.objects.Eviction` of the old task.
+A move replaces its task as an update does (:mod:`.replacement`). Its progress is in
+the :class:`~swarmlet.model.objects.Eviction` of the old task.
 """
 
 from collections import defaultdict
@@ -13,7 +12,15 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import evictions, fallback, lost_nodes, restart, scheduler, updater
+from swarmlet.control import (
+    evictions,
+    fallback,
+    lost_nodes,
+    replacement,
+    restart,
+    scheduler,
+    updater,
+)
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import change_commands, earlier
 from swarmlet.control.evictions import eviction_of, slot_name
@@ -33,10 +40,12 @@ from swarmlet.state.store import StoreView
 #: replica of a service, and for a service that the successor must run beside.
 RETRY_DELAY: Final = 5 * SECOND
 
-#: A drain stops a task after this many failed successors. The scheduler avoids a node after five.
+#: A drain stops a task after this many failed successors, unless the last was rejected. The
+#: scheduler avoids a node after five.
 MAX_FAILURES: Final = 6
 
-#: A drain obeys parallelism and delay for this long. After its deadline it waits for no successor.
+#: A drain obeys parallelism and delay for this long. After its deadline it waits for no successor
+#: that has a container.
 DRAIN_PACING: Final = 10 * 60 * SECOND
 DRAIN_DEADLINE: Final = 15 * 60 * SECOND
 
@@ -198,7 +207,7 @@ class Migrator:
 
     def _is_overdue(self, task: Task) -> bool:
         """Whether a drain must stop a task now, although its successor does not run."""
-        if not task.is_active:
+        if not task.is_active or replacement.lacks_successor(self._view, task):
             return False
         # Without a deadline, successors that hang at their start would keep the node occupied for
         # hours. But not even the deadline may break a quorum.
@@ -220,11 +229,12 @@ class Migrator:
             self._fail_move(task, reason)
             return
         self.wake_at = earlier(self.wake_at, deadline)
-        # Even stop-first waits until the successor's container exists. Otherwise a node that cannot
-        # get the image would cost a replica.
-        is_prepared = successor.status.state >= TaskState.READY
-        if not self._policy.start_first and is_prepared:
+        if self._policy.start_first or not task.is_active:
+            return
+        if replacement.is_prepared(self._view, successor):
             self._stop(task)
+        elif successor.group:  # the changes of its sidecars do not wake this service
+            self.wake_at = earlier(self.wake_at, Instant(self._now + RECHECK))
 
     def _end_without_room(self, task: Task, successor: Task) -> None:
         """End a move whose successor has found no node."""
@@ -257,6 +267,8 @@ class Migrator:
         host = node_name(self._view, task.node_id)
         failures = min(eviction.failures + 1, MAX_FAILURES)
         attempt = f"attempt {failures} of {MAX_FAILURES}"
+        if replacement.lacks_successor(self._view, task):
+            attempt = "it stays until another node can start it"
         message = f"{slot_name(task)} did not leave {host} ({attempt}): {reason}"
         again = replace(eviction, state=EvictionState.QUEUED, message=message, failures=failures)
         self._annotations.append(evictions.record(task, again))
@@ -291,8 +303,9 @@ class Migrator:
         if eviction.failures and not self._has_passed(eviction.at, RETRY_DELAY):
             return True  # or a brief fault would use up all attempts at once
         starting = self._adopt_successor(task)
-        # The attempts go on beyond their limit while a budget forbids the stop.
-        if eviction.failures < MAX_FAILURES or self._obstacle_to_stop(task):
+        # The attempts go on beyond their limit while the stop is useless, or a budget forbids it.
+        must_stay = replacement.lacks_successor(self._view, task) or self._obstacle_to_stop(task)
+        if eviction.failures < MAX_FAILURES or must_stay:
             self._record_start(task, starting or self._create_successor(task), "another node")
             return True
         # The task may hold a lock that its successors need, and then the drain would never end.
@@ -323,21 +336,11 @@ class Migrator:
 
     def _version_after(self, task: Task) -> int:
         """The spec version of a task's successor."""
-        old = self._working_version
-        if old is not None and task.spec_version <= old.spec_version:
-            # Otherwise a drain would spread the version of a failed or untried update.
-            return old.spec_version
-        return self._service.stable.spec_version
+        return fallback.version_after_move(self._service, self._working_version, task)
 
     @cached_property
     def _working_version(self) -> Service | None:
-        """The last working version, while an update is paused or none of its tasks runs."""
-        old = fallback.available(self._view, self._service)
-        if old is None or self._service.is_paused:
-            return old
-        tasks = self._view.active_tasks(old.id)
-        new_version_runs = any(t.spec_version > old.spec_version and is_running(t) for t in tasks)
-        return None if new_version_runs else old
+        return fallback.kept_by_moves(self._view, self._service)
 
     def _start_at_target(self, task: Task, target: str) -> bool:
         """Start a move of a rebalance. Returns whether it counts for the parallelism."""

@@ -6,8 +6,8 @@ Everything is derived from the tasks in the view, so a new leader carries on whe
 stopped. There are three main rules:
 
 * A slot has one active task; while an earlier attempt may still run on a live node, its successor
-  is held at READY. Only a start-first update has two: the old task and, until it is running, the
-  replacement.
+  is held at READY. Only an update or a move has two: the old task and, until that may stop, its
+  successor (:mod:`.replacement`).
 * A slot without an active task gets one when its restart policy says so (:mod:`.restart`). A task
   on a down node fills no slot, but resumes if the node returns in time (:mod:`.lost_nodes`).
 * An update (:mod:`.updater`) takes as many slots at a time as its parallelism allows. Every slot
@@ -26,14 +26,13 @@ from swarmlet.control import dirty
 from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.budgets import Gate
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision, earlier
-from swarmlet.control.nodeset import host_ports
 from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import reconciler as sidecar_reconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
-from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.objects import TaskState
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
@@ -61,6 +60,9 @@ class Orchestrator:
     def update(self, view: StoreView, change: ChangeSet) -> set[str]:
         """Mark the slots that a log entry changed. Returns the services that need a decision."""
         keys = dirty.touched_slots(view, change)
+        # The slot of a held task waits for the containers of its sidecars.
+        owners = (view.task(task.main_task) for task in change.tasks.values() if task.main_task)
+        keys.update(main.slot_key for main in owners if main and main.desired is TaskState.READY)
         keys.update((s.id, 0, node_id) for node_id in change.nodes for s in view.global_services())
         for key in keys:
             if key[0] in self._indexes:
@@ -240,10 +242,6 @@ class _GlobalReconciler(ServiceReconciler):
         for slot in self.first_slots(SlotCondition.STARTABLE):
             self.fill_slot(slot.key)
         return True
-
-    def keeps_running(self, task: Task) -> bool:
-        """Whether an old task may run beside its replacement: not if they share a host port."""
-        return not set(host_ports(task.ports)) & set(host_ports(self.service.spec.ports))
 
 
 def _pick_from_busiest_nodes(running: Mapping[str, list[SlotPosition]]) -> Iterator[SlotPosition]:

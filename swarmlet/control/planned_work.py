@@ -4,11 +4,13 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
+from swarmlet.control import replacement, restart
 from swarmlet.control.budgets import Gate, blocks_preemption, budget_of, member_count
+from swarmlet.control.enforcer import drains_gradually
 from swarmlet.control.evictions import is_drained, slot_name
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
-from swarmlet.control.updater import active_policy
+from swarmlet.control.updater import active_policy, is_unschedulable
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.reboots import turn_of
@@ -59,13 +61,48 @@ def _must_leave(view: StoreView, service: Service, task: Task) -> bool:
     )
 
 
-def waiting_lines(view: StoreView, tasks: Iterable[Task], now: Instant) -> Iterator[str]:
-    """A line for each task that its budget keeps running: what it waits for, and the way out."""
+def waiting_lines(
+    view: StoreView, tasks: Iterable[Task], now: Instant, *, drains: bool = False
+) -> Iterator[str]:
+    """A line for each task that planned work cannot stop: what it waits for, and the way out.
+
+    ``drains``: the node of the tasks is drained, or about to be.
+    """
     for task in tasks:
         if task.main_task:
             continue  # its main task has the line
-        if reason := Gate(view, now).obstacle(task):
-            yield waiting_line(task, reason)
+        if failure := refused_successor(view, task):
+            yield waiting_line(task, f"a successor that can start ({failure.status.reason})")
+        elif reason := Gate(view, now).obstacle(task):
+            if not _successor_serves_first(view, task, drains=drains):
+                yield waiting_line(task, reason)
+            elif task.is_leaving:
+                # An override would cut off the clients of a task that is about to be relieved.
+                yield f"{slot_name(task)} waits for its successor to serve"
+
+
+def refused_successor(view: StoreView, task: Task) -> Task | None:
+    """The latest successor that a node has rejected, if a drain keeps the task because of that."""
+    if task.eviction is None or not task.eviction.failures:
+        return None
+    if not replacement.lacks_successor(view, task):
+        return None
+    return restart.newest_attempt(filter(restart.was_rejected, view.tasks_in_slot(task.slot_key)))
+
+
+def _successor_serves_first(view: StoreView, task: Task, *, drains: bool) -> bool:
+    """Whether a task is replaced start-first, and nothing says that its successor will fail."""
+    service = view.service(task.service_id)
+    if service is None or not replacement.starts_beside(view, service, task):
+        return False
+    if any(map(is_unschedulable, view.tasks_in_slot(task.slot_key))):
+        return False
+    if task.eviction and task.eviction.is_open and task.eviction.failures:
+        return False
+    if drains or is_drained(view, task):
+        has_target = any(node.schedulable and node.id != task.node_id for node in view.nodes())
+        return has_target and drains_gradually(view, task)
+    return task.is_leaving or service.is_updating
 
 
 def waiting_line(task: Task, reason: str) -> str:
@@ -78,6 +115,7 @@ def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     if budget := budget_of(view, service):
         serving = len(serving_slots(view, budget.service_ids))
         yield f"{serving} of {budget.size} members serve; planned work leaves {budget.minimum}"
+    if budget or service.id in view.open_evictions():
         yield from islice(waiting_lines(view, due_tasks(view, service), now), _MAX_LINES)
 
 

@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import chain, islice
 from typing import Final
 
-from swarmlet.control import trial, updater
+from swarmlet.control import replacement, trial, updater
 from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.base_reconciler import AT_ONCE, BaseReconciler
 from swarmlet.control.budgets import Gate
@@ -26,7 +26,6 @@ from swarmlet.model.objects import Service, Task, TaskState, WaitCause
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, PutService, TaskChange
 from swarmlet.state.store import SlotKey, StoreView
-from swarmlet.state.volumes import must_stop_first
 
 #: A wide update takes several tasks of a node together, because a message to a node costs the
 #: leader more than a task in it. A batch has at most MAX_NODE_BATCH tasks, and the parallelism must
@@ -63,10 +62,6 @@ class ServiceReconciler(BaseReconciler):
     def scale(self) -> bool:
         """Remove surplus slots and fill empty ones. Returns False if surplus ones are left."""
         raise NotImplementedError
-
-    def keeps_running(self, task: Task) -> bool:
-        """Whether a replacement can start while this task still runs."""
-        return not must_stop_first(self.view, self.service, task)
 
     def reconcile(self) -> None:
         """Collect the task changes of the service."""
@@ -272,15 +267,43 @@ class ServiceReconciler(BaseReconciler):
             self._replace(_task_of(slot))
         policy = updater.active_policy(self.service)
         busy = self._count_slots(SlotCondition.BUSY) + self.new_slots
+        # A slot that its budget holds gives up its turn: the budget may wait for a later one.
+        busy -= self._stop_for_prepared(policy.parallelism, busy)
         queue = chain(self._queued_slots(policy.parallelism), self.index.slots(SlotCondition.RETRY))
         for slot in islice(queue, self.limit):
             if 0 < policy.parallelism <= busy:
                 break
-            if policy.start_first and self.keeps_running(_task_of(slot)):
-                self._create(slot.key, self.now, predecessor=slot.task)
-            elif not self._replace(_task_of(slot)):
+            if not self._begin_turn(_task_of(slot)):
                 continue  # a later slot may serve nobody, and so be free to stop
             busy += SlotCondition.BUSY not in slot.conditions
+
+    def _begin_turn(self, task: Task) -> bool:
+        """Create the successor of a task that runs. Returns False while its budget forbids that."""
+        if replacement.starts_beside(self.view, self.service, task):
+            self._create(task.slot_key, self.now, predecessor=task)
+            return True
+        if not replacement.can_hold_successor(self.view, self.service, task, self.now):
+            return self._replace(task)
+        if not self.may_stop(task):
+            return False
+        self.add(task.slot_key, on_hold=True)
+        return True
+
+    def _stop_for_prepared(self, parallelism: int, busy: int) -> int:
+        """Stop old tasks whose successors are prepared. Returns how many their budget holds."""
+        if not parallelism and self.index.count(SlotCondition.PREPARING):
+            return 0  # all stop together, or the two versions would serve side by side
+        # Other slots may have gone down during the pull.
+        down = busy - self._count_slots(SlotCondition.HOLDING)
+        refused = 0
+        for slot in self.first_slots(SlotCondition.PREPARED):
+            if 0 < parallelism <= down:
+                break
+            if self.stop(_task_of(slot)):
+                down += 1
+            else:
+                refused += 1
+        return refused
 
     def _queued_slots(self, parallelism: int) -> Iterator[SlotStatus]:
         """The slots yet to be updated, lowest first, in small batches that share a node."""
@@ -306,16 +329,18 @@ class ServiceReconciler(BaseReconciler):
         for task in map(_task_of, self.index.slots(SlotCondition.BLOCKED)):
             if task.node_id not in replicas:
                 others = self.view.tasks_on_node(task.node_id)
-                replicas[task.node_id] = sum(
-                    t.service_id == task.service_id and t.is_active for t in others
-                )
+                # A held task has taken no place yet, and may never start.
+                started = (t for t in others if t.is_active and t.desired is TaskState.RUNNING)
+                replicas[task.node_id] = sum(t.service_id == task.service_id for t in started)
             if replicas[task.node_id] > max_replicas and self.stop(task):
                 self._replaced_slots.add(task.slot_key)
 
     def _replace(self, task: Task, version: Service | None = None) -> bool:
         if is_stopped := self.stop(task):
             self._replaced_slots.add(task.slot_key)
-            self._create(task.slot_key, self.now, version=version)
+            # An old version that has crashed keeps to its restart delay.
+            start = self._evaluator.next_start(task.slot_key, version=version) if version else None
+            self._create(task.slot_key, start or self.now, version=version)
         return is_stopped
 
 

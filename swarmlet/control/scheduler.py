@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from swarmlet.control import connectivity, evictions
+from swarmlet.control import connectivity, evictions, replacement
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import RECHECK, Gate, preemption_note
@@ -129,9 +129,10 @@ def may_fit(view: StoreView, policies: PolicyIndex, task: Task, loads: Iterable[
     """False if it is certain that none of these nodes takes the task, even by preemption."""
     needs = requirements(view, policies, task)
     preempts = may_preempt(view, policies, task.service_id)
+    inherits_room = replacement.predecessor_of(view, task) is not None
     return any(
         load.node.schedulable
-        and (preempts or load.has_capacity(needs.reservations))
+        and (preempts or inherits_room or load.has_capacity(needs.reservations))
         and needs.mismatch(load.node) is None
         for load in loads
     )
@@ -168,7 +169,7 @@ def priority(view: StoreView, task: Task) -> Priority:
 
 
 def _tasks_being_replaced(view: StoreView, waiting: Iterable[Task]) -> list[Task]:
-    """The tasks that run until one of these pending tasks replaces them (start-first)."""
+    """The tasks that run until one of these pending tasks replaces them."""
     return [
         other
         for task in waiting
@@ -239,6 +240,11 @@ class _SchedulingPass:
             if sees_others
             else []
         )
+        if needs.max_replicas:
+            # A task whose successor is of another version keeps its place, for it may never stop.
+            slots = {task.slot_key for task in group}
+            own = (d for d in self._discounted if d[1].service_id == needs.service_id)
+            others += [d for d in own if d[1].slot_key not in slots]
         for load, task in others:
             load.count_task(task, 1)
         self._place(self._with_expected_usage(group), needs)
@@ -256,20 +262,27 @@ class _SchedulingPass:
     def _place(self, group: list[Task], needs: TaskRequirements) -> None:
         unpinned = []
         has_mounts = group[0].has_mounts
+        # A plugin may refuse its volume to a second node. And with a limit for each node, one task
+        # could take the place of another's predecessor, and start before that has stopped.
+        has_plugin = any(map(replacement.is_plugin_volume, group[0].spec.container.mounts))
+        stays = has_plugin or (needs.max_replicas > 0 and len(group) > 1)
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             data_node = data_node or sleepers.data_node(self._view, task)
             data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
             if task.nominated_node:
                 is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
-                self._schedule_nominated(task, needs, is_allowed=is_allowed)
+                with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
+                    self._schedule_nominated(task, needs, is_allowed=is_allowed)
             elif wait:
                 self._refuse(task, wait)
             elif task.node_id or data_node:
-                self._schedule_preassigned(task, needs, task.node_id or data_node)
+                with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
+                    self._schedule_preassigned(task, needs, task.node_id or data_node)
             elif has_mounts and (preferred := self._node_with_data(task, needs)):
-                self._schedule_preassigned(task, needs, preferred)
-            else:
+                with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
+                    self._schedule_preassigned(task, needs, preferred)
+            elif not (stays and self._stays_on_node(task, needs)):
                 unpinned.append(task)
         if unpinned:
             self._schedule_unpinned(unpinned, group, needs)
@@ -298,6 +311,12 @@ class _SchedulingPass:
                 continue  # it stops only when this task runs, so each would wait for the other
             later.reserve(other, -1)
         return later
+
+    def _stays_on_node(self, task: Task, needs: TaskRequirements) -> bool:
+        """Place a held task on the node of its predecessor, before any other node is considered."""
+        if replacement.predecessor_of(self._view, task) is None:
+            return False
+        return self._has_addresses(task) and self._take_room_of_predecessor(task, needs)
 
     def _has_addresses(self, task: Task) -> bool:
         """Whether each network of a task has a free address. If not, records the task's error."""
@@ -395,7 +414,7 @@ class _SchedulingPass:
             load = None if unplaced else tree.resolve(task)
             if load is not None:
                 self._assign(task, load)
-            else:
+            elif not self._take_room_of_predecessor(task, needs):
                 unplaced.append(task)
         if unplaced:
             text = explain(reasons, needs.affinities)
@@ -407,6 +426,17 @@ class _SchedulingPass:
             for task in unplaced[given_room:]:
                 err = text if task.id in first else brief
                 self._refuse(task, err, TaskCause.NO_NODE, lacks_room=lacks_room, spared=spared)
+
+    def _take_room_of_predecessor(self, task: Task, needs: TaskRequirements) -> bool:
+        """Place a held task where the task that it replaces runs. Returns whether it got room."""
+        with replacement.room_of_predecessor(self._view, self._nodes.loads, task) as load:
+            if load is None:
+                return False
+            if needs.failed_filter(load) is not None:
+                return bool(self._preempt([task], needs, [load]))
+            load.add_task(task)
+            self._assign(task, load)
+            return True
 
     @property
     def _spared_service(self) -> Service | None:

@@ -5,12 +5,22 @@ It depends on no other slot, so it stays valid until one of these changes (:mod:
 """
 
 import enum
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import cache, cached_property
 
 import msgspec
+from msgspec.structs import replace
 
-from swarmlet.control import fallback, host_shutdown, lost_nodes, restart, stalls, trial, updater
+from swarmlet.control import (
+    fallback,
+    host_shutdown,
+    lost_nodes,
+    replacement,
+    restart,
+    stalls,
+    trial,
+    updater,
+)
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import BROKEN_AFTER
 from swarmlet.control.decision import ALWAYS_STEADY, earlier, is_far_ahead, shut_down
@@ -19,20 +29,20 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.sidecars.status import awaits_update, suits_group
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import is_unschedulable, was_already_unschedulable
+from swarmlet.model import causes
 from swarmlet.model.defaults import (
     GUARD_PERIOD,
     progress_timeout,
     restart_policy,
     update_policy,
 )
-from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import SlotKey, StoreView
 from swarmlet.state.task_claims import is_done, is_open, may_run
-from swarmlet.state.volumes import must_stop_first
 
 
 class SlotRank(enum.IntEnum):
@@ -72,6 +82,11 @@ class SlotCondition(enum.IntEnum):
     QUEUED = enum.auto()
     RETRY = enum.auto()
     BLOCKED = enum.auto()
+    #: An outdated slot whose successor is held (:mod:`.replacement`); whose successor is on its way
+    #: to being prepared; is prepared, so that the old task may stop.
+    HOLDING = enum.auto()
+    PREPARING = enum.auto()
+    PREPARED = enum.auto()
     #: Its task is not up to date and does not run, so it is replaced at once.
     EXPENDABLE = enum.auto()
 
@@ -111,7 +126,7 @@ class SlotStatus(msgspec.Struct, gc=False):
     key: SlotKey
     rank: SlotRank = SlotRank.FILLED
     conditions: frozenset[SlotCondition] = frozenset()
-    #: The task that fills the slot, and its replacement that starts while it still runs.
+    #: The task that fills the slot, and its replacement that starts or is held while it runs.
     task: Task | None = None
     beside: Task | None = None
     #: The task of a release's new version. All other fields are about the stable version.
@@ -190,8 +205,20 @@ class SlotEvaluator:
             return version
         last = fallback.last_old_task(version, tasks)
         if self._updating and last is not None and restart.ended_by_itself(last):
-            return None  # the update may fix the failure, and must not wait for this slot
+            if not self._restarts_instead(key, version):
+                return None  # the update may fix the failure, and must not wait for this slot
+        if self._service.is_paused and fallback.last_that_ran(version, tasks) is None:
+            return version  # or the slot would stay down for a version that cannot start
         return None if fallback.is_taken(self._view, version, tasks) else version
+
+    def _restarts_instead(self, key: SlotKey, old_version: Service) -> bool:
+        """Whether a crashed old task starts again, because the new version has found no node."""
+        tasks = self._stable_tasks(key)
+        if not any(_fits_nowhere(task) and not self._is_fallback(task) for task in tasks):
+            return False
+        if fallback.last_that_ran(old_version, tasks) is not None:
+            return False
+        return self.next_start(key, version=old_version) is not None
 
     def is_occupied(self, key: SlotKey, *retained: Task | None) -> bool:
         """Whether a slot has a task besides ``retained`` that may still run, and is waited for."""
@@ -344,7 +371,7 @@ class SlotEvaluator:
     def _choose_task(self, slot: SlotStatus, wanted_tasks: list[Task]) -> None:
         """Keep the best task, and its replacement while that starts; stop the others.
 
-        A slot has several tasks in a start-first update or a move, when a lost node returns after
+        A slot has several tasks in an update or a move, when a lost node returns after
         its tasks were replaced, or after two leaders overlapped.
         """
         has_several = len(wanted_tasks) > 1
@@ -385,17 +412,20 @@ class SlotEvaluator:
         elif is_running(old) or self._stands_in(old, new):
             # The new task may never come up. Stopping the old one now would leave the slot down.
             slot.task = old
-            # In a stop-first update the two must not run together, for they may share data. So the
-            # new task is stopped, and the slot waits for its turn in the update.
-            if old.is_leaving or self._starts_beside(old):
+            # In a stop-first update the two must not run together, for they may share data. So a
+            # new task that is not held is stopped, and the slot waits for its turn in the update.
+            if old.is_leaving or self._starts_beside(old) or self._stays_held(new):
                 slot.beside = new
         else:
             slot.task = new
 
     def _starts_beside(self, old: Task) -> bool:
-        """Whether the update may start a task's replacement while the task still runs."""
-        is_start_first = self._update_policy.start_first
-        return is_start_first and not must_stop_first(self._view, self._service, old)
+        return replacement.starts_beside(self._view, self._service, old)
+
+    def _stays_held(self, new: Task) -> bool:
+        """Whether a task is held, and an update goes on that will stop the old task for it."""
+        goes_on = not self._service.is_paused and self._releasing is None
+        return goes_on and new.desired is TaskState.READY
 
     def _stands_in(self, old: Task, new: Task) -> bool:
         """Whether ``old`` was created to serve until ``new`` runs, in a start-first update."""
@@ -406,21 +436,17 @@ class SlotEvaluator:
     def _is_fallback(self, task: Task) -> bool:
         return self._fallback is not None and task.spec_version <= self._fallback.spec_version
 
-    def _followups(
-        self, slot: SlotStatus, task: Task, lost: Iterable[Task]
-    ) -> Iterator[TaskChange]:
+    def _followups(self, slot: SlotStatus, task: Task, lost: list[Task]) -> Iterator[TaskChange]:
         """Start tasks that are held at READY, and stop lost ones whose successor has settled."""
-        policy = self._update_policy
-        if task.is_leaving:
-            # A move follows the update settings, also after a rollback.
-            policy = update_policy(self._service.spec.update_config)
         candidates = [task]
-        if slot.beside and policy.start_first:
+        if slot.beside and self._may_overlap(task):
             candidates.append(slot.beside)
 
         for candidate in candidates:
             if candidate.desired is not TaskState.READY:
                 continue
+            if any(other.node_id == candidate.node_id for other in lost):
+                continue  # both would run when their node is back, and may share a volume
             longest_delay = max(self._restart_policy.delay, GUARD_PERIOD)
             if not self._is_over(slot, candidate.not_before, longest_delay):
                 continue
@@ -435,6 +461,13 @@ class SlotEvaluator:
             )
             if self._is_due(slot, final_at):
                 yield shut_down(predecessor.id)
+
+    def _may_overlap(self, old: Task) -> bool:
+        """Whether the successor of a task may start while that task runs."""
+        if old.is_leaving:
+            # A move follows the update settings, also after a rollback.
+            return update_policy(self._service.spec.update_config).start_first
+        return self._starts_beside(old)
 
     def _empty_slot_conditions(
         self, slot: SlotStatus, last: Task | None, attempts: list[Task]
@@ -520,7 +553,8 @@ class SlotEvaluator:
     def _is_premature(self, task: Task) -> bool:
         """Whether a new-version task that does not run should be replaced by an old-version task.
 
-        In a running update this needs start-first, and happens once for each loss of the old task.
+        In a running update this needs start-first, or a task that fits nowhere. It happens once for
+        each loss of the old task.
         """
         if self._fallback is None or self._is_fallback(task):
             return False
@@ -528,7 +562,8 @@ class SlotEvaluator:
             last = fallback.newest_old_task(self._fallback, self._stable_tasks(task.slot_key))
             spec = self._service.spec
             shares_data = task.node_id and has_local_data(spec.task_template, spec.labels)
-            if shares_data or not (self._update_policy.start_first and last and last.running_at):
+            needs_stand_in = self._update_policy.start_first or _fits_nowhere(task)
+            if shares_data or not (needs_stand_in and last and last.running_at):
                 return False
         return self.fallback_for(task.slot_key) is not None
 
@@ -556,6 +591,12 @@ class SlotEvaluator:
             slot.stops += (shut_down(starting.id),)
             slot.beside = None
             return False
+        if starting.desired is starting.status.state is TaskState.READY:
+            if starting is slot.beside and replacement.is_prepared(self._view, starting):
+                return True  # it waits for its turn or for a budget, which is no fault of its own
+            # It may have waited for long. Its time counts from the stop of the old task.
+            last_change = max(task.updated_at for task in self._stable_tasks(slot.key))
+            starting = replace(starting, updated_at=last_change)
         self._watch_progress(slot, self._service, starting)
         return True
 
@@ -636,6 +677,8 @@ class SlotEvaluator:
         if slot.beside is not None:
             if is_unschedulable(slot.beside):
                 yield SlotCondition.BLOCKED
+            if not task.is_leaving and not self._starts_beside(task):
+                yield from self._holding_conditions(slot.beside)
         elif self._global and not self._takes_tasks(slot.key):
             return
         elif not is_running(task):
@@ -652,6 +695,15 @@ class SlotEvaluator:
         elif self._is_due(slot, self.next_start(slot.key, from_end=True)):
             yield SlotCondition.RETRY
 
+    def _holding_conditions(self, successor: Task) -> Iterator[SlotCondition]:
+        yield SlotCondition.HOLDING
+        if replacement.is_prepared(self._view, successor):
+            # On a down node it is still reported as ready, but would not start.
+            if successor.node_id not in self._down:
+                yield SlotCondition.PREPARED
+        elif not is_unschedulable(successor):
+            yield SlotCondition.PREPARING
+
     def _was_broken(self, slot: SlotStatus, task: Task) -> bool:
         """Whether a task has been unready since before the update, and so is replaced at once.
 
@@ -660,6 +712,14 @@ class SlotEvaluator:
         status = self._service.update_status
         is_earlier = status is not None and 0 < task.unready_since < status.started_at
         return is_earlier and self._is_due(slot, task.unready_since + BROKEN_AFTER)
+
+
+def _fits_nowhere(task: Task) -> bool:
+    """Whether a task lacks a node, and does not just wait for a volume or an address."""
+    return is_unschedulable(task) and causes.of_task(task.status) in {
+        TaskCause.NO_NODE,
+        TaskCause.PINNED,
+    }
 
 
 def is_running(task: Task) -> bool:

@@ -571,6 +571,7 @@ def tasks_to_retain(
         # version that worked.
         needed_tasks.append(fallback.last_old_task(old_version, tasks))
         needed_tasks.append(fallback.newest_old_task(old_version, tasks))
+        needed_tasks.append(fallback.last_that_ran(old_version, tasks))
     if service.release:
         ended = [task for task in tasks if restart.ended_by_itself(task)]
         # A canary that has exited must roll the release back, and not just be replaced.

@@ -108,6 +108,8 @@ class TaskCause(enum.StrEnum):
     UNREADY = "unready"
     #: Its process has exited with a code other than 0, and the engine tells no more.
     EXIT_CODE = "exit-code"
+    #: The engine has refused to start its container, which never had a process.
+    NOT_STARTED = "not-started"
     #: It has failed in another way, such as by its health check or for lack of memory.
     FAILED = "failed"
 

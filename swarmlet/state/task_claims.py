@@ -10,6 +10,7 @@ from typing import Final
 from swarmlet.model.generic_resources import ResourceInventory
 from swarmlet.model.objects import Node, NodeState, Service, Task, TaskState
 from swarmlet.model.specs import GenericResource
+from swarmlet.state import formats
 from swarmlet.state.store import SlotKey, StoreView
 
 # --- slots --------------------------------------------------------------------------------------
@@ -32,6 +33,13 @@ def may_run(view: StoreView, task: Task) -> bool:
 def is_stopped_with_host(node: Node, task: Task) -> bool:
     """Whether a task's process has ended on a node that starts nothing before its next boot."""
     return node.is_shutting_down and task.status.halted
+
+
+def is_held_for(task: Task, old: Task) -> bool:
+    """Whether an update has created ``task`` to start only after ``old``, which is still wanted."""
+    if task.desired is not TaskState.READY or task.main_task or task.slot_key != old.slot_key:
+        return False
+    return old.is_active and old.is_placed and old.spec_version < task.spec_version
 
 
 def is_done(service: Service, task: Task) -> bool:
@@ -78,7 +86,8 @@ class JobSlots:
 
 # --- generic resources --------------------------------------------------------------------------
 # A node's generic resources are assigned when a placement is applied, so no two tasks get the same
-# one, even from two leaders. A task holds its resources until it has ended.
+# one, even from two leaders. A task holds its resources until it has ended. Only its held successor
+# may get them before, since that starts after it.
 
 #: The scheduler's message, for a node that it chose on an outdated state. Each manager stores it by
 #: itself, so another wording needs a new log format.
@@ -97,11 +106,20 @@ def claim_resources(
     requests = task.spec.reservations.generic_resources
     if task.generic_resources or not requests:
         return task.generic_resources
+    holders = [other for other in store.tasks_on_node(node_id) if not other.status.state.ended]
+    chosen = _unclaimed(store, node_id, holders).choose(requests)
+    if chosen is None and store.effective_format >= formats.V0_5:
+        # Otherwise the old task would have to stop before its successor is known to be sound.
+        others = [other for other in holders if not is_held_for(task, other)]
+        return _unclaimed(store, node_id, others).choose(requests)
+    return chosen
+
+
+def _unclaimed(store: StoreView, node_id: str, holders: list[Task]) -> ResourceInventory:
     free = node_inventory(store.node(node_id))
-    for other in store.tasks_on_node(node_id):
-        if not other.status.state.ended:
-            free.claim(other.generic_resources)
-    return free.choose(requests)
+    for holder in holders:
+        free.claim(holder.generic_resources)
+    return free
 
 
 def has_completed(view: StoreView, job: Service) -> bool:

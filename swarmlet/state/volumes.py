@@ -20,6 +20,7 @@ from swarmlet.state.commands import STALE, Outcome, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.store import Store, StoreView, applies
+from swarmlet.state.task_claims import is_held_for
 
 
 class VolumeAffinity(NamedTuple):
@@ -300,6 +301,8 @@ def _still_writes(view: StoreView, other: Task, task: Task) -> bool:
         return True
     if view.effective_format < formats.V0_3:
         return False  # managers of 0.2.0 allow this placement, and all must store the same
+    if view.effective_format >= formats.V0_5 and is_held_for(task, other):
+        return False  # it is only prepared, and starts when the other has ended
     # The service was updated while the node was down. The old task stays if the node returns, and
     # would write beside its successor.
     service = view.service(task.service_id)

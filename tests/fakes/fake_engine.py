@@ -47,6 +47,7 @@ class FakeEngine:
         self.api_version = "1.41"
         self.oldest_api = "1.12"
         self.images = set(images)
+        self.image_details: dict[str, JsonObject] = {}
         self.registry: dict[str, str] = {}  # name -> "" to deliver, else the registry's error
         self.containers: dict[str, JsonObject] = {}
         self.networks: dict[str, JsonObject] = {}
@@ -273,7 +274,7 @@ class FakeEngine:
             name = path.removeprefix("/images/").removesuffix("/json")
             if name not in self.images:
                 raise Refusal(404, f"No such image: {name}")
-            return {"Id": f"sha256:{name}", "RepoDigests": []}
+            return {"Id": f"sha256:{name}", "RepoDigests": []} | self.image_details.get(name, {})
         return self._of_container(method, path)
 
     def _of_networks(self, method: str, path: str, query: JsonObject, body: JsonObject) -> Any:

@@ -405,6 +405,14 @@ class World:
             if task.status.state < goal and not is_reported:
                 self.report(task.id, goal)
 
+    def prepare(self) -> None:
+        """Let the nodes prepare the next successors, and the leader stop the tasks they replace."""
+        self.settle()
+        for task in list(self.store.tasks()):
+            if task.desired is TaskState.READY and task.status.state is TaskState.ASSIGNED:
+                self.report(task.id, TaskState.READY)
+        self.settle()
+
     def goal(self, task: Task) -> TaskState:
         """The state to which a task's agent brings it next."""
         fate = self.fate(task)

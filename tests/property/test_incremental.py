@@ -267,7 +267,7 @@ def test_an_update_in_small_batches_reaches_but_never_exceeds_its_parallelism(pa
     world.run()
     world.update(a_service(replicas=9, image="app:2", update=UpdateConfig(parallelism=parallelism)))
     world.ok(*world.orchestrate().commands)
-    assert len(world.store.stopping_tasks("web")) == LIMIT
-    world.settle()
+    assert len(world.wanted()) == 9 + LIMIT
+    world.prepare()
     assert len(world.store.stopping_tasks("web")) == (parallelism or 9)
     assert world.finish().state is UpdateState.COMPLETED

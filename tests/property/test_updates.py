@@ -136,7 +136,7 @@ class Update(Leaders):
             self.check_slot(tasks)
         parallelism = self.story.config.parallelism or len(self.slots)
         extra = sum(len(tasks) - 1 for tasks in wanted.values())
-        assert extra <= (parallelism if self.start_first else 0)
+        assert extra <= parallelism
         up = {task.slot_key for task in self.running()}
         places = len(self.slots) - self.story.waiting
         assert len(up | self.given_up()) >= places - self.may_miss(parallelism)
@@ -147,6 +147,7 @@ class Update(Leaders):
             template = TaskTemplate(self.store, self.found())
             assert sorted(map(template.is_up_to_date, tasks)) == [False, True]
             assert any(task.status.state is TaskState.RUNNING for task in tasks)
+            assert self.start_first or any(task.desired is TaskState.READY for task in tasks)
 
     @property
     def start_first(self) -> bool:

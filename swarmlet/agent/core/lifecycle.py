@@ -170,6 +170,7 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     state = observed.state(task)
     if observed.failure is not None:
         err = f"starting container failed: {observed.failure.message}"
+        is_unused = observed.container is not None and observed.container.created
         return _report(
             observed,
             now,
@@ -177,7 +178,7 @@ def _step_created(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
             "starting",
             TaskAction.WAIT,
             err=err,
-            cause=TaskCause.FAILED,
+            cause=TaskCause.NOT_STARTED if is_unused else TaskCause.FAILED,
         )
     if state < TaskState.READY:
         return _report(observed, now, TaskState.READY, "prepared", TaskAction.WAIT)

@@ -16,6 +16,7 @@ from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.monitor import EngineWatcher
 from swarmlet.agent.tasks.secrets import PayloadStore
+from swarmlet.agent.tasks.start_checks import require_architecture
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes import other_writers
@@ -37,7 +38,7 @@ from swarmlet.errors import (
 from swarmlet.model import template_expansion, templates
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import ImageSource, NodeDescription
+from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, has_templates
@@ -199,6 +200,8 @@ class TaskExecutor:
                     return  # it was removed meanwhile
                 body = convert.in_namespace_of(body, main.observed.container.id)
             body["Image"] = await self._puller.engine_name(task)
+            if task.desired is TaskState.READY:  # a task that works may stop for this one
+                await require_architecture(self._engine, body["Image"], task)
             if self._logs is not None:
                 rotation = self._logs.rotation
                 incarnation = self._watcher.incarnation

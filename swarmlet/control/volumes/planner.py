@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control import restart
+from swarmlet.control import fallback, restart
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import change_commands, shut_down
 from swarmlet.control.volumes import default_policy, grouping, operations, protection, settings
@@ -13,6 +13,7 @@ from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.model.cron import CronSchedule
+from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import (
@@ -95,7 +96,9 @@ def stop_tasks(
         if any(task.is_active and task.id not in stopped for task in view.tasks_in_slot(key)):
             continue  # a second task in the slot would be a second writer
         new = NewTask(id=new_id(), slot=slot, desired=TaskState.READY)
-        version = service.spec_version
+        oldest = min((task for task in tasks if task.slot_key == key), key=lambda t: t.spec_version)
+        kept = fallback.kept_by_moves(view, service)
+        version = fallback.version_after_move(service, kept, oldest)
         commands.append(CreateTasks(service_id=service.id, spec_version=version, tasks=(new,)))
     return commands
 
@@ -475,11 +478,46 @@ class _Planner:
     def _must_queue(self, op: VolumeOperation) -> bool:
         """Whether an operation waits for a budget, a node's session, or a repository in use."""
         if op.kind is Kind.MOVE:
-            return self._awaits_budget()
+            return self._awaits_budget() or (not op.request_id and self._awaits_other_replicas())
         if self._awaits_session(op) or self._awaits_repository(op):
             self._delays.append(REPOSITORY_RECHECK)  # their end need not change this group
             return True
         return False
+
+    def _awaits_other_replicas(self) -> bool:
+        """Whether a move must wait its turn: a service's replicas may each have their own group."""
+        own_slots = {task.slot_key for task in self._tasks}
+        service_ids = {task.service_id for task in self._tasks if task.serves}
+        for service in filter(None, map(self._view.service, service_ids)):
+            others = (t for t in self._view.active_tasks(service.id) if t.slot_key not in own_slots)
+            ahead = {task.slot_key for task in others if self._moves_first(task)}
+            if 0 < update_policy(service.spec.update_config).parallelism <= len(ahead):
+                self._delays.append(RECHECK)
+                return True
+        return False
+
+    def _moves_first(self, task: Task) -> bool:
+        """Whether another replica is moving, is starting after a move, or has the earlier turn."""
+        view = self._view
+        groups = volumes.groups_of(view, task)
+        if any(group.operation and group.operation.kind is Kind.MOVE for group in groups):
+            return True
+        if not task.running_at:
+            # One that keeps failing, or never starts, must not hold up a drain for ever.
+            last = restart.newest_attempt(
+                t for t in view.tasks_in_slot(task.slot_key) if t.ended_at
+            )
+            was_stopped = last is not None and not restart.ended_by_itself(last)
+            return was_stopped and not self._has_passed(task.created_at, MAX_RETRY)
+        # Each group is planned alone. Without an order, all would find that no other has begun.
+        return any(group.id < self._group.id and self._is_about_to_move(group) for group in groups)
+
+    def _is_about_to_move(self, group: VolumeGroup) -> bool:
+        if not volumes.moves_with_drain(self._view, group):
+            return False
+        if settings.failing_target(group, Kind.MOVE):
+            return False
+        return bool(settings.choose_target(self._view, group, Kind.MOVE, lambda _: True))
 
     def _awaits_session(self, op: VolumeOperation) -> bool:
         """Whether a node that may get a verification or a restore has yet to connect.

@@ -22,7 +22,7 @@ async def inspect_drain(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/nodes/{id}/budgets``: what a drain would wait for, and what it would risk."""
     view = await fresh_view(call)
     tasks = [t for t in view.tasks_on_node(find_node(view, call.params["id"]).id) if t.is_active]
-    waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now()))
+    waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now(), drains=True))
     return ApiResponse(DrainBudgets(tuple(waiting), tuple(planned_work.risk_warnings(view, tasks))))
 
 
@@ -43,7 +43,9 @@ async def override(call: ApiCall) -> ApiResponse:
     policy.require_changeable(call, service)
     if view.format < formats.V0_4:
         raise formats.older_manager("cannot store an override")
-    tasks = planned_work.due_tasks(view, service) if budget_of(view, service) else []
+    tasks = planned_work.due_tasks(view, service)
+    if not budget_of(view, service):
+        tasks = [task for task in tasks if planned_work.refused_successor(view, task)]
     if not tasks:
         raise FailedPrecondition(
             f"no planned work waits for a budget of {service.spec.name}",

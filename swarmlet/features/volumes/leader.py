@@ -369,8 +369,9 @@ def _prefetch_request(view: StoreView, group: VolumeGroup, *, in_use: bool) -> P
         # A task on a lost node may have an older spec. Its successor has the image that is needed.
         successors = [t for t in active if not (t.node_id and is_lost(view, t.node_id))]
         tasks = successors or active
-    by_image = {task.spec.container.image: task for task in tasks}
-    return PrefetchImages(tuple(build_assignment(view, task) for task in by_image.values()))
+    by_version = {(task.service_id, task.spec_version): task for task in tasks}
+    assignments = tuple(build_assignment(view, task) for task in by_version.values())
+    return PrefetchImages(assignments, must_start=in_use)
 
 
 def _verify_request(

@@ -20,6 +20,8 @@ class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
     """Pull the images of tasks that will follow a volume to this node."""
 
     tasks: tuple[Assignment, ...]
+    #: The tasks run, and will stop for the move: fail unless they could start on this node.
+    must_start: bool = False
 
 
 class VerifyBackup(msgspec.Struct, frozen=True, tag=True):

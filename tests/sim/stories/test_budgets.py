@@ -1,11 +1,28 @@
 """Stories of planned work on members that have a budget."""
 
-from functools import partial
+from contextlib import contextmanager
+from unittest import mock
 
 import trio
+from swarmlet.agent.tasks.executor import TaskExecutor
 
 from tests.sim.cluster.story import story
 from tests.sim.cluster.voters import SHAPES, voter_spec
+
+
+@contextmanager
+def preparations_held_up():
+    """No task is reported as prepared until the block ends; then all are at once."""
+    released = trio.Event()
+    create = TaskExecutor._create
+
+    async def create_slowly(executor, handle):
+        await create(executor, handle)
+        await released.wait()
+
+    with mock.patch.object(TaskExecutor, "_create", create_slowly):
+        yield
+    released.set()
 
 
 @story(
@@ -31,9 +48,10 @@ async def test_a_drain_and_an_update_at_once_stop_only_one_of_three_members(worl
         await world.create(voter_spec(name, 1) | {"UpdateConfig": None})
     (drained,) = world.running("voter-a")
     n1.disk.latency = 0.1  # each loop decides before the other's stop is applied
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(partial(world.admin.edit_node, drained.node_id, Availability="drain"))
-        nursery.start_soon(partial(world.automation.edit, "voter-b", image="serves:2"))
+    with preparations_held_up():
+        await world.admin.edit_node(drained.node_id, Availability="drain")
+        await world.automation.edit("voter-b", image="serves:2")
+        await trio.sleep(2)
 
 
 @story(workers=2, uses="budgets", breaks={"returning-node-is-trusted": 19})
@@ -41,11 +59,14 @@ async def test_an_update_waits_until_a_member_that_lost_power_serves_again(world
     spec = voter_spec("voters", 3)
     spec["TaskTemplate"]["Placement"] = {"MaxReplicas": 1}
     await world.create(spec)
-    n3.power_off()
-    await world.until(lambda: n3.last_node_id in world.view.down_nodes())
     version = world.view.service_by_name("voters").version
     spec["TaskTemplate"]["ContainerSpec"]["Image"] = "serves:2"
-    await world.request("POST", f"/services/voters/update?version={version}", spec)
+    with preparations_held_up():
+        await world.request("POST", f"/services/voters/update?version={version}", spec)
+        await trio.sleep(1)
+        n3.power_off()
+        await world.until(lambda: n3.last_node_id in world.view.down_nodes())
+    await trio.sleep(1)  # the successors are prepared, and only the budget holds the update
     n1.disk.latency = 0.1  # the update decides before the node's first report is applied
     stale = [task.status for task in world.view.tasks_on_node(n3.last_node_id)]
     n3.power_on()

@@ -220,8 +220,10 @@ def test_an_override_of_a_budget_expires():
 def test_a_stop_that_was_decided_before_a_member_failed_is_refused():
     world = deployed(members())
     world.update(members(image="app:2"))
+    world.settle()
+    world.obey()  # the successors are prepared
     late = world.orchestrate().commands
-    world.report(world.wanted()[-1].id, TaskState.FAILED)
+    world.report(max(world.running(), key=lambda task: task.slot).id, TaskState.FAILED)
     before = world.wanted()
     assert all(world.do(*late))
     assert (world.wanted(), world.least) == (before, 2)

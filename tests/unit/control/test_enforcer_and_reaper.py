@@ -100,7 +100,9 @@ def test_tasks_of_a_down_node_are_orphaned_after_a_day(world):
 )
 def test_drain_evicts_tasks_and_pause_does_not(world, availability, expected):
     world.nodes(a_node("n0", labels={"zone": "a"}, availability=availability))
-    assert leaving(world) == expected
+    world.run()
+    assert len(world.store.tasks_on_node("n0")) == 1
+    assert sum(not task.is_active for task in world.store.tasks_on_node("n0")) == expected
 
 
 def test_a_task_is_evicted_when_its_node_changes_label_or_platform(world):

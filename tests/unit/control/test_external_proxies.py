@@ -24,7 +24,7 @@ def deployed(**options) -> World:
 
 
 def delays(world: World) -> list[int]:
-    world.settle()
+    world.prepare()
     tasks = world.store.stopping_tasks("web")
     return [external_proxies.delay_of(world.store, task) // SECOND for task in tasks]
 

@@ -10,6 +10,7 @@ from swarmlet.control.updater import with_previous_spec
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
 from swarmlet.model.specs import Placement, UpdateConfig
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteSecret, PutService, ReportTasks, TaskReport
 
 from tests.fakes.placement import START_FIRST, PlacementWorld, policy, with_volume
@@ -118,8 +119,11 @@ def test_scaling_up_in_a_failed_update_adds_old_version_tasks_until_a_fixed_upda
     assert (world.state, world.found().fallback) == (UpdateState.COMPLETED, None)
 
 
-def test_a_slot_whose_old_task_was_stopped_keeps_retrying_the_new_version():
-    world = Updating(update=STOP_FIRST).change()
+def test_a_slot_in_which_the_new_version_has_run_keeps_retrying_it():
+    world = Updating(TaskState.RUNNING, update=UpdateConfig(parallelism=1, delay=60 * SECOND))
+    world.change()
+    world.fates[BAD] = TaskState.FAILED
+    crash(world, world.wanted()[0])
     assert world.after(120) == {GOOD: 1}
     assert failing_slots(world.store, world.found()) == 1
     del world.fates[BAD]
@@ -136,7 +140,7 @@ def test_the_fallback_version_survives_more_bad_updates_and_a_paused_rollback():
     world.run()
     assert world.state is UpdateState.ROLLBACK_PAUSED
     rescale(world, 4)
-    assert world.after(10)[GOOD] == 3  # a rollback stops first
+    assert world.after(10)[GOOD] == 4
 
 
 def test_an_update_that_has_placed_no_task_keeps_the_fallback_version():

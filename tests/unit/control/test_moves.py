@@ -147,10 +147,10 @@ def test_a_drain_keeps_a_task_and_tries_other_nodes_while_successors_fail():
     for attempt in range(1, 6):
         world.settle()
         (successor,) = (task for task in world.wanted() if task.node_id == "n1")
-        world.report(successor.id, TaskState.REJECTED, err="no image")
+        world.report(successor.id, TaskState.FAILED, err="no lock")
         world.run()
         assert (
-            f"name-web.1 did not leave host-n0 (attempt {attempt} of 6): no image" in world.notes()
+            f"name-web.1 did not leave host-n0 (attempt {attempt} of 6): no lock" in world.notes()
         )
         world.pass_time(5)
     world.finish_moves()
@@ -185,7 +185,7 @@ def test_a_drain_stops_a_task_whose_successors_cannot_start_beside_it():
     assert world.places() == {"n1": 1}
 
 
-@pytest.mark.parametrize(("fate", "minutes"), [(TaskState.RUNNING, 10), (TaskState.PREPARING, 15)])
+@pytest.mark.parametrize(("fate", "minutes"), [(TaskState.RUNNING, 10), (TaskState.STARTING, 15)])
 def test_a_drain_ends_despite_a_long_delay_or_successors_that_hang(fate, minutes):
     world = lopsided(update=HOURLY)
     world.fates["app:1"], start = fate, world.now

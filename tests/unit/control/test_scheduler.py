@@ -19,7 +19,7 @@ from swarmlet.model.specs import (
 )
 from swarmlet.model.tunnels import TunnelKeys
 from swarmlet.runtime.clock import SECOND
-from swarmlet.state.commands import ChangeTasks, DeleteNode
+from swarmlet.state.commands import ChangeTasks, DeleteNode, TaskChange
 
 from tests.fakes.world import World, a_node, a_service, counted, named
 
@@ -302,7 +302,7 @@ def test_a_port_stays_taken_until_the_task_has_ended():
     world.service(a_service(replicas=1, ports=(HOST_PORT,)))
     world.run()
     old = world.wanted()[0]
-    world.service(a_service(replicas=1, image="app:2", ports=(HOST_PORT,)))
+    world.ok(ChangeTasks(changes=(TaskChange(id=old.id, desired=TaskState.SHUTDOWN),)))
     world.settle()
     assert refusal(world) == "no suitable node (host-mode port already in use on 1 node)"
     world.report(old.id, TaskState.SHUTDOWN)

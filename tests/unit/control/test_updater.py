@@ -2,6 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
+from swarmlet.control import replacement
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.slot_index import SlotIndex
 from swarmlet.model.objects import (
@@ -30,6 +31,7 @@ from swarmlet.model.specs import (
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteNetwork
 
+from tests.fakes.placement import with_volume
 from tests.fakes.world import World, a_config, a_file, a_network, a_node, a_secret, a_service
 
 OLD, NEW, BROKEN = "app:1", "app:2", "broken"
@@ -43,6 +45,12 @@ def world():
     world.nodes(*(a_node(f"n{i}") for i in range(3)))
     world.fates[BROKEN] = TaskState.FAILED
     return world
+
+
+@pytest.fixture
+def nothing_held(monkeypatch):
+    """Old tasks stop before their successors have a node, as in a network without free address."""
+    monkeypatch.setattr(replacement, "can_hold_successor", lambda *_: False)
 
 
 def deployed(world: World, replicas: int | None = 3, **options: object) -> None:
@@ -88,17 +96,17 @@ def steps(world: World) -> list[tuple[int, int]]:
 @pytest.mark.parametrize(
     ("config", "fewest", "most"),
     [
-        (None, 3, 4),
-        (UpdateConfig(parallelism=1), 3, 4),
-        (UpdateConfig(parallelism=2), 2, 4),
-        (UpdateConfig(parallelism=0), 0, 4),
+        (None, 3, 5),
+        (UpdateConfig(parallelism=1), 3, 5),
+        (UpdateConfig(parallelism=2), 2, 6),
+        (UpdateConfig(parallelism=0), 0, 8),
         (UpdateConfig(parallelism=1, order="start-first"), 4, 5),
         (UpdateConfig(parallelism=3, order="start-first"), 4, 7),
         (UpdateConfig(parallelism=0, order="start-first"), 4, 8),
     ],
 )
 def test_parallelism_limits_the_missing_or_extra_tasks_of_an_update(world, config, fewest, most):
-    """Stop-first lacks at most that many tasks; start-first has at most that many extra."""
+    """Stop-first lacks at most that many tasks. At most that many more are started or held."""
     deployed(world, 4, update=config)
     world.update(a_service(replicas=4, image=NEW, update=config))
     seen = steps(world)
@@ -300,10 +308,10 @@ def test_a_failure_pauses_the_update_and_names_the_task(world):
     assert not end.completed_at
     failed = next(task for task in world.store.tasks() if task.status.state is TaskState.FAILED)
     assert end.message == (f"update paused due to failure or early termination of task {failed.id}")
-    for _ in range(5):  # the slot is tried again, the others are left alone
+    for _ in range(5):  # it never came up, so the slot gets the old version again
         world.run()
         world.pass_time(60)
-    assert images(world) == [OLD, OLD]
+    assert images(world) == [OLD] * 3
 
 
 def test_a_failure_after_the_monitor_period_does_not_pause_the_update(world):
@@ -421,7 +429,7 @@ def test_a_task_that_does_not_start_in_time_fails_the_update(world, order):
     assert end.message.endswith(": it did not start in time")
     assert end.started_at + 700 * SECOND > world.now
     world.run()
-    assert len(world.running()) == (3 if order == "start-first" else 2)
+    assert len(world.running()) == 3
     assert len(world.wanted()) == 3
 
 
@@ -445,10 +453,11 @@ def test_a_status_report_in_the_grace_period_saves_a_task_from_the_progress_time
 
 
 def test_a_task_that_starts_after_the_progress_timeout_keeps_running(world):
-    """Stop-first has nothing else for the slot."""
-    deployed(world)
-    world.fates[NEW] = TaskState.PREPARING
-    world.update(a_service(image=NEW))
+    """It may be migrating its data, which the old version must not get."""
+    world.service(with_volume(a_service()))
+    world.run()
+    world.fates[NEW] = TaskState.STARTING
+    world.update(with_volume(a_service(image=NEW)))
     world.finish()
     del world.fates[NEW]
     world.run()
@@ -482,7 +491,7 @@ def test_an_update_waits_without_timeout_for_an_unschedulable_task(world):
     assert status(world).message.endswith(
         "no suitable node (scheduling constraints not satisfied on 3 nodes)"
     )
-    assert images(world) == [OLD, OLD]
+    assert images(world) == [OLD] * 3
     world.nodes(a_node("n9"))
     world.finish()
     assert status(world).state is UpdateState.COMPLETED
@@ -505,12 +514,13 @@ def test_a_label_change_resumes_a_paused_update(world):
 
 
 def test_a_timed_out_task_is_replaced_when_the_update_resumes(world):
-    deployed(world)
-    world.fates[NEW] = TaskState.PREPARING
-    world.update(a_service(image=NEW))
+    world.service(with_volume(a_service()))
+    world.run()
+    world.fates[NEW] = TaskState.STARTING
+    world.update(with_volume(a_service(image=NEW)))
     world.finish()
     (stuck,) = (task for task in world.wanted() if image(task) == NEW)
-    world.update(a_service(image=NEW, labels={"try": "again"}))
+    world.update(with_volume(a_service(image=NEW, labels={"try": "again"})))
     world.run()
     assert status(world).state is UpdateState.UPDATING
     assert world.task(stuck.id).status.state is TaskState.SHUTDOWN
@@ -569,7 +579,7 @@ def test_an_update_pauses_if_its_rollback_needs_a_removed_network(world):
     world.networks(a_network("before"), a_network("after"))
     deployed(world, 1, update=config, networks=("id-before",))
     world.update(a_service(replicas=1, image=BROKEN, update=config, networks=("id-after",)))
-    world.settle()
+    world.prepare()
     world.obey()  # the old task has left it, the new one has not failed yet
     world.ok(DeleteNetwork(id="id-before"))
     end = world.finish()
@@ -597,7 +607,7 @@ def test_behind_a_proxy_a_rollback_is_start_first_like_the_update(world, labels,
     world.finish()
     world.roll_back()
     world.settle()
-    assert len(world.wanted()) == wanted
+    assert sum(task.desired is TaskState.RUNNING for task in world.wanted()) == wanted
 
 
 def test_a_rollback_follows_the_rollback_config(world):
@@ -906,6 +916,7 @@ def test_a_down_node_does_not_block_an_update(world, *, before):
     assert images(world) == [NEW] * 3
 
 
+@pytest.mark.usefixtures("nothing_held")
 def test_repeated_updates_that_fit_nowhere_stop_only_one_replica(world):
     """A version that fits then replaces all replicas."""
     world.history_limit(0)
@@ -970,6 +981,7 @@ def test_a_start_first_update_without_room_continues_when_changed_to_stop_first(
     assert images(world) == [NEW] * 3
 
 
+@pytest.mark.usefixtures("nothing_held")
 def test_an_update_completes_though_another_service_took_resources_freed_by_a_failed_one(world):
     deployed(world, cpus=6)
     world.service(a_service("other", replicas=1, cpus=6))
@@ -985,6 +997,7 @@ def test_an_update_completes_though_another_service_took_resources_freed_by_a_fa
     assert images(world) == [NEW, NEW]
 
 
+@pytest.mark.usefixtures("nothing_held")
 def test_an_update_whose_version_fits_only_on_another_node_stops_no_second_replica():
     world = World()
     world.nodes(a_node("n0", cpus=4))
@@ -997,6 +1010,7 @@ def test_an_update_whose_version_fits_only_on_another_node_stops_no_second_repli
     assert images(world) == [OLD]
 
 
+@pytest.mark.usefixtures("nothing_held")
 def test_repeated_updates_that_need_too_many_resources_stop_only_one_replica(world):
     """Each version would fit on an empty node, but no node is empty."""
     world.service(a_service("base", replicas=None, cpus=2))
@@ -1019,7 +1033,7 @@ def test_an_update_with_high_parallelism_batches_tasks_by_node(parallelism, node
     world.update(
         a_service(replicas=150, image="app:2", update=UpdateConfig(parallelism=parallelism))
     )
-    world.settle()
+    world.prepare()
     stopping = world.store.stopping_tasks("web")
     assert len(stopping) == parallelism
     assert len({task.node_id for task in stopping}) == nodes

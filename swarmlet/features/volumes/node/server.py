@@ -10,6 +10,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from swarmlet.agent.tasks import start_checks
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import container_name
 from swarmlet.errors import FailedPrecondition, SwarmletError
@@ -32,6 +33,7 @@ from swarmlet.features.volumes.node.verification import VerificationRunner
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.rpc.channel import Channel, stream_errors
+from swarmlet.rpc.core.messages import Assignment
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime import clock
@@ -146,11 +148,19 @@ class VolumeServer(NodePart):
         if isinstance(request, PrefetchImages):
             for task in request.tasks:
                 await self._agent.puller.fetch(task)
+                if request.must_start:
+                    await self._require_start(task)
             return VolumeReply()
         fenced = request.trial if isinstance(request, VerifyBackup) else request
         async with self._fenced(_fences(fenced), fenced.attempt):
             reply = await self._handle_fenced(request)
         return reply
+
+    async def _require_start(self, task: Assignment) -> None:
+        """Raise PreparationFailed if a task like this one could not start on this node."""
+        await start_checks.require_bind_sources(task)
+        image = await self._agent.puller.engine_name(task)
+        await start_checks.require_architecture(self._engine, image, task)
 
     async def _handle_fenced(self, request: rpc.FencedRequest | VerifyBackup) -> VolumeReply:
         match request:

@@ -13,7 +13,7 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 from structlog.testing import capture_logs
-from swarmlet.agent.tasks import monitor, prober, store, worker
+from swarmlet.agent.tasks import monitor, prober, start_checks, store, worker
 from swarmlet.agent.tasks.store import StoredTask, TaskStorage
 from swarmlet.agent.tasks.worker import PARALLEL
 from swarmlet.engine.client import Engine
@@ -301,6 +301,21 @@ async def test_one_pull_serves_all_tasks_of_an_image(rig, fake):
         for assignment in tasks:
             await rig.until(assignment, TaskState.RUNNING)
     assert fake.count("POST /images/create") == 1
+
+
+@pytest.mark.parametrize("has_emulator", [False, True])
+async def test_a_held_task_is_rejected_if_the_node_cannot_run_its_image(
+    rig, fake, tmp_path, monkeypatch, has_emulator
+):
+    monkeypatch.setattr(start_checks, "HANDLERS", tmp_path)
+    if has_emulator:
+        (tmp_path / "qemu-s390x").write_text("enabled\nmagic 7f454c460202\n")
+    fake.registry["web:2"] = ""
+    fake.image_details["web:2"] = {"Architecture": "s390x"}
+    held = task(image="web:2", desired=TaskState.READY)
+    rig.assign(held)
+    status = await rig.until(held, TaskState.READY if has_emulator else TaskState.REJECTED)
+    assert has_emulator or status.err.startswith("image web:2 is for s390x, but this node is ")
 
 
 async def test_a_pull_that_fails_midway_rejects_the_task(rig, fake):

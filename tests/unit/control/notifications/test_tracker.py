@@ -30,6 +30,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.notifications import waiting_messages
 
+from tests.fakes.placement import with_volume
 from tests.fakes.world import World, a_node, a_secret, a_service, result_of
 
 ON_A = Placement(constraints=("node.id==a",))
@@ -128,9 +129,9 @@ def test_silencing_a_node_also_silences_the_outage_that_it_causes(world):
 
 def test_a_paused_update_does_not_hide_an_outage(world):
     world.fates["bad:1"] = TaskState.FAILED
-    world.service(a_service(replicas=1))
+    world.service(with_volume(a_service(replicas=1)))
     world.run()
-    world.update(a_service(replicas=1, image="bad:1"))
+    world.update(with_volume(a_service(replicas=1, image="bad:1")))
     assert world.watch(300) == [[*WEB, ("problem", "update-paused/name-web")]]
 
 

@@ -13,6 +13,7 @@ from swarmlet.model.specs import Availability, Placement, PortConfig, RestartPol
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteNode, PutImage, UpdateSchedule
 
+from tests.fakes.placement import with_volume
 from tests.fakes.world import World, a_job, a_network, a_node, a_service
 from tests.unit.control.problems.test_listing import problems
 
@@ -364,10 +365,11 @@ def test_a_running_proxy_is_listed_for_a_problem_but_not_for_a_hint():
 @pytest.mark.parametrize(("before", "listed"), [("bad:1", [DOWN]), ("app:1", [])])
 def test_an_outage_stays_listed_while_the_update_that_should_end_it_starts(world, before, listed):
     world.fates |= {"bad:1": TaskState.FAILED, "slow:1": TaskState.STARTING}
-    start(world)
+    world.service(with_volume(a_service(replicas=1)))
+    world.run()
     for image in (before, "slow:1"):
         world.pass_time(40)
-        world.update(a_service(replicas=1, image=image))
+        world.update(with_volume(a_service(replicas=1, image=image)))
         world.run()
     assert [title for title in titles(world) if "paused" not in title] == listed
 

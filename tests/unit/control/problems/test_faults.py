@@ -98,12 +98,8 @@ def start_slow_update(world, order):
     world.run()
 
 
-@pytest.mark.parametrize(
-    ("order", "severity"), [("start-first", Severity.WARNING), ("stop-first", Severity.DEGRADED)]
-)
-def test_a_task_that_hangs_in_an_update_without_a_cause_is_listed_after_five_minutes(
-    world, order, severity
-):
+@pytest.mark.parametrize("order", ["start-first", "stop-first"])
+def test_a_task_that_hangs_in_an_update_without_a_cause_is_listed_after_five_minutes(world, order):
     start_slow_update(world, order)
     world.pass_time(290)
     assert problems(world) == []
@@ -111,7 +107,7 @@ def test_a_task_that_hangs_in_an_update_without_a_cause_is_listed_after_five_min
     [problem] = problems(world)
     assert problem.title.endswith("does not start")
     assert problem.reason.startswith("it is still preparing on host-")
-    assert problem.severity is severity
+    assert problem.severity is Severity.WARNING  # the old task still serves
     world.fates.clear()
     world.finish()
     assert problems(world) == []

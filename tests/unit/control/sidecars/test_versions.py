@@ -154,7 +154,7 @@ def test_old_groups_keep_their_sidecar_while_the_main_service_is_paused(world):
     world.deploy(log(), web())
     world.deploy(log("log:2"), web("bad"))
     world.tick(60)
-    assert groups(world) == [OLD]
+    assert groups(world) == [OLD, OLD]
     world.deploy(log("log:2"), web("web:2"))
     assert groups(world) == [NEW, NEW]
 
@@ -231,7 +231,8 @@ def test_update_of_a_companion_replaces_whole_groups(world, image, result):
     world.deploy(log(image, labels=COMPANION), web())
     world.tick(60)
     assert (groups(world), is_at_rest(world)) == ([("web:1", result)] * 2, True)
-    assert first.id not in {task.id for task in world.wanted("shop_web")}
+    # A group stops only for one whose containers could be created.
+    assert (first.id in {task.id for task in world.wanted("shop_web")}) == (image == "bad")
 
 
 def test_a_sidecar_is_updated_independently_while_a_manager_is_older(world):

@@ -156,4 +156,4 @@ def test_no_copy_takes_over_while_the_tasks_wait_for_a_new_volume_on_the_lost_no
     assert "would not take over: it lacks volume logs" in problems(world)
     world.ok(*user_requests.forget(world.store, "logs", world.new_id))
     wait(world, 10)
-    assert [task.node_id != "n1" for task in world.running()] == [True]
+    assert [task.node_id != "n1" for task in world.running() if task.is_active] == [True]

@@ -91,7 +91,8 @@ def test_a_start_first_update_becomes_stop_first_for_a_single_writer_volume(
         replace(world.found(), spec=replace(spec, task_template=template, update_config=config))
     )
     world.do(*world.orchestrate().commands)
-    assert len(world.wanted()) == replicas + (not stops_first)
+    released = [task for task in world.wanted() if task.desired is TaskState.RUNNING]
+    assert len(released) == replicas + (not stops_first)
 
 
 def test_a_second_service_on_the_volume_of_a_database_is_warned():

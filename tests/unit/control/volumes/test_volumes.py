@@ -81,7 +81,8 @@ def test_an_update_while_the_datas_node_is_down_never_gives_the_volume_two_write
     world.node_state("n1", NodeState.READY)
     for step in (first, "schedule", "orchestrate", "schedule"):
         world.do(*getattr(world, step)().commands)
-        assert places(world).count("n1") <= 1
+        released = [task for task in world.wanted() if task.desired is TaskState.RUNNING]
+        assert [task.node_id for task in released].count("n1") <= 1
     world.rest()
     assert [(t.node_id, t.spec.container.image) for t in world.wanted()] == [("n1", "web:2")]
 

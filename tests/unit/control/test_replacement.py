@@ -1,0 +1,436 @@
+"""A task that works stops only for a successor whose container exists."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import evictions, planned_work
+from swarmlet.model.budgets import MIN_AVAILABLE
+from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState, UpdateState
+from swarmlet.model.specs import (
+    Availability,
+    Driver,
+    GenericResource,
+    Mount,
+    NamedResource,
+    Placement,
+    PortConfig,
+    UpdateConfig,
+    VolumeOptions,
+)
+from swarmlet.state import formats
+from swarmlet.state.commands import TaskAnnotation
+
+from tests.fakes.placement import START_FIRST, with_volume
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import World, a_network, a_node, a_service
+
+OLD, NEW, TYPO = "app:1", "app:2", "typo"
+PORT = PortConfig(target_port=80, published_port=8080, publish_mode="host", protocol="tcp")
+GPU = (GenericResource(named_resource_spec=NamedResource(kind="gpu", value="A")),)
+
+#: What a successor may need of the old task, on a node that has it only once.
+NEEDS = {
+    "nothing": {},
+    "port": {"ports": (PORT,)},
+    "processors": {"cpus": 8},
+    "device": {"generic": GPU},
+    "place": {"placement": Placement(max_replicas=1)},
+}
+
+
+def cluster(nodes=1, service=None, **options):
+    world = World()
+    world.nodes(*(a_node(f"n{number}", generic=GPU) for number in range(nodes)))
+    world.fates[TYPO] = TaskState.REJECTED
+    world.service(service or a_service(**{"replicas": 1} | options))
+    world.run()
+    return world
+
+
+def after(world, seconds, step=5):
+    for _ in range(seconds // step):
+        world.run()
+        world.pass_time(step)
+    world.run()
+
+
+def serving(world, service_id="web"):
+    return [task for task in world.wanted(service_id) if task.serves]
+
+
+def images(world, service_id="web"):
+    return [task.spec.container.image for task in serving(world, service_id)]
+
+
+def held(world, service_id="web"):
+    return [task for task in world.wanted(service_id) if task.desired is TaskState.READY]
+
+
+def state(world):
+    return world.found().update_status.state
+
+
+def drain(world, node_id="n0"):
+    node = world.store.node(node_id)
+    world.nodes(replace(node, spec=replace(node.spec, availability=Availability.DRAIN)))
+
+
+def with_container(service, **fields):
+    template = service.spec.task_template
+    template = replace(template, container_spec=replace(template.container, **fields))
+    return replace(service, spec=replace(service.spec, task_template=template))
+
+
+def waiting(world):
+    tasks = [task for task in world.store.tasks_on_node("n0") if task.is_active]
+    return list(planned_work.waiting_lines(world.store, tasks, world.now, drains=True))
+
+
+# --- updates --------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("replicas", [1, None], ids=["replicated", "global"])
+@pytest.mark.parametrize("needs", NEEDS.values(), ids=NEEDS)
+def test_a_rejected_successor_leaves_the_old_task_and_its_version(needs, replicas):
+    world = cluster(replicas=replicas, **needs)
+    (old,) = serving(world)
+    world.update(a_service(replicas=replicas, image=TYPO, **needs))
+    after(world, 30)
+    assert (state(world), world.wanted()) == (UpdateState.PAUSED, [old])
+    world.report(old.id, TaskState.FAILED)
+    after(world, 10)
+    assert images(world) == [OLD]
+
+
+@pytest.mark.parametrize("replicas", [1, None], ids=["replicated", "global"])
+@pytest.mark.parametrize("needs", NEEDS.values(), ids=NEEDS)
+def test_a_successor_is_prepared_in_the_room_of_the_old_task_and_starts_after_it(needs, replicas):
+    world = cluster(replicas=replicas, **needs)
+    (old,) = serving(world)
+    world.update(a_service(replicas=replicas, image=NEW, **needs))
+    world.settle()
+    (new,) = held(world)
+    assert (new.status.state, serving(world)) == (TaskState.ASSIGNED, [old])
+    world.prepare()
+    assert [task.id for task in world.wanted()] == [task.id for task in held(world)] == [new.id]
+    assert world.finish().state is UpdateState.COMPLETED
+    assert [task.id for task in serving(world)] == [new.id]
+
+
+@pytest.mark.parametrize(
+    "needs", [{"cpus": 100}, {"placement": Placement(constraints=("node.id==x",))}]
+)
+@pytest.mark.parametrize("image", [OLD, NEW])
+def test_a_version_that_fits_nowhere_stops_nothing(needs, image):
+    world = cluster(2, replicas=2)
+    before = serving(world)
+    world.update(a_service(replicas=2, image=image, **needs))
+    after(world, 3600, step=600)
+    assert serving(world) == before
+    assert "no suitable node" in world.found().update_status.message
+
+
+def test_an_old_task_that_crashes_starts_again_while_the_new_version_fits_nowhere():
+    world = cluster()
+    world.update(a_service(replicas=1, image=NEW, cpus=100))
+    for _ in range(3):
+        after(world, 10)
+        assert images(world) == [OLD]
+        world.report(serving(world)[0].id, TaskState.FAILED)
+        world.run()
+        assert images(world) == []  # its restart delay holds
+    world.nodes(a_node("large", cpus=128))
+    assert world.finish().state is UpdateState.COMPLETED
+    assert images(world) == [NEW]
+
+
+def test_successors_do_not_swap_the_places_of_a_limit_for_each_node():
+    options = {"replicas": 3, "update": UpdateConfig(parallelism=0)} | NEEDS["place"]
+    world = cluster(3, **options)
+    for node_id in ("n0", "n1"):  # the nodes now rank in another order
+        there = Placement(constraints=(f"node.id=={node_id}",))
+        world.service(a_service(f"on-{node_id}", replicas=3 - int(node_id[1]), placement=there))
+    world.run()
+    world.update(a_service(image=NEW, **options))
+    world.settle()
+    assert [task.node_id for task in held(world)] == [task.node_id for task in serving(world)]
+
+
+def test_a_restart_does_not_take_the_place_of_a_task_whose_successor_fits_nowhere():
+    options = {"replicas": 2} | NEEDS["place"]
+    world = cluster(2, **options)
+    first, second = serving(world)
+    world.service(
+        a_service("other", placement=Placement(constraints=(f"node.id=={second.node_id}",)))
+    )
+    world.update(a_service(image=NEW, cpus=100, **options))
+    world.run()
+    world.report(second.id, TaskState.FAILED)
+    after(world, 10)
+    assert [task.node_id for task in serving(world)] == [first.node_id, second.node_id]
+
+
+def test_the_room_of_the_old_task_goes_to_no_other_service():
+    world = cluster(cpus=8)
+    world.service(a_service("other", replicas=1, cpus=8))
+    world.update(a_service(replicas=1, image=NEW, cpus=8))
+    world.finish()
+    assert (images(world), images(world, "other")) == ([NEW], [])
+
+
+def test_a_slow_pull_on_a_full_node_holds_up_no_other_service():
+    world = cluster(cpus=4)
+    world.service(a_service("other", replicas=1, cpus=4))
+    world.run()
+    world.fates["slow"] = TaskState.PREPARING
+    world.update(a_service(replicas=1, image="slow", cpus=4))
+    world.run()
+    world.update(a_service("other", replicas=1, image=NEW, cpus=4))
+    world.run()
+    assert (images(world), images(world, "other")) == ([OLD], [NEW])
+
+
+def test_without_a_limit_of_parallelism_all_stop_when_the_last_successor_is_prepared():
+    options = {"replicas": 2, "cpus": 4, "update": UpdateConfig(parallelism=0)}
+    world = cluster(**options)
+    world.update(a_service(image=NEW, **options))
+    world.settle()
+    first, second = held(world)
+    world.report(first.id, TaskState.READY)
+    world.settle()
+    assert images(world) == [OLD, OLD]
+    world.report(second.id, TaskState.READY)
+    world.settle()
+    assert images(world) == []
+
+
+def test_a_prepared_successor_waits_without_failing_while_another_replica_is_down():
+    options = {"replicas": 2, "labels": {MIN_AVAILABLE.name: "1"}, "ports": (PORT,)}
+    world = cluster(2, **options)
+    world.update(a_service(image=NEW, **options))
+    world.settle()
+    (new,) = held(world)
+    first, second = serving(world)
+    world.node_state(second.node_id, NodeState.DOWN)
+    world.report(new.id, TaskState.READY)
+    after(world, 3600, step=600)
+    assert world.task(first.id).is_active
+    world.node_state(second.node_id, NodeState.READY)
+    world.settle()
+    assert not world.task(first.id).is_active
+    world.pass_time(60)  # the old task takes its time to stop
+    world.settle()
+    assert world.finish().state is UpdateState.COMPLETED
+
+
+def test_a_replica_that_fails_during_the_pull_uses_up_the_parallelism():
+    world = cluster(replicas=2)
+    world.update(a_service(replicas=2, image=NEW))
+    world.settle()
+    first, second = serving(world)
+    world.report(second.id, TaskState.FAILED)
+    world.prepare()
+    assert serving(world) == [first]
+
+
+def test_a_pause_gives_up_the_successors_that_are_held():
+    options = {"replicas": 2, "update": UpdateConfig(parallelism=2)}
+    world = cluster(**options)
+    before = serving(world)
+    world.update(a_service(image=NEW, **options))
+    world.settle()
+    world.report(held(world)[0].id, TaskState.REJECTED)
+    after(world, 10)
+    assert (state(world), world.wanted()) == (UpdateState.PAUSED, before)
+
+
+def test_an_old_task_that_does_not_run_is_replaced_without_a_wait():
+    world = cluster()
+    world.fates[OLD] = TaskState.STARTING
+    world.report(serving(world)[0].id, TaskState.FAILED)
+    after(world, 10)
+    world.update(a_service(replicas=1, image=NEW))
+    world.settle()
+    assert [task.spec.container.image for task in world.wanted()] == [NEW]
+
+
+def test_without_a_free_address_the_old_task_stops_first():
+    world = World()
+    world.nodes(a_node("n0"))
+    world.networks(a_network("small", subnet="10.9.0.0/29"))
+    options = {"replicas": 8, "networks": ("id-small",)}
+    world.service(a_service(**options))
+    world.run()
+    options["replicas"] = count = len(serving(world))
+    world.update(a_service(image=NEW, **options))
+    assert world.finish().state is UpdateState.COMPLETED
+    assert images(world) == [NEW] * count
+
+
+def test_with_older_managers_a_task_that_holds_a_device_stops_first():
+    world = cluster(generic=GPU)
+    world.update(a_service(replicas=1, image=NEW, generic=GPU))
+    world.store.format = formats.V0_4
+    world.ok_in_format(formats.V0_4, *world.orchestrate().commands)
+    assert serving(world) == []
+
+
+def test_a_successor_is_prepared_where_the_volume_of_a_plugin_is_attached():
+    options = VolumeOptions(driver_config=Driver(name="block"))
+    mounts = (Mount(type="volume", source="disk", target="/d", volume_options=options),)
+    world = cluster(service=with_container(a_service(replicas=1), mounts=mounts))
+    world.service(a_service("other", replicas=2))
+    world.run()
+    world.nodes(a_node("n1"))
+    world.update(with_container(a_service(replicas=1, image=NEW), mounts=mounts))
+    world.settle()
+    assert [task.node_id for task in held(world)] == ["n0"]
+
+
+# --- a new version that never ran -----------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("end", "details", "image"),
+    [
+        (TaskState.FAILED, {"cause": TaskCause.NOT_STARTED}, OLD),
+        (TaskState.FAILED, {"cause": TaskCause.EXIT_CODE}, NEW),
+    ],
+)
+def test_the_old_version_returns_to_its_data_only_if_the_new_one_had_no_process(
+    end, details, image
+):
+    world = cluster(service=with_volume(a_service(replicas=1)))
+    world.history_limit(0)
+    world.update(with_volume(a_service(replicas=1, image=NEW)))
+    world.prepare()
+    world.obey()
+    world.settle()
+    world.report(world.wanted()[0].id, end, container=ContainerStatus(exit_code=1), **details)
+    world.fates[NEW] = TaskState.REJECTED  # such attempts push the first one out of the history
+    after(world, 120)
+    del world.fates[NEW]
+    after(world, 10)
+    assert (state(world), images(world)) == (UpdateState.PAUSED, [image])
+
+
+# --- managed volumes ------------------------------------------------------------------------------
+
+
+def database(image=OLD, source="data", replicas=1):
+    service = with_volumes("web", source, replicas=replicas, volumes_policy="move")
+    return with_container(service, image=image)
+
+
+def with_database(**options):
+    world = VolumeWorld()
+    world.fates[TYPO] = TaskState.REJECTED
+    for node_id in ("n2", "n3"):
+        world.availability(node_id, Availability.PAUSE)
+    world.service(database(**options))
+    world.rest()
+    world.availability("n2", Availability.ACTIVE)
+    return world
+
+
+def test_a_database_survives_a_typo_and_then_moves_with_its_working_version():
+    world = with_database()
+    (old,) = serving(world)
+    world.update(database(TYPO))
+    world.rest()
+    assert (state(world), world.wanted()) == (UpdateState.PAUSED, [old])
+    drain(world, "n1")
+    world.rest()
+    assert (images(world), world.group().primary) == ([OLD], "n2")
+    assert sum(task.spec.container.image == TYPO for task in world.store.tasks()) == 1
+
+
+def test_a_held_successor_is_not_started_because_its_node_is_down():
+    """The node may return before the successor is stopped, and would then have two writers."""
+    world = with_database()
+    world.update(database(NEW))
+    world.settle()
+    world.node_state("n1", NodeState.DOWN)
+    world.do(*world.orchestrate().commands)
+    assert [task.node_id for task in held(world)] == ["n1"]
+
+
+def test_replicas_with_volumes_of_their_own_move_one_at_a_time():
+    world = with_database(source="d{{.Task.Slot}}", replicas=2)
+    drain(world, "n1")
+    for _ in range(40):
+        world.plan()
+        for call in list(world.calls):
+            world.advance(call)
+        world.settle()
+        assert serving(world)
+        world.obey()
+    world.rest()
+    assert [task.node_id for task in serving(world)] == ["n2", "n2"]
+
+
+# --- drains ---------------------------------------------------------------------------------------
+
+
+def test_a_drain_moves_one_replica_at_a_time_without_any_setting():
+    world = cluster(replicas=3)
+    world.nodes(a_node("n1"))
+    drain(world)
+    for _ in range(20):
+        world.settle()
+        assert len(serving(world)) >= 2
+        world.obey()
+    assert [task.node_id for task in serving(world)] == ["n1"] * 3
+
+
+def test_a_drain_with_nowhere_to_go_empties_its_node():
+    world = cluster(replicas=2)
+    drain(world)
+    after(world, 15)
+    assert world.running() == []
+
+
+@pytest.mark.parametrize("fate", [TaskState.REJECTED, TaskState.PREPARING])
+def test_a_drain_keeps_a_task_for_as_long_as_no_other_node_gets_its_container(fate):
+    world = cluster()
+    (old,) = serving(world)
+    world.nodes(a_node("n1"))
+    world.fate = lambda task: fate if task.node_id == "n1" else TaskState.RUNNING
+    drain(world)
+    after(world, 2400, step=60)
+    assert [task.id for task in serving(world)] == [old.id]
+    del world.fate
+    after(world, 15)
+    assert [task.node_id for task in serving(world)] == ["n1"]
+
+
+def test_a_drain_says_why_it_keeps_a_task_and_an_override_ends_that():
+    world = cluster()
+    (old,) = serving(world)
+    world.nodes(a_node("n1"))
+    drain(world)
+    world.settle()
+    world.report(held(world)[0].id, TaskState.REJECTED, err="no such image")
+    world.settle()
+    assert waiting(world) == [
+        (
+            "name-web.1 waits for a successor that can start (no such image); "
+            "to stop it now: swarmlet service override name-web"
+        )
+    ]
+    world.fate = lambda task: TaskState.REJECTED if task.node_id == "n1" else TaskState.RUNNING
+    world.ok(*evictions.annotation_commands([TaskAnnotation(id=old.id, is_overridden=True)]))
+    after(world, 60)
+    assert world.running() == []
+
+
+def test_no_override_is_advised_for_a_task_that_its_successor_will_relieve():
+    world = cluster(update=START_FIRST, labels={MIN_AVAILABLE.name: "1"})
+    assert "service override" in waiting(world)[0]  # there is no other node
+    world.nodes(a_node("n1"))
+    assert waiting(world) == []
+    drain(world)
+    world.settle()
+    assert waiting(world) == ["name-web.1 waits for its successor to serve"]
+    world.report(world.wanted()[-1].id, TaskState.FAILED)
+    world.settle()
+    assert "service override" in waiting(world)[0]
