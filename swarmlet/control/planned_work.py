@@ -115,7 +115,6 @@ def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     if budget := budget_of(view, service):
         serving = len(serving_slots(view, budget.service_ids))
         yield f"{serving} of {budget.size} members serve; planned work leaves {budget.minimum}"
-    if budget or service.id in view.open_evictions():
         yield from islice(waiting_lines(view, due_tasks(view, service), now), _MAX_LINES)
 
 

@@ -13,7 +13,7 @@ from swarmlet.agent.volumes import other_writers, stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import budgets as gates
-from swarmlet.control import fallback, lost_nodes, reconciler, roles, slot_status, updater
+from swarmlet.control import fallback, lost_nodes, replacement, roles, updater
 from swarmlet.control.autoscaling import autoscaler, task_load
 from swarmlet.control.https import certificate_orders
 from swarmlet.control.https.requests import RequestTable
@@ -122,8 +122,7 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
     "start-beside-ending-task": [(TaskHandles, "_sharing_volumes", lambda *_: ())],
     "start-first-on-one-volume": [
-        (module, "must_stop_first", lambda *_: False)
-        for module in (reconciler, slot_status, volume_state)
+        (module, "must_stop_first", lambda *_: False) for module in (replacement, volume_state)
     ],
     "volume-known-by-name": [
         (storage.VolumeStorage, "require_stamp", _do_nothing),

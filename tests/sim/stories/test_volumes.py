@@ -1,6 +1,9 @@
 """A database on a volume, through updates, lost nodes and disks, failovers and restores."""
 
+from unittest import mock
+
 import trio
+from swarmlet.agent.tasks.executor import TaskExecutor
 from swarmlet.runtime.clock import SECOND, format_time
 
 from tests.sim.cluster.keeper import BACKUPS, COPIES, reader_spec, writer_spec
@@ -263,10 +266,15 @@ async def test_a_copy_takes_over_after_a_second_volume_was_added_and_removed(wor
 @story(workers=1, breaks={"unused-volume-counts": 8})
 async def test_copies_go_on_while_an_update_that_adds_a_volume_cannot_start(world, n2):
     account = await start_database(world, n2, COPIES)
-    await world.keeper.deploy("missing:1", "data", "logs")
-    await trio.sleep(10)
-    before = account.group.copies
-    await world.expect(8, "there is no new copy", lambda: account.group.copies != before, 30)
+
+    async def hang(*_):
+        await trio.sleep(60)
+
+    with mock.patch.object(TaskExecutor, "_pull", hang):
+        await world.keeper.deploy("missing:1", "data", "logs")
+        await trio.sleep(10)
+        before = account.group.copies
+        await world.expect(8, "there is no new copy", lambda: account.group.copies != before, 30)
 
 
 @story(workers=1, breaks={"readers-block": 8, "readers-keep-old-files": 8})
