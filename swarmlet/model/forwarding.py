@@ -242,7 +242,8 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     """All forwarding records of a node, by ID. ``me`` is its own number, 0 if not known.
 
     ``control_port`` is the daemon's port, which no service may take over. ``halted`` are the node's
-    own tasks that have no process; it detects this before any manager does.
+    own tasks that have no process; it detects this before any manager does. ``avoided`` are tasks
+    whose node has just stopped answering: they do not serve for now, but keep their UDP flows.
     """
 
     me: int = 0
@@ -253,6 +254,7 @@ class ForwardingTables(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, ServiceRecord] = msgspec.field(default_factory=dict[str, ServiceRecord])
     tasks: dict[str, TaskRecord] = msgspec.field(default_factory=dict[str, TaskRecord])
     halted: frozenset[str] = frozenset()
+    avoided: frozenset[str] = frozenset()
 
     @property
     def own_peer(self) -> PeerRecord | None:

@@ -128,6 +128,11 @@ def node_address(number: int, location: NodeAddressKind = NodeAddressKind.OVERLA
     return str(ipaddress.IPv4Address(_FIRST_ADDRESS + location * 4096 + number))
 
 
+def node_number(address: str) -> int:
+    """The number of the node that has this :func:`node_address`, of any kind."""
+    return (int(ipaddress.IPv4Address(address)) - _FIRST_ADDRESS) % 4096
+
+
 _FIRST_ADDRESS: Final = int(ipaddress.IPv4Network(NODE_POOL)[0])
 
 

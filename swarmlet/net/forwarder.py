@@ -396,6 +396,14 @@ class Forwarder:
             raise failure
         await traffic.watch_held_packets(after_change, on_listening)
 
+    async def watch_new_connections(self, notify: Callable[[str], None]) -> None:
+        """Report tasks of other nodes that get new connections. Raises ForwardingFailed."""
+        async with self._lock:
+            failure = await self._probe_log()
+        if failure:
+            raise failure
+        await traffic.watch_new_connections(notify)
+
     async def _probe_log(self) -> ForwardingFailed | None:
         """Test whether the kernel accepts log rules, and replan. Returns the error, if any."""
         failure = None
@@ -491,7 +499,7 @@ class Forwarder:
                     self.logger.log_failure(exc)
                     if not isinstance(exc, TunnelFailed):  # the next plan names it as a problem
                         self._refused.failed(exc.message)
-                    if self._can_log is None and any(s.on_demand for s in tables.services.values()):
+                    if self._can_log is None:  # the kernel may have refused a log rule
                         await self._probe_log()
                 else:
                     self.logger.failure = ""
@@ -640,6 +648,7 @@ class Forwarder:
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:
         """Delete conntrack flows to removed backends. After a ``full_reload``, check all flows."""
+        await stale_flows.redirect_attempts(self._commands, self._plan, new)
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
         if full_reload or new.limits != self._plan.limits:
             await stale_flows.flush_stale_flows(self._commands, self._nft, new)

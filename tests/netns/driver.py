@@ -2,6 +2,7 @@
 
 import ctypes
 import math
+import random
 import sys
 from contextlib import ExitStack
 from pathlib import Path
@@ -12,7 +13,11 @@ import trio
 from swarmlet.agent.core.key_rotation import RotationSchedule
 from swarmlet.agent.networks import tunnel_keys
 from swarmlet.agent.networks.diagnostics import check_networking, firewall_faults
+from swarmlet.agent.networks.peer_health import avoid_stalled
+from swarmlet.agent.networks.stall_watch import StallWatch
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
+from swarmlet.features.https.proxy.controller import ProxyController
+from swarmlet.features.https.proxy.haproxy import this_host
 from swarmlet.model.forwarding import ForwardingTables, NetworkRecord
 from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel import nft
@@ -96,6 +101,9 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # a table
             return {fault: reason for fault, reason in faults.items() if reason}
         case {"refusals": service_id}:
             return sum(refusal.count for refusal in await forwarder.refusals(service_id))
+        case {"avoided": _}:
+            await forwarder.wait_applied()
+            return sorted(forwarder.plan.tables.avoided)
         case {"repair": _}:
             await forwarder.repair()
         case {"identify": containers}:
@@ -124,6 +132,24 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # a table
     return None
 
 
+async def avoid_stalls(forwarder: Forwarder, directory: Path) -> None:
+    """Watch for stalls and serve the routes as a daemon does. The records must not change."""
+    tables = forwarder.plan.tables
+
+    async def applied_records():
+        await forwarder.wait_applied()
+        return forwarder.plan.parts.topology, forwarder.plan.tables
+
+    def on_change(stalled: frozenset[int]) -> None:
+        forwarder.set_tables(avoid_stalled(tables, stalled))
+        proxy.mark_changed()
+
+    proxy = ProxyController(directory, applied_records, this_host(), id, lambda *_line: None)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(proxy.run)
+        await StallWatch(forwarder, on_change, rng=random.Random()).run()
+
+
 async def serve(directory: Path, options: list[str]) -> None:
     log.configure(form="console", level="info")
     if "--without-library" in options:
@@ -139,7 +165,11 @@ async def serve(directory: Path, options: list[str]) -> None:
         await nursery.start(keys.run)
         while line := await trio.to_thread.run_sync(sys.stdin.readline):
             try:
-                result = {"result": await answer_keys(forwarder, keys, msgspec.json.decode(line))}
+                order = msgspec.json.decode(line)
+                if "avoid_stalls" in order:
+                    result = {"result": nursery.start_soon(avoid_stalls, forwarder, directory)}
+                else:
+                    result = {"result": await answer_keys(forwarder, keys, order)}
             except Exception as exc:  # noqa: BLE001  # the test shall see it
                 result = {"error": repr(exc)}
             sys.stdout.write(msgspec.json.encode(result).decode() + "\n")

@@ -20,6 +20,7 @@ from swarmlet.agent.networks.bridges import BridgeManager
 from swarmlet.agent.networks.gaps import GapLimit
 from swarmlet.agent.networks.port_owners import PortOwnerResolver
 from swarmlet.agent.networks.records import ForwardingFile, ForwardingReceiver, has_new_policy
+from swarmlet.agent.networks.stall_watch import StallWatch
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.networks import Endpoint
 from swarmlet.errors import (
@@ -187,6 +188,8 @@ class NetworkManager:
         self._out_of_service: frozenset[str] = frozenset()
         self._before_shutdown: dict[str, TaskRecord] = {}
         self._silent: frozenset[int] = frozenset()
+        self._stalled: frozenset[int] = frozenset()
+        self._stall_watch = StallWatch(forwarder, self._set_stalled, rng=rng)
         #: Returns why the tunnel key cannot be rotated, or "".
         self.key_problem: Callable[[], str] = str
         #: Returns the seconds since this node's last session with a leader; 0 during a session.
@@ -218,7 +221,8 @@ class NetworkManager:
             self.follower.set_tables(tables)
 
     def _reachable_tables(self) -> ForwardingTables:
-        return peer_health.avoid_silent(self._own_tables(), self._silent)
+        tables = peer_health.avoid_silent(self._own_tables(), self._silent)
+        return peer_health.avoid_stalled(tables, self._stalled)
 
     def _own_tables(self) -> ForwardingTables:
         tables = replace(self.tables, control_port=self._control_port, halted=self._halted)
@@ -271,6 +275,7 @@ class NetworkManager:
                 nursery.start_soon(self._keep_saved, self.tables)
                 await nursery.start(self._forwarder.run)
                 nursery.start_soon(self._port_owners.run)
+                nursery.start_soon(self._stall_watch.run)
                 nursery.start_soon(self._dns.run)
                 nursery.start_soon(self._relay.run)
                 nursery.start_soon(self._keep_pruned)
@@ -472,6 +477,11 @@ class NetworkManager:
         self._forward()
         self._notify_changed()
         return True
+
+    def _set_stalled(self, numbers: frozenset[int]) -> None:
+        self._stalled = numbers
+        self._forward()
+        self._dns.mark_dirty()
 
     # --- the engine's networks ------------------------------------------------------------------
 

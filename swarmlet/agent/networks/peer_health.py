@@ -236,6 +236,19 @@ def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> Forwardi
     """Return forwarding tables that send no new connections to nodes that fail their probes."""
     if not silent:
         return tables
+    return replace(tables, tasks=tables.tasks | _withdrawn_tasks(tables, silent))
+
+
+def avoid_stalled(tables: ForwardingTables, stalled: AbstractSet[int]) -> ForwardingTables:
+    """Like :func:`avoid_silent`, for nodes that may answer again in a moment."""
+    if not stalled:
+        return tables
+    withdrawn = _withdrawn_tasks(tables, stalled)
+    return replace(tables, tasks=tables.tasks | withdrawn, avoided=frozenset(withdrawn))
+
+
+def _withdrawn_tasks(tables: ForwardingTables, silent: AbstractSet[int]) -> dict[str, TaskRecord]:
+    """The tasks of silent nodes that other tasks can stand in for, as records that do not serve."""
     ready = [peer for peer in tables.peers.values() if peer.reach is Reachability.READY]
     reached = {tables.me}
     for numbers in devices_to(tables, ready).values():
@@ -256,9 +269,8 @@ def avoid_silent(tables: ForwardingTables, silent: AbstractSet[int]) -> Forwardi
 
     # A service's last backends are kept. The probes themselves may be at fault, and would then
     # take a working service away from all clients of this node.
-    avoided = {
+    return {
         task.id: replace(task, serving=False)
         for task in cut_off
         if task.service_id in served_elsewhere
     }
-    return replace(tables, tasks=tables.tasks | avoided)

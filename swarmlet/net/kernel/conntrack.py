@@ -244,6 +244,7 @@ _TCP: Final = 1
 _STATE: Final = 1
 _ORIGINAL_FLAGS: Final = 4
 _CLOSED_FIRST: Final = 0x04
+_SYN_SENT: Final = 1
 _ESTABLISHED: Final = 3
 _CLOSE_WAIT: Final = 5
 _TIME_WAIT: Final = 7
@@ -333,6 +334,23 @@ async def open_ends(
                     yield from (request, reply) if server in local else (request,)
 
     return await trio.to_thread.run_sync(lambda: list(read()), limiter=commands.reading)
+
+
+async def delete_attempts(commands: CommandRunner, addresses: Container[str]) -> None:
+    """Delete the unanswered TCP connections that were redirected to these addresses.
+
+    Their clients repeat the first packet, which gets a backend again. Raises ForwardingFailed.
+    """
+
+    def delete() -> None:
+        with conntrack_socket() as sock:
+            entries = dump_flows(sock, [encode_attribute(_STATE, bytes([_SYN_SENT]))])
+            attempts = [_flow(entry) for entry in entries if _tcp_state(entry) == _SYN_SENT]
+            for flow in filter(None, attempts):
+                if flow.reply_address in addresses:
+                    request(sock, _DELETE, flow.key)
+
+    await trio.to_thread.run_sync(delete, limiter=commands.limiter)
 
 
 def _awaits_answer(entry: dict[int, bytes]) -> bool:

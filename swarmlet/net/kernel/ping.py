@@ -29,6 +29,11 @@ _IP_UNICAST_IF: Final = 50
 _IP_MTU_DISCOVER: Final = 10
 _IP_PMTUDISC_PROBE: Final = 3
 
+#: From linux/icmp.h: a bit for each type of message that a raw socket does not get.
+_SOL_RAW: Final = 255
+_ICMP_FILTER: Final = 1
+_ALL_BUT_REPLIES: Final = ~1
+
 _LARGEST: Final = 65_535
 
 #: Seconds between the pings of two groups of nodes, so that their replies fit the socket's buffer.
@@ -94,6 +99,43 @@ async def answering_tcp(addresses: Sequence[str], port: int, *, device: str) -> 
             await limit.acquire()
             nursery.start_soon(connect, address)
     return answering
+
+
+class EchoSocket:
+    """Sends numbered pings, and reads the replies without waiting. Raises OSError if not opened."""
+
+    def __init__(self, rng: Rng) -> None:
+        kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK
+        self._socket = socket.socket(socket.AF_INET, kind, socket.IPPROTO_ICMP)
+        # Otherwise the pings of all other nodes would have to be read too.
+        self._socket.setsockopt(_SOL_RAW, _ICMP_FILTER, _ALL_BUT_REPLIES)
+        self._ident = rng.getrandbits(16)
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def send(self, device: str, address: str, number: int) -> bool:
+        """Send a ping. Returns False if this host's own firewall refuses it."""
+        try:
+            index = socket.if_nametoindex(device)
+            self._socket.setsockopt(socket.IPPROTO_IP, _IP_UNICAST_IF, index.to_bytes(4))
+            self._socket.sendto(icmp.echo_request(self._ident, number, size=SMALL), (address, 0))
+        except OSError as exc:
+            return not isinstance(exc, PermissionError)
+        return True
+
+    def replies(self) -> dict[str, int]:
+        """The number of the last ping that each address has answered since the previous call."""
+        numbers: dict[str, int] = {}
+        for _ in range(_READ_BATCH):
+            try:
+                packet, (address, _) = self._socket.recvfrom(_LARGEST)
+            except BlockingIOError:
+                break
+            echo = icmp.parse_echo(packet)
+            if echo is not None and echo.is_reply and echo.ident == self._ident:
+                numbers[address] = echo.number
+        return numbers
 
 
 class _Pinger:

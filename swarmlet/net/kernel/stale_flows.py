@@ -23,6 +23,7 @@ from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import (
     ConnectionTuple,
     Flow,
+    delete_attempts,
     delete_flows,
     open_ends,
     set_members,
@@ -42,10 +43,12 @@ from swarmlet.net.plan.icmp import checksum
 from swarmlet.net.plan.netlink import RouteType
 from swarmlet.net.plan.planner import (
     ForwardingPlan,
+    avoided_addresses,
     is_large,
     newly_dead_addresses,
     opens_udp_ports,
     removed_backends,
+    silent_addresses,
     udp_mappings,
 )
 from swarmlet.net.plan.ruleset import ElementCommand
@@ -131,6 +134,26 @@ async def flush_changed_flows(
     await _change_set(nft, new, "delete", UDP_TARGETS, active - retained - routes.backends)
 
 
+async def redirect_attempts(
+    commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
+) -> None:
+    """Let clients that wait for a former backend on a silent node get another backend.
+
+    Attempts to other former backends stay: their answers may be on the way.
+    """
+    topology = new.parts.topology
+    if topology is None or old.balanced is new.balanced:
+        return
+
+    def find_abandoned() -> set[str]:
+        silent = silent_addresses(topology, new.tables)
+        return silent and silent & removed_backends(old, new)
+
+    abandoned = await compute(find_abandoned, is_long=is_large(old.tables, new.tables))
+    if targets := await set_members(commands, FLOW_TARGETS, abandoned):
+        await delete_attempts(commands, targets)
+
+
 async def _udp_routes(plan: ForwardingPlan) -> "UdpRoutes":
     return await compute(lambda: UdpRoutes(plan, lookup_route_type), is_long=is_large(plan.tables))
 
@@ -159,6 +182,7 @@ class UdpRoutes:
         #: The addresses of all backends.
         self.backends = set[str]().union(*self._backends.values())
         self._live = plan.live
+        self._avoided = avoided_addresses(plan.tables)
         self._udp_mappings = udp_mappings(plan)
         self._own_ports = {plan.tables.data_port, *lane_ports(plan.tables.data_port)}
         self._route_type = functools.cache(route_type)
@@ -170,7 +194,10 @@ class UdpRoutes:
         frontend = self._frontend(flow)
         if frontend:
             target = self._frontends.udp_targets.get(frontend, flow.port)
-            return flow.reply_address not in self._backends[frontend] or flow.reply_port != target
+            is_backend = flow.reply_address in self._backends[frontend]
+            # A silence of a moment must not move a session to a task that knows nothing of it.
+            is_avoided = flow.reply_address in self._avoided
+            return not (is_backend or is_avoided) or flow.reply_port != target
         is_remote_task = self.overlay(flow.server) and self._is(flow.server, RouteType.ELSEWHERE)
         if flow.redirected and self.overlay(flow.reply_address):
             # Redirected by us, or by the engine from a port that it publishes.

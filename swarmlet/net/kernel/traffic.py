@@ -10,7 +10,7 @@ import trio
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.conntrack import GET_ELEMENT, conntrack_socket, dump, request
 from swarmlet.net.kernel.monitor import read_datagrams
-from swarmlet.net.plan.constants import LOG_GROUP, TABLE
+from swarmlet.net.plan.constants import CONNECTION_LOG_GROUP, LOG_GROUP, TABLE
 from swarmlet.net.plan.netlink import (
     encode_attribute,
     encode_string,
@@ -31,6 +31,10 @@ _BIND: Final = encode_attribute(1, b"\1")
 _COPY_IP_HEADER: Final = encode_attribute(2, struct.pack("!IBx", 20, 2))
 _PAYLOAD: Final = 9
 _PREFIX: Final = 10
+
+#: The addresses in an IP header.
+_SOURCE: Final = slice(12, 16)
+_DESTINATION: Final = slice(16, 20)
 
 
 async def read_counters(commands: CommandRunner) -> dict[str, PacketCounts]:
@@ -66,14 +70,34 @@ async def watch_held_packets(
     notify: Callable[[str, str], Awaitable[None]], on_listening: Callable[[], None]
 ) -> None:
     """Report the service and client of each logged packet. Raises ForwardingFailed."""
-    with conntrack_socket(f"netfilter log group {LOG_GROUP}") as sock:
-        request(sock, _LOG_CONFIG, _BIND + _COPY_IP_HEADER, resource=LOG_GROUP)
+
+    async def on_packet(prefix: str, header: bytes) -> None:
+        await notify(prefix, socket.inet_ntoa(header[_SOURCE]))
+
+    await _watch_log(LOG_GROUP, on_packet, on_listening)
+
+
+async def watch_new_connections(notify: Callable[[str], None]) -> None:
+    """Report the task's address of each logged connection. Raises ForwardingFailed."""
+
+    async def on_packet(_prefix: str, header: bytes) -> None:
+        notify(socket.inet_ntoa(header[_DESTINATION]))
+
+    await _watch_log(CONNECTION_LOG_GROUP, on_packet, lambda: None)
+
+
+async def _watch_log(
+    group: int, on_packet: Callable[[str, bytes], Awaitable[None]], on_listening: Callable[[], None]
+) -> None:
+    """Report the rule's prefix and the IP header of each packet of a log group."""
+    with conntrack_socket(f"netfilter log group {group}") as sock:
+        request(sock, _LOG_CONFIG, _BIND + _COPY_IP_HEADER, resource=group)
         sock.settimeout(0)
         on_listening()
         while True:
             for message in parse_messages(b"".join(await read_datagrams(sock))):
                 attributes = dict(parse_attributes(message.body[4:]))
                 prefix = attributes.get(_PREFIX, b"").rstrip(b"\0").decode(errors="replace")
-                source = attributes.get(_PAYLOAD, b"")[12:16]
-                if len(source) == 4:
-                    await notify(prefix, socket.inet_ntoa(source))
+                header = attributes.get(_PAYLOAD, b"")
+                if len(header) >= _DESTINATION.stop:
+                    await on_packet(prefix, header)

@@ -45,6 +45,8 @@ TABLE: Final = "swarmlet"
 
 #: The netfilter log group that reports clients of sleeping services.
 LOG_GROUP: Final = 7001
+#: The group that reports new connections to the tasks of other nodes.
+CONNECTION_LOG_GROUP: Final = 7002
 
 #: Bits of packet marks and connection marks; docs/design/net.md lists those of other programs.
 #: wg-quick copies connection marks to packets, so no connection may have the bit REPLY.

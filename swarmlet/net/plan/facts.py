@@ -58,8 +58,8 @@ class HostNetworkFacts(msgspec.Struct, frozen=True, kw_only=True):
     is that interface, or "". ``accept_chain`` is the iptables chain that must accept forwarded
     packets, or ""; ``guarded`` are other chains that may refuse our packets. ``ports`` are the
     ports of our bridges, ``gateways`` the bridges' MAC addresses. Without a ``tunnel`` the node
-    cannot encrypt, and ``no_tunnel`` is the reason. ``can_log``: the kernel accepts the rule that
-    logs clients of sleeping services. ``first_rule`` is the priority of our first policy rule.
+    cannot encrypt, and ``no_tunnel`` is the reason. ``can_log``: the kernel accepts the rules that
+    log packets for the daemon. ``first_rule`` is the priority of our first policy rule.
     ``blocks_transit``: only swarmlet needs IP forwarding, and no other firewall stops the host from
     acting as a router. ``engine_table``: the engine keeps its rules in a table of nftables.
     ``engine_chains``: it has them in iptables.

@@ -117,6 +117,8 @@ def build_plan(
     base = before.base if before.base.inputs == inputs else _base_plan(inputs)
     frontends = tasks.frontends
     ip = traffic.with_meters(base.ip, tasks.metered.values())
+    if host.can_log:
+        ip = traffic.with_connection_log(ip)
     chains = frontends.chains
     if frontends.held and not host.can_log:
         chains = traffic.without_log(chains)
@@ -213,11 +215,26 @@ def removed_backends(old: ForwardingPlan, new: ForwardingPlan) -> set[str]:
     Their UDP flows must be deleted: a busy client's flow would otherwise keep its backend for ever.
     """
     removed = set(newly_dead_addresses(old, new))
+    # An avoided task has kept its flows, although it was no backend.
+    removed |= avoided_addresses(old.tables) - avoided_addresses(new.tables)
     for frontend, backends in old.balanced.items():
         current = new.balanced.get(frontend, ())
         if current is not backends:
             removed |= _missing(backends, current)
     return removed
+
+
+def avoided_addresses(tables: ForwardingTables) -> set[str]:
+    return {a.address for ident in tables.avoided for a in tables.tasks[ident].attachments}
+
+
+def silent_addresses(topology: Topology, tables: ForwardingTables) -> set[str]:
+    """The addresses of the tasks whose nodes do not answer this node, or the leader."""
+    addresses = avoided_addresses(tables)
+    if silent_nodes := topology.peers.keys() - topology.ready:
+        tasks = (task for task in paced(tables.tasks.values()) if task.node in silent_nodes)
+        addresses.update(a.address for task in tasks for a in task.attachments)
+    return addresses
 
 
 def _missing(old: Sequence[WeightedBackend], new: Sequence[WeightedBackend]) -> set[str]:

@@ -1,4 +1,4 @@
-"""Rules that count the connections of tasks, and let the clients of sleeping services wait.
+"""Rules that count and report connections, and let the clients of sleeping services wait.
 
 A node counts for its own tasks, because all their packets pass its IP layer. The counters belong to
 elements of sets, so they come and go with the tasks.
@@ -10,7 +10,16 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ServiceRecord
-from swarmlet.net.plan.constants import CHECK, CHECK_PACKET, EMPTY, LOG_GROUP, TABLE
+from swarmlet.net.plan.constants import (
+    CHECK,
+    CHECK_PACKET,
+    CONNECTION_LOG_GROUP,
+    DEVICE,
+    EMPTY,
+    ENCRYPTED_DEVICE,
+    LOG_GROUP,
+    TABLE,
+)
 from swarmlet.net.plan.ruleset import (
     NftChain,
     NftSet,
@@ -118,3 +127,29 @@ def without_log(chains: Mapping[str, NftChain]) -> dict[str, NftChain]:
         name: NftChain(tuple(rule for rule in chain.rules if not isinstance(rule, _LogRule)))
         for name, chain in chains.items()
     }
+
+
+#: New connections to one node are reported at most this often in a second.
+REPORTS_PER_SECOND: Final = 2
+
+#: A chain of the type nat sees only the first packet of a connection.
+_REPORT_CONNECTIONS: Final = NftChain(
+    (
+        (
+            f'oifname {{ "{DEVICE}", "{ENCRYPTED_DEVICE}" }} ip daddr @overlay add @reported '
+            f"{{ rt ip nexthop limit rate {REPORTS_PER_SECOND}/second burst 1 packets }} "
+            f"log group {CONNECTION_LOG_GROUP} snaplen 20 queue-threshold 1"
+        ),
+    ),
+    "type nat hook postrouting priority srcnat - 6",
+)
+
+
+def with_connection_log(table: NftTable) -> NftTable:
+    """Add the rule that tells the daemon which other nodes get new connections."""
+    limits = NftSet((NftType.ADDRESS,), {}, option=SetOption.DYNAMIC)
+    return replace(
+        table,
+        sets=table.sets | {"reported": limits},
+        chains=table.chains | {"report_connections": _REPORT_CONNECTIONS},
+    )

@@ -320,6 +320,9 @@ class Kernel:
     async def run(self, *, task_status=trio.TASK_STATUS_IGNORED) -> None:
         task_status.started()
 
+    async def watch_new_connections(self, _notify) -> None:
+        await trio.sleep_forever()
+
     def set_tables(self, tables) -> None:
         self.tables = tables
 

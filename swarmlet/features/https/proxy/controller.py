@@ -37,6 +37,8 @@ from swarmlet.features.https.proxy.haproxy import HaProxy, ProxyFailed, RunningP
 from swarmlet.features.https.proxy.port_probes import PortProbes
 from swarmlet.features.https.proxy.request_reader import KeepLine, RequestReader, proxy_names
 from swarmlet.model.forwarding import ForwardingTables
+from swarmlet.net.kernel.sockets import abort_attempts
+from swarmlet.net.plan.planner import silent_addresses
 from swarmlet.net.plan.topology import Topology
 from swarmlet.rpc.core.messages import RequestReport
 from swarmlet.runtime.backoff import Backoff
@@ -294,6 +296,7 @@ class ProxyController:
             return False
         commands: list[str] = []
         changed: set[str] = set()
+        withdrawn: set[str] = set()
         removed = self._removed()
         for route in (r for r in loaded.layout.routes if r.service_id not in removed):
             old = loaded.states[route.name]
@@ -301,6 +304,7 @@ class ProxyController:
             if targets != old.targets:
                 loaded.states[route.name] = slots.next_state(route, old, targets)
                 commands += slots.change_commands(old, loaded.states[route.name])
+                withdrawn |= slots.withdrawn_addresses(old, loaded.states[route.name])
                 changed.add(route.service_id)
         if loaded.layout.policies:
             commands += access.map_commands(self._loaded_clients, self._clients)
@@ -310,6 +314,7 @@ class ProxyController:
             await self.requests.read()
         try:
             await self.haproxy.change(commands)
+            await self._redirect_attempts(withdrawn)
             if trio.current_time() >= self._next_check:
                 self._next_check = trio.current_time() + CHECK_EVERY
                 if not await self.haproxy.is_unchanged():
@@ -318,6 +323,17 @@ class ProxyController:
             log.warning("proxy-not-updated", reason=exc.message)
             self.loaded = None
         return self.loaded is not None
+
+    async def _redirect_attempts(self, withdrawn: set[str]) -> None:
+        """Make HAProxy try another task for the requests that wait for a silent node's answer."""
+        topology, tables = self._last_records
+        if topology is None or not withdrawn:
+            return
+        if silent := withdrawn & silent_addresses(topology, tables):
+            try:
+                await trio.to_thread.run_sync(abort_attempts, self._host.uid, silent)
+            except OSError as exc:  # the requests wait for HAProxy's timeout
+                log.warning("proxy-attempts-not-ended", reason=str(exc))
 
     async def _keep_loaded(self, probes: PortProbes) -> float:
         """Start, reload or stop HAProxy if that is needed; return the time of the next check."""

@@ -113,6 +113,9 @@ class FakeForwarder:
         task_status.started()
         await trio.sleep_forever()
 
+    async def watch_new_connections(self, notify: object) -> None:
+        await trio.sleep_forever()
+
     def set_tables(self, tables: ForwardingTables) -> None:
         self.tables = tables
 
@@ -491,6 +494,24 @@ async def test_a_node_that_does_not_answer_is_avoided_until_it_does(node):
         assert [task.serving for task in node.forwarder.tables.tasks.values()] == [True, not silent]
         await eventually(partial(is_serving, node.resolver, "t2", expected=not silent))
         assert node.networking.tables.tasks["t2"].serving
+
+
+async def test_a_stalled_node_is_avoided_except_for_the_last_task_of_a_service(node):
+    peers = tuple(PeerRecord(id=f"n{n}", number=n, addr=f"192.0.2.{n}") for n in (1, 2))
+    tasks = tuple(
+        TaskRecord(id=f"{service}{n}", service_id=service, name=service, node=n, serving=True)
+        for service, n in (("web", 1), ("web", 2), ("db", 2))
+    )
+    node.networking.apply_forwarding(
+        ForwardingUpdate(seq=1, full=True, me=1, peers=peers, tasks=tasks)
+    )
+    for stalled, avoided in (({2}, {"web2"}), (set[int](), set[str]())):
+        node.networking._set_stalled(frozenset(stalled))
+        tables = node.forwarder.tables
+        assert {task.id for task in tables.tasks.values() if not task.serving} == avoided
+        assert tables.avoided == avoided
+        await eventually(partial(is_serving, node.resolver, "web2", expected=not stalled))
+        assert node.networking.unreached() == ()
 
 
 async def test_dns_is_published_before_a_container_starts(node):

@@ -147,6 +147,17 @@ def change_commands(old: RouteState, new: RouteState) -> list[str]:
     return commands
 
 
+def withdrawn_addresses(old: RouteState, new: RouteState) -> set[str]:
+    """The addresses of the tasks that a change withdraws in favour of other tasks."""
+    return {
+        before.address
+        for backend, slots in new.backends.items()
+        if any(slot.weight for slot in slots)
+        for before, after in zip(old.backends[backend], slots, strict=True)
+        if before.weight and not after.weight
+    }
+
+
 def _changed_slots(
     old: Mapping[str, Sequence[ServerSlot]], new: Mapping[str, Sequence[ServerSlot]]
 ) -> Iterator[tuple[str, ServerSlot, ServerSlot]]:
