@@ -29,7 +29,15 @@ from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.placement.pinning import pin_reason
 from swarmlet.control.slot_status import is_running
 from swarmlet.model.defaults import update_policy
-from swarmlet.model.objects import EvictionReason, EvictionState, Service, Task, TaskState
+from swarmlet.model.objects import (
+    EvictionReason,
+    EvictionState,
+    Node,
+    NodeState,
+    Service,
+    Task,
+    TaskState,
+)
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, TaskAnnotation, TaskChange
 from swarmlet.state.lookup import node_name
@@ -243,9 +251,11 @@ class Migrator:
             self._stop(successor)
             self._fail_move(task, successor.status.err)
             return
+        if any(map(_may_be_stalled, self._view.nodes())):
+            return  # within seconds it takes the successor, or counts as lost
         # A drain must empty its node even so. But it waits a moment for a service that the
         # successor must run beside, which may be moving too. It also does before it takes the whole
-        # service down: the only other node may be suspect for a second.
+        # service down: room on another node may be about to become free.
         has_partner = self._nodes.policies.policy(task.service_id).affinity
         is_last_replica = not self._view.steady_slots(task.service_id)
         patience = RETRY_DELAY if has_partner or is_last_replica else 0
@@ -407,3 +417,7 @@ class Migrator:
             eviction_of(task), state=EvictionState.STARTED, successor=successor, message=message
         )
         self._annotations.append(evictions.record(task, started))
+
+
+def _may_be_stalled(node: Node) -> bool:
+    return node.is_awaited or node.status.state is NodeState.DISCONNECTED

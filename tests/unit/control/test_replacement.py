@@ -389,6 +389,18 @@ def test_a_drain_with_nowhere_to_go_empties_its_node():
     assert world.running() == []
 
 
+def test_a_drain_waits_for_the_only_other_node_while_that_stalls():
+    world = cluster(replicas=2)
+    world.nodes(a_node("n1"))
+    world.node_state("n1", NodeState.DISCONNECTED)
+    drain(world)
+    after(world, 15)
+    assert len(serving(world)) == 2
+    world.node_state("n1", NodeState.READY)
+    after(world, 15)
+    assert [task.node_id for task in serving(world)] == ["n1", "n1"]
+
+
 @pytest.mark.parametrize("fate", [TaskState.REJECTED, TaskState.PREPARING])
 def test_a_drain_keeps_a_task_for_as_long_as_no_other_node_gets_its_container(fate):
     world = cluster()
