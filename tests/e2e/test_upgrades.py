@@ -267,6 +267,22 @@ def test_a_volume_moved_before_an_upgrade_keeps_its_data_and_moves_again(mixed):
     assert read_in_task(cluster, "m2", "db", "/data/f") == "rows\n"
 
 
+@last_release
+def test_an_upgraded_cluster_names_a_service_at_risk_and_protects_it_without_a_restart(mixed):
+    mixed.upgrade(*HOSTS)
+    cluster = mixed.cluster
+    cluster.create("notes", "--mount=src=notes,dst=/notes", "--stop-signal=KILL")
+    [before] = cluster.wait_running("notes", 1)
+    assert "an empty volume: notes\n" in cluster.swarmlet("m1", "status", check=False).stdout
+
+    choice = ("m1", "update", "--default-volume-policy", "move")
+    eventually(lambda: not cluster.swarmlet(*choice, check=False).returncode, "the format is new")
+    eventually(lambda: cluster.get("m1", "/swarmlet/volumes/notes")["Node"], "it has a node")
+    assert "an empty volume" not in cluster.swarmlet("m1", "status", check=False).stdout
+    assert [task["ID"] for task in cluster.wait_running("notes", 1)] == [before["ID"]]
+    cluster.remove("notes")
+
+
 @each_release
 def test_a_backup_from_an_earlier_version_is_restored(mixed):
     cluster = mixed.cluster

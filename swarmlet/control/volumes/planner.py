@@ -740,9 +740,8 @@ class _Planner:
         is_due = self._must_move() and self._knows_all_volumes() and self._may_retry(Kind.MOVE)
         if not is_due:
             return None
-        return self._to_best_node(
-            Kind.MOVE, default_policy.gathering_nodes(self._view, self._group)
-        )
+        needed_on = default_policy.gathering_nodes(self._view, self._group)
+        return self._to_best_node(Kind.MOVE, needed_on)
 
     def _due_stamping(self) -> VolumeOperation | None:
         """The operation that stamps the primary's volumes, or checks their stamps, if it is due."""
