@@ -216,6 +216,8 @@ def test_a_service_waits_for_the_reboot_of_its_node_and_does_not_move():
     world.nodes(replace(node, spec=replace(node.spec, labels=turn)))
     drain(world, home)
     assert (nodes_of(world, "db"), world.group().primary) == ([], home)
+    (waiting,) = world.wanted("db")
+    assert f"volume data is on node host-{home}" in waiting.status.err
 
 
 def test_a_move_that_fails_leaves_the_task_running_on_the_drained_node():
