@@ -141,9 +141,16 @@ def tasks_of(view: StoreView, *names: str) -> list[Task]:
 
 
 def is_beside_kept_data(view: StoreView, task: Task) -> bool:
-    """Whether a task is on the node where the default has kept one of its volumes."""
+    """Whether a task is on the node where the default has kept one of its volumes.
+
+    So is a task that has no node yet, if its slot has run there: it is about to return.
+    """
     groups = filter(None, map(view.volumes.get, task_volumes(task)))
-    return any(group.by_default and group.primary == task.node_id for group in groups)
+    homes = {group.primary for group in groups if group.by_default}
+    if task.node_id or not homes:
+        return task.node_id in homes
+    earlier = (other for other in view.tasks_in_slot(task.slot_key) if other.running_at)
+    return any(other.node_id in homes for other in earlier)
 
 
 def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:

@@ -5,7 +5,8 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import default_policy, notes, protection, user_requests
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa, TaskState
 from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import Availability, ClusterSpec, Placement, ReplicatedJob, ServiceMode
@@ -277,6 +278,16 @@ def test_replicas_spread_and_the_one_with_the_first_data_is_left_in_the_end(home
     assert data_of(world, "db")[0] == "first"
 
 
+def test_scaling_down_keeps_the_replica_with_the_first_data_even_while_it_restarts():
+    world, home = with_database()
+    (first,) = world.running("db")
+    deploy(world, service("db", replicas=3))
+    world.report(first.id, TaskState.FAILED)
+    world.ok(*world.orchestrate().commands)
+    deploy(world, service("db"))
+    assert nodes_of(world, "db") == [home]
+
+
 def test_a_service_that_began_with_three_replicas_is_kept_where_its_last_one_runs():
     world = cluster()
     deploy(world, service("db", replicas=3))
@@ -343,6 +354,14 @@ def test_a_volume_moves_to_the_node_that_a_second_service_needs():
     deploy(world, service("web", on=there))
     assert nodes_of(world, "web") == nodes_of(world, "db") == [there]
     assert data_of(world, "web") == (0,)
+
+
+def test_a_deployer_does_not_move_the_volume_of_another_stack(monkeypatch):
+    monkeypatch.setattr(default_policy, "is_by_deployer", lambda _, spec: spec.name == "name-web")
+    world, home = with_database()
+    web = service("web", on=other_than(home))
+    deploy(world, replace(web, spec=replace(web.spec, labels={STACK_LABEL: "other"})))
+    assert (nodes_of(world, "db"), nodes_of(world, "web")) == ([home], [other_than(home)])
 
 
 def test_a_second_service_runs_apart_if_the_volume_cannot_be_moved_to_it():
