@@ -78,9 +78,16 @@ class Sim(World):
         assert self.load.loads == NodeSet.from_view(self.store).loads
 
     def wanted_in_slots(self) -> Counter[SlotKey]:
-        """Count the desired tasks in each slot, except those on nodes that are down."""
-        wanted = self.store.active_tasks("web")
-        return Counter(t.slot_key for t in wanted if not t.node_id or self.up(t.node_id))
+        """Count the desired tasks in each slot, except those on nodes that are down.
+
+        In stop-first order, one successor that is held beside a running task does not count.
+        """
+        wanted = [t for t in self.wanted() if not t.node_id or self.up(t.node_id)]
+        counts = Counter(task.slot_key for task in wanted)
+        if self.in_slot == 1:
+            held = {task.slot_key for task in wanted if task.desired is TaskState.READY}
+            counts.subtract(held & {task.slot_key for task in wanted if task.running_at})
+        return counts
 
     @property
     def in_slot(self) -> int:
