@@ -44,6 +44,13 @@ def _with_state(view: StoreView, node_id: str) -> str:
 def _ways_out(view: StoreView, left: LeftData) -> str:
     name = left.name
     node = node_name(view, left.left_on[0])
+    group = view.volumes.get(name)
+    if group and left.service.spec.name in group.apart:
+        # A move or a removal would act on the data of the services that stay with the volume.
+        return (
+            f"to go back to the data on {node}, let the service's constraints allow only {node}; "
+            f"to go on with its own volume, set the service label {labels.POLICY.name} to none"
+        )
     ways = []
     if len(left.used_on) == 1:  # else the command would gather all replicas on that node
         ways.append(
@@ -51,6 +58,6 @@ def _ways_out(view: StoreView, left: LeftData) -> str:
             f"aside: swarmlet volume move {name} {node} --from {node} --force"
         )
     ways.append(f"to delete the data on {node}: swarmlet volume rm --node {node} {name}")
-    if view.volumes.get(name) is None:
+    if group is None:
         ways.append(f"for a cache, set the service label {labels.POLICY.name} to none")
     return "; ".join(ways)

@@ -196,12 +196,14 @@ def _runs_elsewhere(view: StoreView, group: VolumeGroup, service: Service) -> bo
 def _has_run_on_primary(view: StoreView, group: VolumeGroup, service: Service) -> bool:
     """Whether a service has used the data, and its owner has not asked for other nodes since."""
     constraints = service.spec.task_template.effective_placement.constraints
-    return any(
-        task.running_at
-        and task.node_id == group.primary
-        and task.spec.effective_placement.constraints == constraints
-        for task in _tasks(view, group, service)
-    )
+    tasks = _tasks_that_used_data(view, group, service)
+    return any(task.spec.effective_placement.constraints == constraints for task in tasks)
+
+
+def _tasks_that_used_data(view: StoreView, group: VolumeGroup, service: Service) -> list[Task]:
+    """A service's tasks that have run with a group's data, ended ones included."""
+    tasks = _tasks(view, group, service)
+    return [task for task in tasks if task.running_at and task.node_id == group.primary]
 
 
 # --- services that are apart ----------------------------------------------------------------------
@@ -242,7 +244,9 @@ def _parting_reason(
     for other in together:
         if reason := conflict(view, other.spec, service.spec):
             return reason
-    if not has_used_data and _waits_in_vain(view, group, service):
+    if _tasks_that_used_data(view, group, service):
+        return ""  # it waits for the move: a fault that passes must not start it on an empty volume
+    if _waits_in_vain(view, group, service):
         return "the volume cannot be moved to where it has to run"
     return ""
 

@@ -20,7 +20,7 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, slot_volumes
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.state.lookup import find_secret
-from swarmlet.state.sidecars import group_spec
+from swarmlet.state.sidecars import group_spec, main_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import default_keepers, follows, group_labels, tasks_of
 
@@ -52,6 +52,8 @@ def current_owners(view: StoreView, group: VolumeGroup) -> tuple[tuple[str, int]
     keepers = {service.id for name in group.names for service in default_keepers(view, name)}
     for service_id, number in slots:
         service = None if service_id in owners else view.service(service_id)
+        if service and (main_of(view, service) or service).spec.name in group.apart:
+            continue  # its constraints would keep the volumes of the others from moving
         if service and (labels.is_managed(service.spec) or service_id in keepers):
             names = slot_volumes(service.spec.task_template, service_id, service.spec.name, number)
             if set(names) & set(group.names):

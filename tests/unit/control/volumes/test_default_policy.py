@@ -373,6 +373,45 @@ def test_a_second_service_runs_apart_if_the_volume_cannot_be_moved_to_it():
     assert "do not share volume data" in warnings(world, "web")
 
 
+def test_a_service_that_has_used_a_shared_volume_waits_while_its_move_fails():
+    world = cluster()
+    deploy(world, service("cron"))
+    deploy(world, service("db"))
+    world.write()
+    (home,) = nodes_of(world, "db")
+    world.failing.add(OperationKind.MOVE)
+    deploy(world, service("db", on=other_than(home)))
+    wait(world, 60)
+    assert nodes_of(world, "db") == [home]
+
+    world.failing.clear()
+    wait(world, 900)
+    assert nodes_of(world, "db") == nodes_of(world, "cron") == [other_than(home)]
+    assert data_of(world, "db") == (0,)
+
+
+def parted_by_an_update():
+    """A world in which web has left the volume that it shared with db, and that volume's node."""
+    world, home = with_database()
+    deploy(world, service("web"))
+    there = other_than(home)
+    db = service("db")
+    template = replace(
+        db.spec.task_template, placement=Placement(constraints=(f"node.id!={there}",))
+    )
+    deploy(world, replace(db, spec=replace(db.spec, task_template=template)))
+    deploy(world, service("web", on=there))
+    assert (nodes_of(world, "db"), nodes_of(world, "web")) == ([home], [there])
+    return world, home
+
+
+def test_a_service_that_has_left_a_volume_does_not_keep_it_from_moving():
+    world, home = parted_by_an_update()
+    drain(world, home)
+    assert nodes_of(world, "db") == [other_than(home, *nodes_of(world, "web"))]
+    assert data_of(world, "db") == (0,)
+
+
 def test_volumes_on_two_nodes_are_brought_together_for_a_service_that_reads_both():
     world = cluster()
     world.disks["n1"].volumes["data"] = ("rows",)

@@ -16,7 +16,13 @@ from swarmlet.state.commands import DeleteNode, DeleteService, NoteVolumeData
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_service, result_of
 from tests.unit.control.volumes.cluster import wait
-from tests.unit.control.volumes.test_default_policy import choose, deploy, service, with_database
+from tests.unit.control.volumes.test_default_policy import (
+    choose,
+    deploy,
+    parted_by_an_update,
+    service,
+    with_database,
+)
 from tests.unit.control.volumes.test_volumes import notes
 
 NODES = ("n1", "n2", "n3")
@@ -368,6 +374,18 @@ def test_replicas_that_spread_under_the_default_return_to_their_data_and_list_wh
     assert not left_on(world)
     drain(world, first)
     assert left_on(world) == [first]
+
+
+def test_nobody_is_advised_to_delete_data_that_another_service_still_uses():
+    world, home = parted_by_an_update()
+    [problem] = problems(world)
+    assert "swarmlet volume" not in problem.advice
+    assert f"allow only host-{home}" in problem.advice
+    assert "swarmlet.volumes.policy to none" in problem.advice
+
+    deploy(world, service("web", on=home))
+    assert home not in left_on(world)
+    assert not world.group().apart
 
 
 def test_a_policy_for_a_service_without_tasks_waits_for_a_choice_even_if_a_node_is_down():
