@@ -14,6 +14,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import FAILOVER_AFTER
 from swarmlet.state.sidecars import group_spec
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import groups_of
 
 
 def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
@@ -44,7 +45,9 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The line of ``service why`` about a task that waits for its silent node."""
     for node in filter(None, map(view.node, sorted(view.down_nodes()))):
         for task in view.tasks_on_node(node.id) if node.is_awaited else ():
-            if task.service_id == service.id and holds_slot(view, service, task):
+            if task.service_id != service.id or groups_of(view, task):
+                continue  # one that stays with its volumes waits longer, and a drain does not help
+            if holds_slot(view, service, task):
                 yield (
                     f"{slot_name(task)} may still run on {node.display_name}, and is replaced "
                     "only if that node stays silent; to replace it now: "

@@ -9,6 +9,7 @@ from swarmlet.state import formats
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.fakes.world import World, a_job, a_node, a_service
+from tests.unit.control.volumes.test_default_policy import with_database
 
 
 def start(service=None) -> tuple[World, Task]:
@@ -89,6 +90,12 @@ def test_the_command_that_service_why_names_ends_the_wait():
     assert len(started_in_slot(world, first)) == 1
     assert not list(stalls.notes(world.store, world.found()))
     assert not forwarding.peer_record(world.store.node(node.id)).may_be_stalled
+
+
+def test_service_why_promises_no_replacement_for_a_task_that_stays_with_its_volume():
+    world, home = with_database()
+    stall(world, home)
+    assert not list(stalls.notes(world.store, world.found("db")))
 
 
 @pytest.mark.parametrize("update_is_first", [False, True])
