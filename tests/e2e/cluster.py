@@ -46,6 +46,10 @@ HOST_NETWORK: Final = "--network=host"
 #: A health check costs a twentieth of a second of processor time, as long as its task runs.
 HEALTH_INTERVAL: Final = "--health-interval=4s"
 
+#: Turns off the longer waits for a node that may only stall: 30 s before its jobs and only tasks
+#: are replaced, and 15 s before the only worker of a manager is down.
+NO_STALLS: Final = ("update", "--down-after=3.3s")
+
 #: Exceptions that mean that a polled condition is not true yet.
 NOT_YET: Final = (
     SwarmletError,

@@ -3,7 +3,7 @@
 import pytest
 from swarmlet.model.json_types import Json
 
-from tests.e2e.cluster import HOST_NETWORK, IMAGE, Cluster, eventually
+from tests.e2e.cluster import HOST_NETWORK, IMAGE, NO_STALLS, Cluster, eventually
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
@@ -54,6 +54,7 @@ def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster):
 
 def test_a_job_survives_a_lost_leader_without_rerunning_completed_tasks(cluster):
     """The leader loses power while it runs some of the job's six tasks."""
+    cluster.swarmlet("m1", *NO_STALLS)
     how = ("--mode=replicated-job", "--replicas=6", "--max-concurrent=3", HOST_NETWORK)
     cluster.create("long", *how, command=("sleep", "2"))
     eventually(lambda: completed(cluster, "long"), "the first task has completed")

@@ -14,7 +14,7 @@ from swarmlet.playground import cgroups
 from swarmlet.playground.playground import PlaygroundOptions
 from swarmlet.security.keyring import Keyring
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import NO_STALLS, Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
@@ -201,6 +201,7 @@ def test_a_node_that_was_removed_leaves_nothing(hosts, defer):
     init_cluster(hosts, defer)
     join(hosts, "w1")
     use(hosts, 2)
+    hosts.swarmlet("m1", *NO_STALLS)
     hosts.playground.stop_daemon("w1", kill=True)
     hosts.wait_state("w1", "down")
     hosts.swarmlet("m1", "node", "rm", "--force", "w1")

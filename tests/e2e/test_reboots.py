@@ -70,7 +70,8 @@ def test_a_plain_reboot_loses_no_request_and_all_that_ran_runs_again(make_laptop
     laptop = make_laptop(2)
     playground, cluster = laptop.playground, Cluster(laptop.playground)
     laptop.run("setup", "--skip-traffic-check", "a", "b")
-    laptop.run(*PATIENT)
+    # Under the default policy, db would wait for its node without a limit.
+    laptop.run(*PATIENT, "--default-volume-policy=none")
 
     def create(name: str, script: str, *options: str) -> None:
         words = ("--no-resolve-image", f"--name={name}", "--stop-grace-period=1m", *options)

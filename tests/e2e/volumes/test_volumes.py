@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.e2e import database
-from tests.e2e.cluster import eventually
+from tests.e2e.cluster import NO_STALLS, eventually
 
 pytestmark = database.MARKS
 
@@ -74,6 +74,7 @@ def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
         before = db.acknowledged()
         db.cli("node", "activate", "m1")
         db.wait_locations(("w1", "primary"), ("m1", "copy"), ("w1", "set aside"))
+        db.cli(*NO_STALLS)
         cluster.playground.kill("w1")
     db.cli("service", "update", "-d", "--volume-failover-after=1s", "app_db")
     db.wait_on("m1")
