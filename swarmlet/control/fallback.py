@@ -152,13 +152,14 @@ def _has_failed_twice(view: StoreView, task: Task) -> bool:
 def available(view: StoreView, service: Service) -> Service | None:
     """The service as it was before its unfinished update; None if a secret or config is gone."""
     fallback = service.fallback
-    if fallback is None:
-        return None
-    container = fallback.spec.task_template.container
-    has_files = all(view.secrets.get(file.secret_id) for file in container.secrets) and all(
-        view.configs.get(file.config_id) for file in container.configs
-    )
-    return fallback if has_files else None
+    return fallback if fallback is not None and has_files(view, fallback.spec) else None
+
+
+def has_files(view: StoreView, spec: ServiceSpec) -> bool:
+    """Whether all secrets and configs of a spec still exist."""
+    container = spec.task_template.container
+    has_secrets = all(view.secrets.get(file.secret_id) for file in container.secrets)
+    return has_secrets and all(view.configs.get(file.config_id) for file in container.configs)
 
 
 def kept_by_moves(view: StoreView, service: Service) -> Service | None:

@@ -203,6 +203,9 @@ def with_previous_spec(
             f"the release of service {service.spec.name} was rolled back already",
             advice="update the service to try the new version again",
         )
+    if service.update_status and service.update_status.state is UpdateState.PAUSED:
+        # Scaling during its trial may have made the failed version the previous spec, too.
+        service = fallback.with_working_predecessor(service)
     aborted = service.release is not None
     target = spec or (service.stable.spec if aborted else previous_spec(service))
     undone = service.update_status if service.has_open_update else None
@@ -372,6 +375,7 @@ def failed_attempt(service: Service, attempts: Sequence[Task], now: Instant) -> 
 
 class UpdateStep:
     def __init__(self, service: Service, now: Instant, *, view: StoreView) -> None:
+        self._has_completed = service.is_on_trial
         if service.is_on_trial:
             # Scaling may have made the failing version the previous spec, too.
             service = fallback.with_working_predecessor(trial.reopened(service))
@@ -395,14 +399,10 @@ class UpdateStep:
         is_rollback = status.state is not UpdateState.UPDATING
         if self.policy.failure_action == "rollback" and not is_rollback and self._can_roll_back():
             rollback = _rollback_command(self._view, self.service, failure)
-            refusal = allocator.allocation_refusal(
-                self._view, rollback.service, self.service, self._now
-            )
-            if refusal is None:
+            obstacle = self._obstacle_to(rollback)
+            if not obstacle:
                 return rollback
-            # Its old port or network is gone: the rollback would be proposed and refused for ever.
-            detail = without_rpc_prefix(refusal.message)
-            failure = failure.with_note(f"it cannot be rolled back: {detail}")
+            failure = failure.with_note(f"it cannot be rolled back: {obstacle}")
         state, headline = _PAUSES[status.state]
         return self._status_command(failure.recorded_in(replace(status, state=state), headline))
 
@@ -413,9 +413,19 @@ class UpdateStep:
         reason = f"together with that of {other.spec.name}"
         failure = UpdateFailure(UpdateCause.WITH_GROUP, reason, reason)
         rollback = _rollback_command(self._view, self.service, failure)
-        if allocator.allocation_refusal(self._view, rollback.service, self.service, self._now):
-            return None  # it would be proposed and refused for ever
-        return rollback
+        return None if self._obstacle_to(rollback) else rollback
+
+    def _obstacle_to(self, rollback: PutService) -> str:
+        """Why the cluster must not write a rollback; "" if it may."""
+        # People remove a replaced secret as soon as the update has completed. No old task is left
+        # then, and none could start.
+        if self._has_completed and not fallback.has_files(self._view, rollback.service.spec):
+            return "a secret or config of the previous version is gone"
+        # If its old port or network is gone, it would be proposed and refused for ever.
+        refusal = allocator.allocation_refusal(
+            self._view, rollback.service, self.service, self._now
+        )
+        return "" if refusal is None else without_rpc_prefix(refusal.message)
 
     def check_completion(self, skipped: Iterable[Task], count: int) -> AnyCommand:
         """The command that completes the update. Its message names some of the skipped tasks."""

@@ -13,11 +13,11 @@ from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability, PortConfig, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
-from swarmlet.state.commands import PutService
+from swarmlet.state.commands import DeleteSecret, PutService
 
 from tests.fakes.deployers import current_node
 from tests.fakes.stacks import ANN, StackWorld, member
-from tests.fakes.world import a_network
+from tests.fakes.world import World, a_network, a_node, a_secret, a_service
 from tests.unit.control.sidecars.test_groups import with_volume
 
 WEB, LOG = "shop_web", "shop_log"
@@ -153,6 +153,38 @@ def test_scaling_is_no_failure_and_does_not_end_the_trial(world):
     end_task(world)
     assert world.running_images(WEB) == [OLD] * 3
     assert "UpdateStatus" in service_to_json(world.named(WEB), world.store)
+
+
+def test_a_rollback_after_a_late_crash_undoes_the_version_and_not_only_a_later_scaling(world):
+    release(world)
+    world.update(replace(world.named(WEB), spec=world.named(WEB).spec.with_replicas(2)))
+    world.tick(5)
+    end_task(world)
+    assert state(world) is UpdateState.PAUSED
+    world.roll_back(world.named(WEB).id)
+    world.tick(25)
+    assert set(world.running_images(WEB)) == {OLD}
+
+
+@pytest.mark.parametrize("replicas", [1, 2], ids=["unchanged", "scaled"])
+def test_a_late_crash_does_not_roll_back_to_a_version_whose_secret_was_removed(replicas):
+    world = World()
+    world.nodes(a_node("n1"))
+    world.secrets(a_secret("old"), a_secret("new"))
+    world.service(a_service(replicas=1, secrets=("old",), update=ROLLS_BACK))
+    world.run()
+    world.update(a_service(replicas=1, secrets=("new",), update=ROLLS_BACK))
+    world.finish()
+    if replicas > 1:
+        world.update(a_service(replicas=replicas, secrets=("new",), update=ROLLS_BACK))
+    world.ok(DeleteSecret(id="id-old"))
+    world.report(world.running()[0].id, TaskState.FAILED)
+    world.run()
+    world.pass_time(10)
+    world.run()
+    status = world.found().update_status
+    assert (status.state, len(world.running())) == (UpdateState.PAUSED, replicas)
+    assert "cannot be rolled back: a secret or config" in status.message
 
 
 def test_a_new_replica_that_cannot_start_does_not_fail_the_version(world):
