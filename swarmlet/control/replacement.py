@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from swarmlet.control import restart, updater
 from swarmlet.control.nodeset import NodeInfo, host_ports
 from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import Mount
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import allocator, formats, ingress
@@ -66,6 +67,8 @@ def lacks_successor(view: StoreView, task: Task) -> bool:
         return False
     if any(map(is_plugin_volume, task.spec.container.mounts)):
         return False  # its driver may refuse a second node until the task has stopped
+    if turn_of(view.node(task.node_id)):
+        return False  # or the tasks that have stopped for the reboot would stay down meanwhile
     is_preparing = successor.is_active and successor.status.state < TaskState.READY
     return restart.was_rejected(successor) or (
         is_preparing and not updater.is_unschedulable(successor)

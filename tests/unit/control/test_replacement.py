@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control import evictions, planned_work
 from swarmlet.model.budgets import MIN_AVAILABLE
 from swarmlet.model.objects import ContainerStatus, NodeState, TaskCause, TaskState, UpdateState
+from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import (
     Availability,
     Driver,
@@ -413,6 +414,19 @@ def test_a_drain_keeps_a_task_for_as_long_as_no_other_node_gets_its_container(fa
     del world.fate
     after(world, 15)
     assert [task.node_id for task in serving(world)] == ["n1"]
+
+
+def test_a_reboot_does_not_wait_for_an_image_that_only_its_node_has():
+    world = cluster()
+    world.nodes(a_node("n1"))
+    world.fate = lambda task: TaskState.REJECTED if task.node_id == "n1" else TaskState.RUNNING
+    turn = {PROGRESS.name: Reboot(availability="active").encode()}
+    world.nodes(a_node("n0", availability=Availability.DRAIN, labels=turn))
+    after(world, 60)
+    assert world.running() == []
+    world.nodes(a_node("n0"))
+    after(world, 30)
+    assert [task.node_id for task in serving(world)] == ["n0"]
 
 
 def test_a_drain_says_why_it_keeps_a_task_and_an_override_ends_that():
