@@ -278,11 +278,12 @@ def _roll_back(
 def override(app: App, service: str) -> None:
     """Let the updates, drains and moves that wait for a service's min-available go on.
 
-    This may take the application down. Later work waits again.
+    So does a drain that waits because no other node can start a task. This may take the
+    application down. Later work waits again.
     """
     ident = quote_segment(services.get_service(app, service)["ID"])
     names = app.client.post(f"/swarmlet/services/{ident}/override")["Tasks"]
-    app.out(f"{', '.join(dict.fromkeys(names))} may stop despite the budget.")
+    app.out(f"{', '.join(dict.fromkeys(names))} may stop now.")
 
 
 @click.command(epilog=example("swarmlet service rm web"))
