@@ -11,13 +11,13 @@ A service with placement labels is ranked by :mod:`.ranking`, and may preempt ot
 import heapq
 import zlib
 from collections.abc import Container, Iterable, Sequence
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Final, Protocol
 
 from msgspec.structs import replace
 
-from swarmlet.control import connectivity, evictions, replacement
+from swarmlet.control import connectivity, evictions, replacement, swaps
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.autoscaling import sleepers
 from swarmlet.control.budgets import RECHECK, Gate, preemption_note
@@ -39,7 +39,7 @@ from swarmlet.control.placement.preemption import Preemption, Preemptor
 from swarmlet.control.placement.preferences import NO_AFFINITIES, PolicyIndex
 from swarmlet.control.ranking import NodeRank, rank_node, spread_levels
 from swarmlet.control.sidecars import room
-from swarmlet.control.updater import scheduling_priority
+from swarmlet.control.updater import is_unschedulable, scheduling_priority
 from swarmlet.control.volumes import left_data
 from swarmlet.model.constraints import node_attribute
 from swarmlet.model.defaults import update_policy
@@ -100,6 +100,7 @@ def decide(
     scheduling.discount(_tasks_being_replaced(view, waiting))
     for group in _groups_by_version(waiting, nodes.policies):
         scheduling.resolve(group)
+    scheduling.stop_for_swaps()
     scheduling.undo()
     # A released address is reusable only after a delay, whose end changes no state.
     wake_at = Instant(now + REST) if scheduling.full_networks else None
@@ -211,6 +212,7 @@ class _SchedulingPass:
         self._discounted: list[tuple[NodeInfo, Task]] = []
         self._assigned = assigned_status(now)
         self._placed: set[str] = set()
+        self._held_without_room: set[str] = set()
         self._evicted: set[str] = set()
         self._preemptor: Preemptor | None = None  # of the present group
 
@@ -553,6 +555,8 @@ class _SchedulingPass:
         spared: Service | None = None,
     ) -> None:
         """Record why a task stays pending, unless its status says so already."""
+        if lacks_room and task.desired is TaskState.READY:
+            self._held_without_room.add(task.id)
         if spared:
             text += preemption_note(self._view, spared, task)
         status = TaskStatus(
@@ -564,6 +568,25 @@ class _SchedulingPass:
             status = replace(status, cause=cause, lacks_room=lacks_room, spared_service=spared_id)
         if status != task.status:
             self.changes.append(TaskChange(id=task.id, status=replace(status, at=self._now)))
+
+    def stop_for_swaps(self) -> None:
+        """Stop the old tasks whose successors need each other's room (:mod:`.swaps`)."""
+        # The room that a preemption frees may end the wait by itself.
+        if not self._held_without_room or self._evicted:
+            return
+        unplaced = [
+            task
+            for task in _pending_tasks(self._view, None)
+            if task.id in self._held_without_room or is_unschedulable(task)
+            if task.id not in self._placed
+        ]
+        needs_of = partial(requirements, self._view, self._nodes.policies)
+        old_tasks = swaps.tasks_to_stop(self._view, self._nodes.loads, unplaced, needs_of)
+        gate = Gate(self._view, self._now)
+        if gate.obstacle(*old_tasks):
+            self.awaits_budget = True  # to stop only some would leave them down for nothing
+            return
+        self.changes += filter(None, map(gate.stop, old_tasks))
 
     def undo(self) -> None:
         """Restore the nodes' loads. Committed placements return to them as changes."""

@@ -117,6 +117,54 @@ def test_a_successor_is_prepared_in_the_room_of_the_old_task_and_starts_after_it
     assert [task.id for task in serving(world)] == [new.id]
 
 
+def with_port(name, port, **options):
+    return a_service(name, ports=(replace(PORT, published_port=port),), **options)
+
+
+@pytest.mark.parametrize(("nodes", "replicas"), [(1, 1), (3, 3), (3, None)])
+@pytest.mark.parametrize("names", ["ab", "abc"])
+def test_services_pass_their_host_ports_round(names, nodes, replicas):
+    world = cluster(nodes)
+    for port, name in enumerate(names, 1):
+        world.service(with_port(name, port, replicas=replicas))
+    world.run()
+    ports = {name: number % len(names) + 1 for number, name in enumerate(names, 1)}
+    for name, port in ports.items():
+        world.update(with_port(name, port, replicas=replicas))
+    after(world, 60)
+    for name, port in ports.items():
+        assert [task.ports[0].published_port for task in serving(world, name)] == [port] * nodes
+
+
+def test_two_services_swap_full_nodes():
+    def on(name, node):
+        placement = Placement(constraints=(f"node.id=={node}",))
+        return a_service(name, replicas=1, cpus=8, placement=placement)
+
+    world = cluster(2, on("a", "n0"))
+    world.service(on("b", "n1"))
+    world.run()
+    world.update(on("a", "n1"))
+    world.update(on("b", "n0"))
+    after(world, 30)
+    assert [task.node_id for name in "ab" for task in serving(world, name)] == ["n1", "n0"]
+
+
+@pytest.mark.parametrize(
+    "second", [{"port": 1, "cpus": 100}, {"port": 3}, {"port": 2, "cpus": 100}]
+)
+def test_no_task_stops_for_a_swap_that_one_side_cannot_finish(second):
+    world = cluster(1, with_port("a", 1, replicas=1))
+    world.service(with_port("b", 2, replicas=1))
+    world.service(with_port("c", 3, replicas=1))
+    world.run()
+    before = serving(world, "a") + serving(world, "b")
+    world.update(with_port("a", 2, replicas=1))
+    world.update(with_port("b", replicas=1, **second))
+    after(world, 30)
+    assert serving(world, "a") + serving(world, "b") == before
+
+
 @pytest.mark.parametrize(
     "needs", [{"cpus": 100}, {"placement": Placement(constraints=("node.id==x",))}]
 )
