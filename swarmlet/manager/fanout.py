@@ -30,6 +30,7 @@ from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_step, run_steps
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
+from swarmlet.state.serving import MAX_COMPARED
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import StoreView, full_change_set, task_batches
 
@@ -315,9 +316,13 @@ class Fanout:
         if summary == self._listener_summaries.get(ident):
             return
         self._listener_summaries[ident] = summary
-        for task in view.active_tasks(ident):
+        tasks = view.active_tasks(ident)
+        # A task that serves must lose its leave to stand by, or a broken one would pass for a
+        # standby much later.
+        may_have_standbys = 1 < len(tasks) <= MAX_COMPARED
+        for task in tasks:
             is_waiting = task.status.stands_by or not task.serves
-            if is_waiting and (session := self._session_of(task.node_id)):
+            if (is_waiting or may_have_standbys) and (session := self._session_of(task.node_id)):
                 session.resend(task.id)
 
     def _renew_logins(self, view: StoreView, ident: str) -> None:

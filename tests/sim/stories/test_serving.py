@@ -129,3 +129,22 @@ async def test_a_service_with_a_standby_is_created_and_updated_while_the_roles_c
         await update(world, image, UpdateState.COMPLETED)
         assert serving(world) == [image, image]
         assert sum(task.status.stands_by for task in world.view.tasks() if task.serves) == 1
+
+
+@story()
+async def test_a_replica_that_has_listened_beside_another_never_becomes_a_standby(world):
+    start = trio.current_time()
+
+    def open_ports(ident: str) -> OpenPorts:
+        """The younger container listens a little later, and then breaks."""
+        running = (c for m in world.machines.values() for c in m.engine.running("web"))
+        oldest = min(running, key=lambda c: (c["RunsSince"], c["Id"]), default={"Id": ""})
+        listens = oldest["Id"] == ident or 4 < trio.current_time() - start < 100
+        return OpenPorts(frozenset([80] if listens else []))
+
+    for machine in world.machines.values():
+        machine.engine.open_ports = open_ports
+    await world.create(web(2, labels=route_labels("a.test", tls="off", port="80")))
+    await trio.sleep(160)
+    assert serving(world) == ["serves:1"]
+    assert not world.view.exclusive_ports
