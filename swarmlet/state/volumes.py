@@ -339,6 +339,8 @@ def unavailable_reason(view: StoreView, group: VolumeGroup, *, has_subject: bool
         return ""
     if node is None:
         state = "was removed"
+    elif node.status.state is NodeState.READY and node.is_shutting_down:
+        state = "shuts down"
     elif node.status.state is NodeState.READY:
         state = f"has availability {node.spec.availability}"
     else:

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.control.volumes import settings
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.objects import Secret, TaskState
+from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import NANOS, format_age, format_duration
 from swarmlet.model.specs import Availability
@@ -341,20 +341,26 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     )
 
 
+def _how_node_returns(node: Node) -> str:
+    if node.status.shutdown is HostShutdown.REBOOT:
+        return f"wait for {node.hostname}, which reboots"
+    return f"start {node.hostname} again"
+
+
 def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
     """What to do about a lost primary. The way that loses the fewest writes comes first."""
     advice = recovery_advice(view, group)
+    primary = view.node(group.primary)
     op = group.operation
     if op and op.kind is Kind.FAILOVER and op.blocks_tasks and settings.is_ready(view, op.target):
         # A copy that is being installed is not among the copies, so the only advice would be a
         # backup, which lacks more writes.
         target = node_name(view, op.target)
         advice = f"the copy on {target} still takes over when nothing blocks it; or {advice}"
-    elif view.node(group.primary) and not settings.is_ready(view, group.found_on):
+    elif primary and not settings.is_ready(view, group.found_on):
         # Only the node has all writes. It cannot return if it was removed, or if its machine has
         # joined again as another node.
-        node = node_name(view, group.primary)
-        advice = f"start {node} again; only if it is lost for good, {advice}"
+        advice = f"{_how_node_returns(primary)}; only if it is lost for good, {advice}"
     if note := takeover_note(view, group):
         advice = f"{note}; {advice}"  # a user must know that waiting may drop writes too
     if group.by_default:

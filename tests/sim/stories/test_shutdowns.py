@@ -140,6 +140,17 @@ async def test_a_task_with_a_volume_waits_for_its_node_to_reboot(world, n2):
 
 
 @story(workers=1)
+async def test_the_advice_for_a_database_whose_node_reboots_is_to_wait(world, n2):
+    await create_on(world, n2, service_spec("store", "serves:1", container=VOLUME))
+    await n2.shut_down()
+    await trio.sleep(10)
+    service = await world.request("GET", "/services/store?health=why")
+    assert "wait for n2, which reboots" in str(service["Health"])
+    n2.power_on()
+    await world.until(lambda: world.running("store") == [n2])
+
+
+@story(workers=1)
 async def test_a_task_that_waits_for_a_reboot_is_reported_as_stopped_and_with_its_cause(world, n2):
     await act_as_swarm(world)
     spec = service_spec("store", "serves:1", container=VOLUME, EndpointSpec=PUBLISHED)
