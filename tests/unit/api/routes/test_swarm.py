@@ -13,6 +13,7 @@ from swarmlet.api.backend import InitRequest, LocalState
 from swarmlet.api.core import bodies, messages
 from swarmlet.api.server import Api
 from swarmlet.consensus.interface import NoSuccessor
+from swarmlet.control import trial
 from swarmlet.control.roles import role_change_pending
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
@@ -787,6 +788,17 @@ async def test_insert_defaults_fills_in_unset_fields(api):
     }
     assert full["Spec"]["UpdateConfig"] == full["Spec"]["RollbackConfig"]
     assert full["Spec"]["EndpointSpec"] == {"Mode": "vip"}
+
+
+async def test_defaults_that_a_client_sends_back_set_no_monitor(api, backend):
+    await create(api)
+    for _ in range(2):
+        shown = (await get(api, "/services/web?insertDefaults=true"))["Spec"]
+        await update(api, "web", shown)
+        assert trial.applies_to(service(backend).spec)
+    del shown["RollbackConfig"]
+    await update(api, "web", shown)
+    assert not trial.applies_to(service(backend).spec)
 
 
 async def test_sending_back_an_inspected_spec_restarts_no_task(api, backend):
