@@ -13,6 +13,7 @@ from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.default_policy import start_first_warnings
 from swarmlet.model.volumes.records import (
     OperationKind,
     OperationPhase,
@@ -61,6 +62,8 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
     if not labels.is_opted_out(spec.labels):
         yield from map(SpecNotice, _second_user_warnings(view, spec))
     yield from map(SpecNotice, left_data.warnings(view, spec))
+    if not volumes.is_default_on(view) and not _is_managed_by_other(view, spec):
+        yield from map(SpecNotice, start_first_warnings(spec))
 
 
 def _unmanaged_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:

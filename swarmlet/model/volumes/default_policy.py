@@ -136,6 +136,16 @@ def warnings(
         yield from _storage_warnings(spec)
 
 
+def start_first_warnings(spec: ServiceSpec) -> Iterator[str]:
+    """Without the default, warn that an update prefers the node on which the old task writes."""
+    sources = written_sources(spec)
+    if sources and _starts_first(spec) and is_single(spec) and not labels.has_settings(spec):
+        yield (
+            f"with start-first, two tasks write to volume {', '.join(sources)} during an update, "
+            f"which damages a database: use stop-first; {_IF_FINE}"
+        )
+
+
 def _starts_first(spec: ServiceSpec) -> bool:
     return spec.update_config is not None and spec.update_config.order == "start-first"
 

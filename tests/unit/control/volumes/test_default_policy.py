@@ -14,6 +14,7 @@ from swarmlet.model.volumes.default_policy import SETTING
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.state import commands, formats, volumes
 
+from tests.fakes.placement import START_FIRST
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_service
 from tests.unit.control.volumes.cluster import wait
@@ -108,6 +109,14 @@ def problems(world, name="data"):
 def warnings(world, ident):
     found = notes.volume_warnings(world.store, world.found(ident).spec)
     return " | ".join(notice.text for notice in found)
+
+
+@pytest.mark.parametrize(("policy", "is_warned"), [("none", True), ("move", False)])
+def test_without_the_default_start_first_is_said_to_make_two_writers(policy, is_warned):
+    world = cluster(policy)
+    db = service("db")
+    deploy(world, replace(db, spec=replace(db.spec, update_config=START_FIRST)))
+    assert ("two tasks write to volume data" in warnings(world, "db")) is is_warned
 
 
 @pytest.mark.parametrize(
