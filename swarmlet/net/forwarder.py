@@ -46,6 +46,7 @@ from swarmlet.net.kernel.monitor import (
 )
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
+from swarmlet.net.kernel.reload_guard import GUARD_TABLE, refusals_dropped
 from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
@@ -430,7 +431,7 @@ class Forwarder:
             self._indexes = InterfaceIndexes()
             self._engine_rules.forget()
             failures: list[str] = []
-            tables = (IP_TABLE, BRIDGE_TABLE, IPV6_TABLE, SEAL_TABLE)
+            tables = (IP_TABLE, BRIDGE_TABLE, IPV6_TABLE, SEAL_TABLE, GUARD_TABLE)
             for step in (
                 functools.partial(network_policies.unseal, self._commands, self.ports),
                 functools.partial(self._nft.run, delete_script(tables)),
@@ -643,7 +644,8 @@ class Forwarder:
         script = await self._compute(replace_script, new.rules)
         if not new.policies and (self._plan.policies or not self._plan.rules):
             await network_policies.unseal(self._commands, self.ports)
-        await self._nft.run(delete_script([IPV6_TABLE, SEAL_TABLE]) + script)
+        async with refusals_dropped(self._nft):
+            await self._nft.run(delete_script([IPV6_TABLE, SEAL_TABLE]) + script)
         self._refusals = totals
 
     async def _end_flows(self, new: ForwardingPlan, *, full_reload: bool) -> None:

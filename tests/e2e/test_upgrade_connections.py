@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from swarmlet.net.kernel.reload_guard import GUARD_SCRIPT
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
@@ -64,6 +65,9 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_p
             open_more_and_use_all()
             for host, code in (("w1", TODAY), ("w1", released), ("m1", TODAY), ("w1", TODAY)):
                 (tmp_path / host).write_text(str(code))
+                if code is released:
+                    # Released versions lack the guard, so the kernel may refuse a client.
+                    playground.run(host, "nft", GUARD_SCRIPT)
                 cluster.bounce_daemon(host)
                 eventually(partial(has_rules_of, host, code), "the rules changed")
                 cluster.wait_all_ready()

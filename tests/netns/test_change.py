@@ -3,6 +3,7 @@
 import contextlib
 import fcntl
 import re
+import select
 import socket
 import sys
 import termios
@@ -13,10 +14,12 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, PublishedPort, Reachability
 from swarmlet.net.kernel.host import SAVED_SYSCTLS
+from swarmlet.net.kernel.reload_guard import GUARD_SCRIPT, GUARD_TABLE
+from swarmlet.net.plan.ruleset import delete_script
 from swarmlet.net.plan.shards import SHARD_SIZE
 
 from tests.netns.conftest import MIXED
-from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, tcp, udp
+from tests.netns.rig import PATIENCE, Lan, Namespace, connect, eventually, exchange, tcp, udp
 
 pytestmark = [pytest.mark.netns, pytest.mark.slow]
 
@@ -183,6 +186,22 @@ def test_an_only_task_keeps_its_connections_while_its_node_is_awaited(fresh, end
     for sock in connections:
         with sock, pytest.raises(ConnectionResetError):
             sock.recv(1)
+
+
+def test_a_client_that_is_refused_during_a_reload_connects_afterwards(fresh):
+    space = fresh.hosts[1].space
+    with fresh.client.socket() as client, space.socket() as server:
+        server.bind(("10.88.0.1", 0))
+        space.run("nft", GUARD_SCRIPT)
+        try:
+            client.settimeout(0)
+            client.connect_ex(server.getsockname())
+            assert select.select([], [client], [], 0.2) == ([], [], [])
+        finally:
+            server.listen()
+            space.run("nft", delete_script([GUARD_TABLE]))
+        client.settimeout(PATIENCE)
+        client.sendall(b"x")
 
 
 def test_a_busy_udp_client_moves_when_its_backend_leaves(fresh):

@@ -8,7 +8,7 @@ from swarmlet.model.forwarding import PublishedPort, ServiceRecord, TaskRecord, 
 from swarmlet.model.networks import is_address
 from swarmlet.net.plan.balancing import WeightedBackend, dnat_rule, split_traffic
 from swarmlet.net.plan.constants import EMPTY, PROTOCOL_NUMBERS, PUBLISHED
-from swarmlet.net.plan.ruleset import Goto, MarkConnection, NftChain, key_text
+from swarmlet.net.plan.ruleset import Goto, MarkConnection, NftChain, balancing_rules, key_text
 from swarmlet.net.plan.topology import Topology
 from swarmlet.net.plan.traffic import holding_chain
 from swarmlet.runtime.checkpoints import paced
@@ -159,11 +159,11 @@ def _published_backends(
 
 def _vip_chain(backends: Backends, *, sticky: bool) -> NftChain:
     """The chain of a virtual address. Without backends it is empty, and later rules refuse."""
-    return NftChain((dnat_rule(backends, sticky=sticky),) if backends else ())
+    return NftChain(balancing_rules(dnat_rule(backends, sticky=sticky)) if backends else ())
 
 
 def _port_chain(port: PublishedPort, backends: Backends, *, sticky: bool) -> NftChain:
     if not backends:
         return NftChain((MarkConnection(EMPTY),))
     dnat = dnat_rule(backends, sticky=sticky, protocol=port.protocol, port=port.target)
-    return NftChain((MarkConnection(PUBLISHED), dnat))
+    return NftChain((MarkConnection(PUBLISHED), *balancing_rules(dnat)))

@@ -25,6 +25,7 @@ from swarmlet.net.plan.ruleset import (
     ChainCommand,
     Choice,
     Dnat,
+    Drop,
     ElementCommand,
     Goto,
     GotoPool,
@@ -46,6 +47,7 @@ _NEW_RULE: Final = 6
 _NEW_SET: Final = 9
 _FAMILIES: Final = {"ip": 2, "bridge": 7, "ip6": 10}
 _GOTO: Final = encode_attribute(1, struct.pack("!i", -4))
+_DROP: Final = encode_attribute(1, struct.pack("!i", 0))
 
 #: For each verb: the kind of message, its flags, and the attribute that names the chain.
 _CHAIN_MESSAGES: Final = {"add": (3, CREATE, 3), "delete": (5, 0, 3), "flush": (8, 0, 2)}
@@ -190,6 +192,9 @@ def _rule(command: AddRule, map_id: int) -> Iterator[bytes]:
     assert not isinstance(rule, str)
     if isinstance(rule, MarkConnection):
         expressions = _mark_connection(rule.bits)
+    elif isinstance(rule, Drop):
+        verdict = encode_attribute(2, _DROP, nested=True)
+        expressions = _expression("immediate", (1, 0), (2, verdict))
     elif isinstance(rule, GotoPool):
         values = (_goto(chain) for chain in rule.chains.targets)
         yield from _rule_map(table, map_id, rule.chains, values, (_VERDICT, 0))

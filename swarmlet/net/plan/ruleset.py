@@ -154,8 +154,25 @@ class GotoPool(msgspec.Struct, frozen=True):
         return self.chains.text("vmap", prefix="goto ")
 
 
+class Drop(msgspec.Struct, frozen=True):
+    """The rule that drops a packet."""
+
+    def __str__(self) -> str:
+        return "drop"
+
+
 #: Rules that change with tasks are typed, and are sent by netlink. Text needs libnftables.
-Rule = str | MarkConnection | Dnat | GotoPool
+Rule = str | MarkConnection | Dnat | GotoPool | Drop
+
+
+def balancing_rules(rule: Dnat | GotoPool) -> tuple[Rule, ...]:
+    """The end of a chain that gives each connection a backend.
+
+    A packet that is inside a rule while the kernel replaces it finds the rule's map empty. Without
+    a backend it would be refused. If it is dropped, its client repeats it.
+    """
+    has_map = isinstance(rule, GotoPool) or isinstance(rule.backend, Choice)
+    return (rule, Drop()) if has_map else (rule,)
 
 
 class NftChain(msgspec.Struct, frozen=True):

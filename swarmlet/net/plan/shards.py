@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmlet.model.forwarding import ServiceRecord
 from swarmlet.net.plan.balancing import WeightedBackend, random_choice, split_traffic
 from swarmlet.net.plan.frontends import Backends, Frontends, TaskAddresses, build_frontends
-from swarmlet.net.plan.ruleset import GotoPool, NftChain, key_text
+from swarmlet.net.plan.ruleset import GotoPool, NftChain, balancing_rules, key_text
 from swarmlet.net.plan.topology import Topology
 
 #: The task limit for a service without shards, and for the average shard.
@@ -80,7 +80,7 @@ def join_pools(
         if targets := split_traffic(tuple(p.target for p in own.values()), service.canary_share):
             used = [own[target.address] for target in targets]
             balanced[frontend] = tuple(chain.from_iterable(pool.backends for pool in used))
-            chains[name] = NftChain((GotoPool(random_choice(targets)),))
+            chains[name] = NftChain(balancing_rules(GotoPool(random_choice(targets))))
             chains |= {pool.target.address: pool.rules for pool in used}
     held = {} if all(balanced.values()) else empty.held
     return replace(empty, balanced=balanced, chains=chains, held=held)

@@ -26,11 +26,12 @@ from swarmlet.net.kernel import iptables, rtnetlink, stale_flows
 from swarmlet.net.kernel.host import BridgeState, KernelState
 from swarmlet.net.kernel.monitor import FULL_RESYNC_INTERVAL, InterfaceIndexes, KernelChange
 from swarmlet.net.kernel.port_owners import Sandbox
+from swarmlet.net.kernel.reload_guard import GUARD_SCRIPT, GUARD_TABLE
 from swarmlet.net.plan.constants import bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel, PortOwner
 from swarmlet.net.plan.links import LinkChanges, LinkState
 from swarmlet.net.plan.planner import MANY_TASKS
-from swarmlet.net.plan.ruleset import NftCommand, to_script
+from swarmlet.net.plan.ruleset import NftCommand, delete_script, to_script
 from swarmlet.net.repairs import VERIFY_AFTER
 
 from tests.unit.net.clusters import keys, large_service, network
@@ -100,16 +101,22 @@ class FakeKernel:
 
 
 class FakeNft:
-    """Records nft scripts, and lists no tables."""
+    """Records nft scripts, except those for the guard of a reload, and lists no tables."""
 
     def __init__(self) -> None:
         self.scripts: list[str] = []
+        self.is_guarded = False
+        self.unguarded_reloads = 0
         self.refuse: Callable[[str], bool] = lambda _: False
 
     async def run(self, script: str) -> None:
         await trio.lowlevel.checkpoint()
         if self.refuse(script):
             raise ForwardingFailed("nft", "it is broken")
+        if script.startswith(delete_script([GUARD_TABLE])):
+            self.is_guarded = script == GUARD_SCRIPT
+            return
+        self.unguarded_reloads += "table ip swarmlet {" in script and not self.is_guarded
         self.scripts.append(script)
 
     async def apply(self, commands: Sequence[NftCommand]) -> None:
@@ -188,6 +195,7 @@ async def test_the_first_plan_replaces_the_tables_and_later_plans_only_change_th
     rig.forwarder.set_tables(tables(serving=False))
     await rig.forwarder.wait_applied()
     whole, change = rig.nft.scripts
+    assert (rig.nft.unguarded_reloads, rig.nft.is_guarded) == (0, False)
     assert "delete table ip swarmlet" in whole
     chain = "ip swarmlet swl_v_s_net1"
     assert change.startswith(f"flush chain {chain}\nadd rule {chain} dnat")

@@ -48,6 +48,11 @@ def crowded(draw):
 def outcomes(chains, name):
     """The probability of each path through a chain, as the rules on that path."""
     *before, last = map(str, chains[name].rules or ("",))
+    if before and "map {" in before[-1]:
+        assert last == "drop"  # for a packet that finds the map empty
+        last = before.pop()
+    else:
+        assert "map {" not in last
     choice = re.fullmatch(r"(.*)numgen random mod (\d+) v?map { (.*) }", last)
     if choice is None:
         return {(*before, last): 1}
