@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.control import restart
 from swarmlet.control.decision import is_far_ahead
-from swarmlet.model.defaults import MONITOR, restart_policy, update_policy
-from swarmlet.model.external_proxies import rollback_config
+from swarmlet.model.defaults import restart_policy, update_policy
 from swarmlet.model.objects import (
     Service,
     Task,
@@ -25,7 +24,7 @@ from swarmlet.model.objects import (
     WaitCause,
 )
 from swarmlet.model.serving import rule_of
-from swarmlet.model.specs import ServiceSpec, UpdateConfig
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
@@ -37,31 +36,8 @@ FIRST_MINUTE: Final = 60 * SECOND
 
 def applies_to(spec: ServiceSpec) -> bool:
     """Whether a service's versions get a trial. A ``monitor`` of the user keeps its meaning."""
-    return not (_monitor(spec.update_config) or spec.is_job)
-
-
-def _monitor(config: UpdateConfig | None) -> int:
-    return config.monitor if config else 0
-
-
-def without_echoed_monitor(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
-    """A spec without the ``monitor`` that a client has only read as a default, and sent back.
-
-    docker-py does that in ``scale()``, which would end the service's trials for good. A person who
-    sets the monitor does not also spell out the default rollback settings.
-    """
-    update, rollback = new.update_config, new.rollback_config
-    if update is None or rollback is None:
-        return new
-    if _monitor(old.update_config) or _monitor(old.rollback_config):
-        return new
-    if update.monitor != MONITOR or rollback.monitor != MONITOR:
-        return new
-    if update_policy(rollback) != update_policy(rollback_config(old)):
-        return new
-    return replace(
-        new, update_config=replace(update, monitor=0), rollback_config=replace(rollback, monitor=0)
-    )
+    has_monitor = spec.update_config is not None and spec.update_config.monitor > 0
+    return not (has_monitor or spec.is_job)
 
 
 def is_watched(service: Service) -> bool:

@@ -297,6 +297,26 @@ def _fill_defaults(document: JsonObject, spec: ServiceSpec) -> None:
         document["RollbackConfig"] = _full_update(rollback_config(spec))
 
 
+def without_echoed_monitor(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
+    """A spec without the ``monitor`` that a client has only read as a default, and sent back.
+
+    docker-py does that in ``scale()``, which would end the service's first-minute trials for good.
+    A person who sets the monitor does not also spell out the default rollback settings.
+    """
+    update, rollback = new.update_config, new.rollback_config
+    if update is None or rollback is None:
+        return new
+    if any(config and config.monitor for config in (old.update_config, old.rollback_config)):
+        return new
+    if update.monitor != defaults.MONITOR or rollback.monitor != defaults.MONITOR:
+        return new
+    if defaults.update_policy(rollback) != defaults.update_policy(rollback_config(old)):
+        return new
+    return replace(
+        new, update_config=replace(update, monitor=0), rollback_config=replace(rollback, monitor=0)
+    )
+
+
 def _full_update(update: UpdateConfig | None) -> JsonObject:
     config = update or UpdateConfig(parallelism=1)
     delay = {"Delay": config.delay} if config.delay else {}

@@ -16,7 +16,7 @@ from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
 from swarmlet.api.routes import images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
-from swarmlet.control import admission, allowed_clients, planned_work, serving, trial
+from swarmlet.control import admission, allowed_clients, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.control.https import route_notes
 from swarmlet.control.network_policies import records as network_policies
@@ -76,7 +76,7 @@ async def admit(
         spec, warnings = _with_group_labels(call, spec, old)
         spec = sidecars.without_default_network(spec)
         spec = await _with_unsent_fields(call, spec, old)
-        spec = trial.without_echoed_monitor(spec, old.spec) if old else spec
+        spec = shapes.without_echoed_monitor(spec, old.spec) if old else spec
         await _validate(call, spec, old)
         await call.step(_require_storable, call.backend.view(), spec)
         schedules.require_supported(call.backend.view(), spec)
