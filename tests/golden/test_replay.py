@@ -36,6 +36,9 @@ DEVIATIONS: Final = {
     r"/networks/\w+ \.Containers: None": "the fake engine runs none of them (test_networks)",
     r"/services/create \+Warnings": "what Swarm stores in silence and no engine can do",
     r"/services/create \+WarningCauses": "the causes of those warnings, for swarmlet's commands",
+    r"redeploy.*/update (\+WarningCauses|\.Warnings: \['with start-first)": (
+        "Swarm lets two tasks write to one volume in silence"
+    ),
     r"/networks\[\] \.Labels: {} not None": "no labels are {} wherever they came from",
     r"/tasks/ID: 404": "a task that only the lines of a log name, which are not replayed",
     r"\.Options -com\.docker\.network\.driver\.overlay\.vxlanid_list": "all networks share a VXLAN",

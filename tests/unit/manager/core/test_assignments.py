@@ -56,7 +56,7 @@ def test_a_longer_stop_grace_period_applies_to_the_tasks_that_the_update_replace
     (old,) = world.wanted()
     world.update(stopping_within(after))
     assert period(world, old.id) == (before and before * SECOND)
-    world.settle()
+    world.prepare()
     assert world.task(old.id).desired is TaskState.SHUTDOWN
     assert period(world, old.id) == (given and given * SECOND)
 
