@@ -36,7 +36,7 @@ DEVIATIONS: Final = {
     r"/networks/\w+ \.Containers: None": "the fake engine runs none of them (test_networks)",
     r"/services/create \+Warnings": "what Swarm stores in silence and no engine can do",
     r"/services/create \+WarningCauses": "the causes of those warnings, for swarmlet's commands",
-    r"redeploy.*/update (\+WarningCauses|\.Warnings: \['with start-first)": (
+    r"/update (\+WarningCauses|\.Warnings: \['with start-first)": (
         "Swarm lets two tasks write to one volume in silence"
     ),
     r"/networks\[\] \.Labels: {} not None": "no labels are {} wherever they came from",
