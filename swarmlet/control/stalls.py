@@ -22,8 +22,8 @@ def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
     node = view.node(task.node_id)
     if node is None or not node.is_awaited:
         return False
-    if not TaskState.STARTING <= task.status.state <= TaskState.RUNNING or task.status.halted:
-        return False  # it has no process that a successor could meet
+    if not _may_have_process(view, task):
+        return False
     if FAILOVER_AFTER.name in service.spec.labels:
         return False  # the user has said how long to wait, and its volumes hold the successor back
     if _may_overlap(group_spec(view, service)):
@@ -32,6 +32,20 @@ def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
     down = view.down_nodes()
     others = (other for other in view.tasks_in_slot(task.slot_key) if other.node_id not in down)
     return not any(other.is_active and other.desired is TaskState.RUNNING for other in others)
+
+
+def _may_have_process(view: StoreView, task: Task) -> bool:
+    """Whether a task may have a process on its silent node, also one that is not reported yet."""
+    status = task.status
+    if status.state < TaskState.ASSIGNED or status.state.ended or status.halted:
+        return False
+    if status.state >= TaskState.STARTING:
+        return True
+    if task.is_active:
+        return task.desired is TaskState.RUNNING
+    # If a task of the slot has run beyond this one's stop, this one was only held for it.
+    others = view.tasks_in_slot(task.slot_key)
+    return not any(other.running_at and other.version > task.version for other in others)
 
 
 def _may_overlap(spec: ServiceSpec) -> bool:

@@ -77,6 +77,37 @@ def test_a_task_without_a_process_is_not_waited_for():
     assert len(started_in_slot(world, first)) == 1
 
 
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_a_task_that_may_have_started_unreported_is_waited_for(is_updated):
+    world = World()
+    world.nodes(*(a_node(node_id) for node_id in ("n0", "n1", "n2")))
+    world.service(a_service(replicas=1))
+    world.settle()
+    (first,) = world.store.tasks()
+    if is_updated:
+        world.update(a_service(replicas=1, image="app:2"))
+        world.settle()
+    stall(world, first.node_id)
+    assert not started_in_slot(world, first)
+
+    world.node_state(first.node_id, NodeState.DOWN)
+    world.run()
+    assert len(started_in_slot(world, first)) == 1
+
+
+def test_an_update_does_not_wait_for_a_successor_that_was_only_held():
+    world, first = start()
+    node = world.store.node(first.node_id)
+    world.nodes(replace(node, spec=replace(node.spec, availability=Availability.PAUSE)))
+    world.update(a_service(replicas=1, image="app:2"))
+    world.settle()
+    (held,) = (task for task in world.wanted() if task.desired is TaskState.READY)
+    stall(world, held.node_id)
+    world.pass_time(6)
+    world.run()
+    assert len(started_in_slot(world, first)) == 1
+
+
 def test_the_command_that_service_why_names_ends_the_wait():
     world, first = start()
     stall(world, first.node_id)
