@@ -153,11 +153,16 @@ class BridgeManager:
         """
         in_use = False
         for network in await self._engine.list_local_networks():
-            if record := get_networks().get(network["Labels"][NETWORK_LABEL]):
+            network_id = network["Labels"][NETWORK_LABEL]
+            if record := get_networks().get(network_id):
                 await self._restore(_with_local_mtu(record, network))
                 continue
             try:
-                await self._remove(network)
+                # A node that joins again has the copies before it has their records. Without the
+                # lock, its first task could be given a copy that is being removed.
+                async with self._creation_locks[network_id]:
+                    if network_id not in get_networks():
+                        await self._remove(network)
             except (EngineError, EngineRulesGone) as exc:
                 log.info("network-not-removed", network=network["Name"], reason=exc.message)
                 in_use = True
