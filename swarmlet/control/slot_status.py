@@ -536,7 +536,7 @@ class SlotEvaluator:
             if starting.spec_version != self._service.spec_version:
                 attempts = [*attempts, starting]
 
-        if down and self._is_premature(task):
+        if down and self._is_premature(slot, task):
             yield SlotCondition.PREMATURE
 
         needs_no_attempt = not outdated and not down
@@ -550,7 +550,7 @@ class SlotEvaluator:
         if outdated:
             yield from self._update_conditions(slot, task)
 
-    def _is_premature(self, task: Task) -> bool:
+    def _is_premature(self, slot: SlotStatus, task: Task) -> bool:
         """Whether a new-version task that does not run should be replaced by an old-version task.
 
         In a running update this needs start-first, or a task that fits nowhere. It happens once for
@@ -564,6 +564,10 @@ class SlotEvaluator:
             shares_data = task.node_id and has_local_data(spec.task_template, spec.labels)
             needs_stand_in = self._update_policy.start_first or _fits_nowhere(task)
             if shares_data or not (needs_stand_in and last and last.running_at):
+                return False
+            if not self._is_due(slot, last.created_at):
+                # The clock was set back. No stand-in would count as newer, so each would be
+                # followed by another one.
                 return False
         return self.fallback_for(task.slot_key) is not None
 

@@ -323,3 +323,13 @@ def test_a_drain_does_not_wait_for_a_new_task_whose_health_check_fails():
     drain(world, old)
     assert world.after(30) == {GOOD: 1}
     assert world.running()[0].node_id != old.node_id
+
+
+def test_versions_that_fit_nowhere_do_not_take_turns_when_the_clock_is_set_back():
+    world = Updating(replicas=1, update=STOP_FIRST)
+    world.change(cpus=100)
+    world.jump(-3600)
+    for node in list(world.store.nodes()):
+        world.drain(node.id)
+    world.after(10)
+    assert len(world.wanted()) == 1
