@@ -23,6 +23,8 @@ USERS = (
     world.WITH_SIDECARS,
     world.WITH_BUDGETS,
     world.WITH_OBSERVER,
+    world.WITH_STALLS_ALONE,
+    world.WITHOUT_SETTINGS,
 )
 BATCHES = ((0, 1, len(world.THEMES)), (USERS[0][0], 2, len(USERS)))
 

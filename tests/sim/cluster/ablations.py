@@ -7,13 +7,14 @@ import trio
 from msgspec.structs import replace
 from swarmlet.agent.core import sidecars
 from swarmlet.agent.last_leader import LastLeader
+from swarmlet.agent.networks.bridges import BridgeManager
 from swarmlet.agent.tasks import executor
 from swarmlet.agent.tasks.store import TaskHandles
 from swarmlet.agent.volumes import other_writers, stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.consensus.core.raft import RaftCore
 from swarmlet.control import budgets as gates
-from swarmlet.control import fallback, lost_nodes, replacement, roles, updater
+from swarmlet.control import fallback, lost_nodes, replacement, roles, stalls, updater
 from swarmlet.control.autoscaling import autoscaler, task_load
 from swarmlet.control.https import certificate_orders
 from swarmlet.control.https.requests import RequestTable
@@ -97,6 +98,16 @@ def _moved_when_node_is_down(with_first_use):
 def _without_order(next_step):
     """Decide as if no order were stored."""
     return lambda row, *more: next_step(replace(row, order=None), *more)
+
+
+def _without_locks(prune):
+    """Prune networks with locks of its own, which keep no task waiting."""
+
+    async def prune_unlocked(bridges, get_networks):
+        other = BridgeManager(bridges._engine, bridges._forwarder)
+        return await prune(other, get_networks)
+
+    return prune_unlocked
 
 
 ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
@@ -184,6 +195,10 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
         (versions, "needs_new_groups", lambda *_: False),
     ],
     "group-serves-without-sidecar": [(GroupMember, "is_missing", False)],
+    "prune-without-lock": [(BridgeManager, "prune", _without_locks(BridgeManager.prune))],
+    "no-default-policy": [(volume_state, "suits_default", lambda *_: False)],
+    "stop-before-successor": [(replacement, "can_hold_successor", lambda *_: False)],
+    "stalled-task-is-replaced": [(stalls, "holds_slot", lambda *_: False)],
     "any-snapshot-is-a-backup": [
         (restic._Snapshot, "values", _with_unchecked(restic._Snapshot.values))
     ],

@@ -62,6 +62,10 @@ class Account:
         copy = machine.engine.root / "swarmlet-snapshots" / self.name / str(snapshot) / "data"
         return set(read_writes(copy if snapshot else machine.engine.folder(self.name)))
 
+    def missing_on(self, machine) -> set[int]:
+        """The writes that a task would not find on a machine, and that nobody has given up."""
+        return set() if machine in self._former_homes else self.expected - self.writes_on(machine)
+
     def stamp_on(self, machine) -> int:
         path = machine.engine.folder(self.name).with_name(FILE)
         return int(path.read_text() or 0) if path.exists() else 0

@@ -22,8 +22,9 @@ from swarmlet.security import ca
 from swarmlet.security.dates import TOLERANCE
 
 from tests.sim.cluster.disk import Image
-from tests.sim.cluster.engine import LISTENS_AFTER, listens, service_of, volumes_of
+from tests.sim.cluster.engine import LISTENS_AFTER, cannot_start, listens, service_of, volumes_of
 from tests.sim.cluster.machine import PROCESS
+from tests.sim.cluster.newcomer import SHARERS
 
 #: Seconds after which a leader must have noticed that a voter has died.
 NOTICED_WITHIN = 2.0
@@ -52,7 +53,9 @@ def is_broken(image: str) -> bool:
 
 
 def broken_slots(tasks) -> set:
-    return {task.slot_key for task in tasks if is_broken(task.spec.container.image)}
+    """The slots with a broken version that can start, and so may have replaced a good one."""
+    broken = (task for task in tasks if is_broken(task.spec.container.image))
+    return {task.slot_key for task in broken if not cannot_start(task.spec)}
 
 
 class History:
@@ -101,7 +104,7 @@ class Checks:
         self._starts = Counter()
         #: The containers that an agent has stopped.
         self._stopped: set[str] = set()
-        #: The node of each ``db`` container that the managers saw start; "" once it may stop.
+        #: The node of each ``db`` container that the managers saw run; "" once it may stop.
         self._db_nodes: dict[str, str] = {}
         #: By service: the slots that had a broken version when its update paused.
         self.broken_at_pause: dict[str, set] = {}
@@ -212,7 +215,7 @@ class Checks:
         self._check_addresses(view)
         self._check_pauses(view)
         automation = world.is_automated and world.automation
-        for user in (automation, world.groups, world.members, world.publisher):
+        for user in (world.defaults, automation, world.groups, world.members, world.publisher):
             if user:
                 user.on_state(view)
 
@@ -282,7 +285,7 @@ class Checks:
         for member in (t for t in view.tasks() if main in {t.id, t.main_task}):
             name = f"/{member.name}"
             ends = self._starts[name] - (name in running or name in self._stopped)
-            if ends or is_broken(member.spec.container.image):
+            if ends or is_broken(member.spec.container.image) or cannot_start(member.spec):
                 return True
         return False
 
@@ -326,6 +329,7 @@ class Checks:
         self._starts[name] += 1
         for other in others:
             shares = other is not container and set(volumes_of(other)) & set(volumes_of(container))
+            shares = shares and {service_of(other), service_of(container)} != set(SHARERS)
             self.require(not shares, 4, f"{name} and {other['Name']} write one volume on {machine}")
         if self.world.has_policies and service_of(container) in {"web", "api"}:
             self.require(
@@ -341,7 +345,7 @@ class Checks:
         tasks = view.active_tasks(db.id) if (db := view.service_by_name("db")) else ()
         active = {f"/{task.name}": task for task in tasks}
         for name, task in active.items():
-            if task.status.state >= TaskState.STARTING:
+            if task.status.state >= TaskState.RUNNING:
                 self._db_nodes.setdefault(name, task.node_id)
         for replacement in self._running_dbs()[1:]:
             if replacement["Name"] not in active:  # stopped, but its node may not know yet

@@ -49,6 +49,9 @@ LISTENS_AFTER = {"slow": 50.0, "deaf": math.inf}
 #: The file of a volume.
 WRITES = "writes"
 
+#: The bind source that no machine has.
+MISSING_FOLDER = "/no/such/folder"
+
 
 def read_writes(folder: Path) -> list[int]:
     path = folder / WRITES
@@ -58,6 +61,12 @@ def read_writes(folder: Path) -> list[int]:
 def listens(container: dict) -> bool:
     delay = LISTENS_AFTER.get(container["Image"].partition(":")[0], 0)
     return trio.current_time() >= container["RunsSince"] + delay
+
+
+def cannot_start(spec) -> bool:
+    """Whether no engine can create the container of a task's spec."""
+    sources = (mount.source for mount in spec.container.mounts)
+    return spec.container.image.startswith("missing") or MISSING_FOLDER in sources
 
 
 def service_of(container: dict) -> str:
@@ -175,6 +184,8 @@ class MachineEngine(FakeEngine):
         return [c for c in listed if wanted is None or _mounts_any(c, wanted)]
 
     def _create(self, name: str, body: dict) -> dict:
+        if any(m.get("Source") == MISSING_FOLDER for m in body["HostConfig"].get("Mounts") or ()):
+            raise Refusal(400, f"bind source path does not exist: {MISSING_FOLDER}")
         answer = super()._create(name, body)
         container = self.containers[answer["Id"]]
         mounts = [m for m in container["HostConfig"].get("Mounts") or () if m["Type"] == "volume"]
@@ -186,6 +197,7 @@ class MachineEngine(FakeEngine):
             for m in mounts
         ]
         container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
+        self.machine.world.defaults.on_container_create(container)
         return answer
 
     def _start(self, container: dict) -> None:
@@ -200,6 +212,7 @@ class MachineEngine(FakeEngine):
             super()._start(container)
             container["RunsSince"] = trio.current_time()
             self.machine.world.checks.on_container_start(self.machine, container)
+            self.machine.world.defaults.on_container_start(self.machine, container)
             self.machine.world.nursery.start_soon(self._work, container)
 
     def _stopped(self, container: dict, code: int) -> None:
@@ -215,6 +228,8 @@ class MachineEngine(FakeEngine):
             await trio.sleep(1.0)
             if container["State"]["Pid"] != pid:
                 return
+            if self.machine.stall:
+                continue
             if kind != "writes":
                 self.end(container["Id"], 0 if kind == "completes" else 1)
                 if kind == "completes":

@@ -1,5 +1,7 @@
 """The simulation's faults: each one begins, lasts a while, and ends."""
 
+import contextvars
+
 import trio
 from msgspec.structs import replace
 from swarmlet.runtime.clock import SECOND
@@ -55,7 +57,7 @@ class Faults:
     def _pick_victim(self):
         """Pick a random machine, favouring the leader and machines with data."""
         machines, leader = list(self.world.machines.values()), self.world.leader()
-        with_data = [m for m in machines if m.engine.running("db") or m.engine.running("store")]
+        with_data = [m for m in machines if any(map(m.engine.running, ("db", "store", "postgres")))]
         group = self.rng.choice((machines, [leader] if leader else [], with_data))
         return self.rng.choice(group or machines)
 
@@ -82,10 +84,13 @@ class Faults:
             machine.power_off()
         elif trap == "crash":
             machine.kill()
-        else:
+        elif trap == "isolation":
             self.world.network.cuts |= self._pairs([machine])
             self.world.network.changed()
-        self._nursery.start_soon(self._inject, getattr(self, trap), machine)
+        # Not in the daemon's context, or the fault would stand still with its machine.
+        contextvars.Context().run(
+            self._nursery.start_soon, self._inject, getattr(self, trap), machine
+        )
 
     # Machines.
 
@@ -100,6 +105,14 @@ class Faults:
         machine.power_off()
         await self._last()
         machine.power_on()
+
+    async def stall(self, machine, seconds: float = 0.0) -> None:
+        """Let a machine stand still, as a rented one does while its host is busy."""
+        if machine.is_up and not machine.stall:
+            machine.stand_still()
+            self.world.counts["stall"] += 1
+            await trio.sleep(seconds or self.rng.uniform(3, 20))
+            machine.resume()
 
     async def long_absence(self, machine) -> None:
         """Power off one machine for long, so that the others can change the cluster meanwhile."""

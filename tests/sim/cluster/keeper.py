@@ -237,13 +237,19 @@ class VolumeKeeper:
         """Redeploy the service and follow the cluster's advice; returns any remaining problem."""
         world = self.world
         if self.spec is None:
-            return ""
+            return await self._follow_advice("") if world.newcomer else ""
         answer = await world.call("GET", "/services/store")
         spec = answer.body["Spec"] if answer.ok else {}
         mounts = spec.get("TaskTemplate", {}).get("ContainerSpec", {}).get("Mounts", ())
         if len(mounts) != 1 or not spec["Mode"]["Replicated"]["Replicas"]:
             await self.update()
             return "store is deployed again"
+        has_schedule = "schedule" in str(spec["Labels"])
+        return await self._follow_advice(mounts[0]["Source"] if has_schedule else "")
+
+    async def _follow_advice(self, scheduled: str) -> str:
+        """Act on the problems of all volumes. ``scheduled`` is one whose backups are retried."""
+        world = self.world
         groups = await world.call("GET", "/swarmlet/volume-protection")
         left = ""
         for group in groups.body if groups.ok else ():
@@ -251,9 +257,7 @@ class VolumeKeeper:
                 text = f"{problem['Message']}; {problem['Advice']}"
                 await self._follow(text, world.volumes.accounts[group["Names"][0]])
                 is_short = "of 2 copies" in text and len(world.machines) == 1
-                is_mounted = mounts[0]["Source"] in group["Names"]
-                is_retried = is_mounted and "schedule" in str(spec["Labels"])
-                is_past = " failed: " in text and not is_retried
+                is_past = " failed: " in text and scheduled not in group["Names"]
                 if not (is_short or is_past or text.startswith(("move ", "restore "))):
                     left = f"volume {group['Names'][0]} is not protected: {text}"
         return left

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import msgspec
 import trio
+import trio._core._run
 from swarmlet.api.http.http1 import HttpServer
 from swarmlet.api.server import Api
 from swarmlet.config import DaemonConfig
@@ -91,6 +92,25 @@ class Process:
         self.api = Api(self.node, engine.http, FEATURE_ROUTES)
 
 
+class Stall(trio.abc.Instrument):
+    """Keeps the tasks of a daemon from running. Its clocks go on, so its timers expire."""
+
+    def __init__(self, process: Process | None) -> None:
+        self._process = process
+        self._runnable = trio._core._run.GLOBAL_RUN_CONTEXT.runner.runq
+        self._held: list[trio.lowlevel.Task] = []
+        trio.lowlevel.add_instrument(self)
+
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        if self._process is not None and task.context.get(PROCESS) is self._process:
+            self._runnable.remove(task)
+            self._held.append(task)
+
+    def end(self) -> None:
+        trio.lowlevel.remove_instrument(self)
+        self._runnable.extend(self._held)
+
+
 class Machine:
     def __init__(self, world, number: int, root: Path) -> None:
         self.world = world
@@ -104,6 +124,8 @@ class Machine:
         self.engine = MachineEngine(self, root / "engine")
         self.process: Process | None = None
         self.has_power = True
+        #: Set while the machine stands still: it runs nothing, and answers no packet.
+        self.stall: Stall | None = None
         self.boots = 0
         #: Whether the service manager starts the daemon.
         self.is_enabled = True
@@ -130,6 +152,10 @@ class Machine:
     @property
     def is_up(self) -> bool:
         return bool(self.process and self.process.is_alive and self.process.api)
+
+    @property
+    def is_running(self) -> bool:
+        return self.has_power and not self.stall
 
     @property
     def membership(self):
@@ -211,6 +237,7 @@ class Machine:
 
     def kill(self, image: Image | None = None) -> None:
         """End the daemon at once, as SIGKILL does."""
+        self.resume()
         process = self.process
         if process is not None and process.is_alive:
             self.world.checks.on_daemon_end(self)
@@ -221,6 +248,16 @@ class Machine:
             process.scope.cancel()
             self.engine.paused.clear()  # the guard of a pause thaws
             self.world.network.disconnect(process)
+
+    def stand_still(self) -> None:
+        self.stall = Stall(self.process)
+        self.world.network.changed()
+
+    def resume(self) -> None:
+        if stall := self.stall:
+            self.stall = None
+            stall.end()
+            self.world.network.changed()
 
     def power_off(self) -> None:
         if self.has_power:

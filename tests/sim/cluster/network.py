@@ -278,7 +278,7 @@ class Network:
 
     def changed(self) -> None:
         """Re-check all streams; call after changing cuts, closed ports or a machine's power."""
-        is_dark = any(not machine.has_power for machine in self._machines.values())
+        is_dark = any(not machine.is_running for machine in self._machines.values())
         self.is_troubled = bool(self.cuts or self.closed_ports or is_dark)
         for stream in list(self.streams.values()):
             stream.reassess()
@@ -286,7 +286,7 @@ class Network:
     def passes(self, source, target, dials: bool = True) -> bool:
         pair = (source.name, target.name)
         is_dropped = pair in self.cuts or (dials and pair in self.closed_ports)
-        return source.has_power and target.has_power and (source is target or not is_dropped)
+        return source.is_running and target.is_running and (source is target or not is_dropped)
 
     def connects(self, source, target) -> bool:
         return self.passes(source, target) and self.passes(target, source, False)

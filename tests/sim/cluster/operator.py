@@ -5,6 +5,8 @@ import math
 import trio
 from swarmlet.model.objects import STATE_DIFFERS
 
+from tests.sim.cluster.engine import MISSING_FOLDER
+
 #: Seconds that the operator watches a cluster without a leader, or a lost node, before acting.
 PATIENCE = 25.0
 
@@ -155,6 +157,8 @@ class Operator:
             is_paused = "paused" in service.get("UpdateStatus", {}).get("State", "")
             if container["Image"] == "crashes:1" or is_paused:
                 container["Image"] = "serves:1"
+                mounts = container.get("Mounts", ())
+                container["Mounts"] = [m for m in mounts if m["Source"] != MISSING_FOLDER]
                 service["Spec"]["TaskTemplate"]["ForceUpdate"] = world.rng.getrandbits(20)
                 path = f"/services/{service['ID']}/update?version={service['Version']['Index']}"
                 await world.call("POST", path, service["Spec"])

@@ -44,7 +44,7 @@ class StoryWorld(World):
         self.publisher = Publisher(self) if uses == "certificates" else None
         self.groups = GroupUser(self) if uses == "sidecars" else None
         self.members = VoterUser(self) if uses == "budgets" else None
-        self.owner = None
+        self.owner = self.newcomer = None
         #: The exception that the story's script has raised.
         self.error: Exception | None = None
         self._script, self._managers = script, managers

@@ -20,7 +20,7 @@ from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.restic import Restic
 
 #: The volumes that services may write to.
-NAMES = ("data", "logs", "other")
+NAMES = ("data", "logs", "other", "rows", "uploads")
 
 
 class Volumes:

@@ -16,12 +16,14 @@ from tests.sim.cluster.admin import Admin
 from tests.sim.cluster.automation import Automation
 from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clock import VirtualClock
+from tests.sim.cluster.defaults import DefaultChecks
 from tests.sim.cluster.edges import replaced, simulated_edges
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.groups import GroupUser
 from tests.sim.cluster.keeper import VolumeKeeper
 from tests.sim.cluster.machine import Answer, Machine
 from tests.sim.cluster.network import Network
+from tests.sim.cluster.newcomer import Newcomer
 from tests.sim.cluster.operator import Operator
 from tests.sim.cluster.outcome import check_outcome
 from tests.sim.cluster.owner import Owner
@@ -56,6 +58,7 @@ FAULTS = (
     ("boot_with_wrong_clock", "months_off"),
     ("flipped_bit",),
     ("older_release",),
+    ("stall",),
 )
 TRAPS = ("crash", "power_cut", "full_disk", "isolation")
 
@@ -73,7 +76,7 @@ THEMES = (
 )
 
 #: In each cycle of this many seeds, the first ones have the themes, in order.
-CYCLE = 20
+CYCLE = 24
 
 #: The seeds of each cycle in which a pipeline deploys a stack.
 WITH_PIPELINE = (8, 9)
@@ -92,6 +95,11 @@ WITH_BUDGETS = (16, 17)
 
 #: The seeds of each cycle with an observer outside: one with faults, and one without.
 WITH_OBSERVER = (18, 19)
+
+#: The seeds of each cycle with services without any setting, drains and stalls. In the first two,
+#: stalls are the only fault.
+WITH_STALLS_ALONE = (20, 21)
+WITHOUT_SETTINGS = (*WITH_STALLS_ALONE, 22, 23)
 
 #: What an administrator does in a run without faults.
 PLANNED = ("toggle_role", "demote_and_promote", "lead", "rotate_ca", "rotate_tokens", "change_lock")
@@ -144,6 +152,9 @@ RARE_STATES = (
     "group complete",
     "member stopped within its budget",
     "observer's patience ran out",
+    "stall",
+    "bad release",
+    "stop for a successor",
 )
 
 #: Log events that are a defect, unless a full disk is ending the daemon.
@@ -166,9 +177,11 @@ class World:
         #: Managers that have left Raft by themselves, to join again.
         self.rejoining: set[str] = set()
         self.checks, self.volumes = Checks(self), Volumes(self)
+        self.defaults = DefaultChecks(self)
         theme = THEMES[seed % CYCLE] if seed % CYCLE < len(THEMES) else None
         self.is_automated = theme is THEMES[-1]
         count = rng.choice((3, 3, 4) if theme else (1, 2, 3, 3, 4, 4, 5))
+        self.newcomer = Newcomer(self) if seed % CYCLE in WITHOUT_SETTINGS else None
         self.machines = {
             f"n{n}": Machine(self, n, root / f"n{n}") for n in range(1, (nodes or count) + 1)
         }
@@ -197,6 +210,11 @@ class World:
             actions, faults = rng.choice(WITH_VOLUMES)
             self._actions += (*actions, *["drain"] * (rng.random() < 0.3))
             self._faults += faults
+        if seed % CYCLE in WITH_STALLS_ALONE:
+            self._actions, self._faults, self._traps = [], ["no_fault"], ["stall"]
+        if self.newcomer:
+            self._actions.append("drain")
+            self._faults.append("stall")
         self.owner = Owner(self, is_calm=bool(seed % 2)) if seed % CYCLE in WITH_OBSERVER else None
         self._awaited_logs: dict = {}
 
@@ -307,7 +325,8 @@ class World:
                 self.faults.traps = self._traps
                 may_wait = self._has_volumes and self.rng.random() < 0.8
                 # Copies, backups, failovers and sleep take their time.
-                seconds = self.seconds * (2 if self._has_volumes or self.is_automated else 1)
+                is_slow = self._has_volumes or self.is_automated or self.newcomer
+                seconds = self.seconds * (2 if is_slow else 1)
                 seconds *= 3 if self.owner else 1  # the observer has patience
                 await self.faults.run(self._faults, self.clock.now + seconds, after_copy=may_wait)
                 users.cancel_scope.cancel()
@@ -353,7 +372,7 @@ class World:
             nursery.start_soon(self.automation.run)
         elif self.pipeline:
             nursery.start_soon(self.pipeline.run)
-        elif user := self.groups or self.members:
+        elif user := self.groups or self.members or self.newcomer:
             nursery.start_soon(user.run)
         elif self.owner:
             self.nursery.start_soon(self.owner.watch)
@@ -396,6 +415,7 @@ def simulate(seed: int, *, without=(), kind=World, **options) -> World:
             replaced(without),
             simulated_edges(world),
             replaced([*world.checks.replacements(), *world.volumes.replacements()]),
+            replaced(world.defaults.replacements()),
             replaced(world.publisher.replacements() if world.publisher else []),
             replaced(world.owner.observer.replacements() if world.owner else []),
         ):
