@@ -21,6 +21,7 @@ from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import named_resources
 from swarmlet.model.objects import TaskState, TaskStatus
 from swarmlet.model.specs import TaskSpec
+from swarmlet.model.volumes.labels import has_volume_label
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime import fallback
 from swarmlet.runtime.clock import Instant, Seconds
@@ -173,6 +174,18 @@ class TaskHandle:
         return container.id if container else self.task.name
 
 
+def _must_outwait(task: Assignment, stopping: Assignment, shared: frozenset[str]) -> bool:
+    """Whether a task may start only when another, which has the ``shared`` volumes, has stopped."""
+    is_managed = not shared.isdisjoint(task.volumes)
+    if stopping.service_id == task.service_id:
+        return is_managed
+    if stopping.desired >= TaskState.REMOVE:
+        # It may be the same database, whose service was renamed, or removed and created again.
+        return bool(shared)
+    # Under the default policy, an application must not stay down while its worker finishes a job.
+    return is_managed and any(has_volume_label(each.service_labels) for each in (task, stopping))
+
+
 class TaskHandles:
     """All tasks of a node by ID, including ended and unassigned ones."""
 
@@ -264,16 +277,20 @@ class TaskHandles:
         for other in self._conflicting_tasks(handle):
             other.wake()
         if handle.task.spec.container_spec is None or handle.task.spec.container.mounts:
-            for other in filter(lambda other: other.task.volumes, self):
-                other.wake()
+            for other in self:
+                container = other.observed.container
+                if other.task.volumes or (container and container.volumes):
+                    other.wake()
 
     def _sharing_volumes(self, handle: TaskHandle) -> Iterator[TaskHandle]:
         own = handle.observed.container
-        managed = own.volumes.intersection(handle.task.volumes) if own and not own.running else ()
-        for other in self if managed else ():
+        if own is None or own.running or not own.volumes:
+            return
+        for other in self:
             container = other.observed.container
-            if other is not handle and container and not container.volumes.isdisjoint(managed):
-                yield other
+            if other is not handle and container:
+                if _must_outwait(handle.task, other.task, own.volumes & container.volumes):
+                    yield other
 
     def _conflicting_tasks(self, handle: TaskHandle) -> Iterator[TaskHandle]:
         claimed = named_resources(handle.task.generic_resources)

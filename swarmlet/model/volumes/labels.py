@@ -212,7 +212,11 @@ def is_opted_out(labels: Mapping[str, str]) -> bool:
 
 def has_settings(spec: ServiceSpec) -> bool:
     """Whether a service has any volume label, so that the cluster's default does not apply."""
-    return not spec.labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
+    return has_volume_label(spec.labels)
+
+
+def has_volume_label(labels: Mapping[str, str]) -> bool:
+    return not labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
 
 
 def is_managed(spec: ServiceSpec) -> bool:

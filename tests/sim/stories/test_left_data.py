@@ -5,14 +5,18 @@ from unittest import mock
 import trio
 from swarmlet.errors import Unavailable
 from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.runtime.clock import SECOND
 
 from tests.sim.cluster.keeper import writer_spec
+from tests.sim.cluster.newcomer import SHARERS
 from tests.sim.cluster.story import story
+from tests.sim.cluster.users import service_spec
 from tests.sim.stories.test_shutdowns import act_as_swarm
 from tests.sim.stories.test_volumes import STAY
 
 #: A volume whose writes the simulation does not count, since these stories lose some on purpose.
 VOLUME = "files"
+MOUNTED = {"Mounts": [{"Type": "volume", "Source": VOLUME, "Target": "/files"}]}
 
 
 async def left_behind(world):
@@ -86,3 +90,32 @@ async def test_a_task_waits_for_a_plain_container_that_is_the_same_database(worl
     n2.engine.end(plain["Id"], 0)
     await world.until(lambda: world.running("store") == [n2], within=10)
     del n2.engine.containers[plain["Id"]]
+
+
+@story(managers=1, workers=0, uses="automation")
+async def test_an_update_does_not_wait_for_a_worker_that_shares_its_volume(world, n1):
+    web, worker = SHARERS
+    for name in SHARERS:
+        container = MOUNTED | {"StopGracePeriod": 600 * SECOND}
+        await world.create(service_spec(name, "serves:1", container=container))
+    n1.engine.shutdown_seconds = (300, 300)
+    await world.automation.edit(worker, image="serves:2")
+    await trio.sleep(20)
+    n1.engine.shutdown_seconds = (1, 1)
+    await world.automation.edit(web, image="serves:2")
+    await trio.sleep(30)
+    assert [container["Image"] for container in n1.engine.running(web)] == ["serves:2"]
+    await trio.sleep(300)
+
+
+@story(managers=1, workers=0)
+async def test_without_a_policy_a_renamed_database_starts_only_after_its_old_task(world, n1):
+    await act_as_swarm(world)
+    await world.create(service_spec("db", "serves:1", container=MOUNTED))
+    n1.engine.shutdown_seconds = (8, 8)
+    await world.request("DELETE", "/services/db")
+    await world.request(
+        "POST", "/services/create", service_spec("pg", "serves:1", container=MOUNTED)
+    )
+    await world.until(lambda: world.running("pg"))
+    assert not n1.engine.running("db")
