@@ -14,6 +14,7 @@ from swarmlet.errors import VolumeInUse
 from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes.labels import is_opted_out
+from swarmlet.model.volumes.rivals import program_of
 from swarmlet.rpc.core.messages import Assignment
 
 
@@ -54,17 +55,11 @@ def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[
     paths = {posixpath.normpath(m.get("Destination") or "") for m in own}
     if posixpath.normpath(mount.target) not in paths:
         return False
-    if _program(container.get("Image") or "") == _program(task.spec.container.image):
+    if program_of(container.get("Image") or "") == program_of(task.spec.container.image):
         return True
     # With --volumes-from, a backup has the same path too. But it comes after the service, whereas
     # the database that a service is to replace was there before it.
     return not _has_served_tasks(task, mount.source, containers)
-
-
-def _program(image: str) -> str:
-    """An image's name without registry, owner and tag, which change when a project moves in."""
-    tagged = posixpath.basename(image.partition("@")[0])
-    return tagged.partition(":")[0]
 
 
 def _has_served_tasks(task: Assignment, name: str, containers: list[Json]) -> bool:

@@ -3,7 +3,6 @@
 import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from graphlib import CycleError
-from itertools import chain
 
 import click
 from click.core import ParameterSource
@@ -19,7 +18,7 @@ from swarmlet.cli.errors import InvalidSpec, NoSuchObject
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.https.stack_checks import plan_routes
 from swarmlet.cli.service.wait import in_release, print_results
-from swarmlet.cli.stacks import access, changes, config, idempotent, secrets
+from swarmlet.cli.stacks import access, changes, config, idempotent, renames, secrets
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks import rollout as stack_rollout
 from swarmlet.cli.stacks.build import build_images
@@ -100,6 +99,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     current = {key: service.details.spec for key, service in existing.items()}
     moves = plan_routes(app, name, in_file, current, prune=how["prune"])
     ports = moves.with_holders(port_holders(app, in_file, current, prune=how["prune"]))
+    former_writers = renames.former_writers(in_file, current, prune=how["prune"])
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
     desired = changes.desired_services(
         app,
@@ -121,9 +121,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
             for service_name in obsolete:
                 app.out(f"service {service_name}  would be removed")
         return
-    # An obsolete service must give up its port before another one can publish it.
-    port_owners = sorted(set(chain(*ports.values())) & obsolete.keys())
-    first = {service_name: obsolete.pop(service_name) for service_name in port_owners}
+    # An obsolete service must give up its port or its volume before another one can have it.
+    in_the_way = sorted(former_writers.union(*ports.values()) & obsolete.keys())
+    first = {service_name: obsolete.pop(service_name) for service_name in in_the_way}
     atomic = stack.atomic if how["atomic"] is None else how["atomic"]
     record = RecordedDeployment(app, name, atomic=atomic)
     last: dict[str, EditableService] = {}

@@ -12,7 +12,7 @@ from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import labels, rivals
 from swarmlet.model.volumes.default_policy import start_first_warnings
 from swarmlet.model.volumes.records import (
     OperationKind,
@@ -88,14 +88,25 @@ def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warn if another service has a managed volume open that one task of this service writes."""
     for source in labels.exclusive_sources(spec):
         group = view.volumes.get(source)
-        if group is None or group.by_default:
-            continue  # under the default, services share a volume as they do under Compose
+        if group is None:
+            continue
         # A service and its sidecars share their volumes on purpose.
         main = main_name(spec) or spec.name
         members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}
         users = {task.service_name for task in volumes.tasks_of(view, source) if task.is_active}
+        if group.by_default:
+            # Different programs share a volume as they do under Compose.
+            users = {name for name in users if _is_rival(view, spec, name)}
         if others := users - members:
             yield f"service {min(others)} also has volume {source} open; a database allows only one"
+
+
+def _is_rival(view: StoreView, spec: ServiceSpec, name: str) -> bool:
+    """Whether the service of this name is another instance of a program on the same files."""
+    other = view.service_by_name(name)
+    if other is None or not rivals.is_same_program(spec, other.spec):
+        return False
+    return bool(rivals.volume_of_both(spec, other.spec))
 
 
 def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:

@@ -318,6 +318,24 @@ def test_services_removed_from_the_stack_file_are_listed_or_pruned(api, cli, sho
     assert cli("stack", "deploy", "-d", "--prune", "-c", shop, "shop").status == 0
 
 
+@pytest.mark.parametrize(("image", "is_refused"), [("postgres:17", True), ("postgis:17", False)])
+def test_a_renamed_service_never_writes_beside_its_old_self(api, cli, image, is_refused):
+    old = _member("db", "postgres:16")
+    old["Spec"]["Mode"] = {"Replicated": {"Replicas": 1}}
+    mount = {"Type": "volume", "Source": "shop_data", "Target": "/d"}
+    old["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = [mount]
+    _running(api, old)
+    api.on("POST /services/create", (201, {"ID": "x"}))
+    text = f"{{services: {{pg: {{image: '{image}', volumes: ['data:/d/']}}}}, volumes: {{data: }}}}"
+    how = ("stack", "deploy", "-d", "--resolve-image", "never", "-c", "-", "shop")
+    result = cli(*how, "--dry-run", stdin=text)
+    assert ("shop_pg would write to volume shop_data beside shop_db" in result.err) is is_refused
+    assert result.status == (8 if is_refused else 0)
+    assert cli(*how, "--prune", stdin=text).status == 0
+    changes = [r.path for r in api.requests if r.method != "GET" and r.path.startswith("/services")]
+    assert changes == [f"/services/{old['ID']}", "/services/create"]
+
+
 def _publishing(name: str, port: int) -> Json:
     service = _member(name, "x")
     service["Spec"]["EndpointSpec"] = {"Ports": [{"TargetPort": 80, "PublishedPort": port}]}

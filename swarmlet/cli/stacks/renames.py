@@ -1,0 +1,39 @@
+"""Finds services that were renamed in a stack file, and so must not run beside their old selves."""
+
+from collections.abc import Mapping
+
+from swarmlet.cli.errors import InvalidSpec
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes import rivals
+
+
+def former_writers(
+    desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec], *, prune: bool
+) -> set[str]:
+    """The services that must be removed before a new one writes to their volume.
+
+    The specs are those of the file and of the stack's services, by name. Raises InvalidSpec if the
+    same program would stay on the volume: two databases on the same files destroy them.
+    """
+    new_specs = [spec for name, spec in desired.items() if name not in current]
+    old_specs = [spec for name, spec in current.items() if name not in desired]
+    former = set()
+    for old in old_specs:
+        for new in new_specs:
+            volume = rivals.volume_of_both(old, new)
+            if volume and prune:
+                former.add(old.name)
+            elif volume and old.replicas and _has_same_image(old, new):
+                raise InvalidSpec(
+                    f"{new.name} would write to volume {volume} beside {old.name}, "
+                    "which is not in the file, but still runs",
+                    why="nothing was deployed",
+                    advice=f"if you have renamed it, deploy with --prune; "
+                    f"if both shall run, put {old.name} back into the file",
+                )
+    return former
+
+
+def _has_same_image(first: ServiceSpec, second: ServiceSpec) -> bool:
+    one, other = first.task_template.container, second.task_template.container
+    return rivals.program_of(one.image) == rivals.program_of(other.image)

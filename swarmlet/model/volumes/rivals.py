@@ -1,0 +1,39 @@
+"""Recognizes two instances of one program on one volume, which destroy a database's files."""
+
+import posixpath
+
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.default_policy import is_single
+
+
+def program_of(image: str) -> str:
+    """An image's name without registry, owner and tag, which change when a project moves in."""
+    tagged = posixpath.basename(image.partition("@")[0])
+    return tagged.partition(":")[0]
+
+
+def volume_of_both(first: ServiceSpec, second: ServiceSpec) -> str:
+    """A volume that two services of one replica write at the same path; "" if there is none."""
+    for spec in (first, second):
+        if not is_single(spec) or labels.is_opted_out(spec.labels):
+            return ""
+    shared = _written_places(first) & _written_places(second)
+    return min((source for source, _ in shared), default="")
+
+
+def _written_places(spec: ServiceSpec) -> set[tuple[str, str]]:
+    """The volumes that a service writes, each with its path. A template names another for each."""
+    return {
+        (mount.source, posixpath.normpath(mount.target))
+        for mount in filter(labels.is_local_volume, spec.task_template.container.mounts)
+        if not mount.read_only and "{{.Service." not in mount.source.replace(" ", "")
+    }
+
+
+def is_same_program(first: ServiceSpec, second: ServiceSpec) -> bool:
+    """Whether two services run one command of one image. An application's worker has another."""
+    one, other = first.task_template.container, second.task_template.container
+    if program_of(one.image) != program_of(other.image):
+        return False
+    return (one.command, one.args) == (other.command, other.args)
