@@ -8,7 +8,7 @@ from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.runtime.clock import SECOND
 
 from tests.sim.cluster.keeper import writer_spec
-from tests.sim.cluster.newcomer import SHARERS
+from tests.sim.cluster.newcomer import SHARERS, plain_spec
 from tests.sim.cluster.story import story
 from tests.sim.cluster.users import service_spec
 from tests.sim.stories.test_shutdowns import act_as_swarm
@@ -96,15 +96,16 @@ async def test_a_task_waits_for_a_plain_container_that_is_the_same_database(worl
 async def test_an_update_does_not_wait_for_a_worker_that_shares_its_volume(world, n1):
     web, worker = SHARERS
     for name in SHARERS:
-        container = MOUNTED | {"StopGracePeriod": 600 * SECOND}
-        await world.create(service_spec(name, "serves:1", container=container))
+        spec = plain_spec(name)
+        spec["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"] = 600 * SECOND
+        await world.create(spec)
     n1.engine.shutdown_seconds = (300, 300)
-    await world.automation.edit(worker, image="serves:2")
+    await world.automation.edit(worker, image="writes:2")
     await trio.sleep(20)
     n1.engine.shutdown_seconds = (1, 1)
-    await world.automation.edit(web, image="serves:2")
+    await world.automation.edit(web, image="writes:2")
     await trio.sleep(30)
-    assert [container["Image"] for container in n1.engine.running(web)] == ["serves:2"]
+    assert [container["Image"] for container in n1.engine.running(web)] == ["writes:2"]
     await trio.sleep(300)
 
 
