@@ -213,7 +213,7 @@ def _storage_warnings(spec: ServiceSpec) -> Iterator[str]:
     if not is_single(spec):
         return
     for mount in spec.task_template.container.mounts:
-        if mount.source and not mount.read_only:
+        if not mount.read_only and (mount.source or mount.type == "volume"):
             if effect := _storage_effect(spec, mount):
                 yield f"{effect}; {_IF_FINE}"
 
@@ -224,6 +224,8 @@ def _storage_effect(spec: ServiceSpec, mount: Mount) -> str:
         if written_sources(spec) and labels.holds_local_data(mount):
             return f"when its volumes move to another node, host path {name} stays behind"
         return ""
+    if not name:
+        return f"the volume at {mount.target} has no name, so each new task finds it empty"
     if labels.is_local_volume(mount):
         if labels.is_stable(name):
             return ""

@@ -32,6 +32,7 @@ def with_driver(name="local", **options):
         (spec(Mode=TWO), "several replicas are not kept"),
         (spec(mounts=[DATA | {"ReadOnly": True}]), "volumes that it only reads"),
         (spec(UpdateConfig={"Order": "start-first"}), "updates stop first"),
+        (spec(mounts=[{"Type": "volume", "Target": "/d"}]), "the volume at /d has no name"),
         (with_driver("rexray"), "is left to its driver"),
         (with_driver(type="nfs", device=":/a"), "is left to its driver"),
         (with_driver(type="none", o="bind", device="/srv"), "has options, and is not moved"),
