@@ -10,8 +10,9 @@ from swarmlet.host.core.network_checks import CONTROL, ENCRYPTED, PROBLEM, TUNNE
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
 from swarmlet.model.paths import name_some
 
-#: Attempts to check new tunnels, which may need a second handshake.
-TRIES: Final = 3
+#: Attempts to check new tunnels; a failing one takes about 4 s. Handshakes that both ends begin at
+#: once undo each other, and WireGuard repeats them only after 5 s, when they may cross again.
+TRIES: Final = 6
 
 #: Seconds for a stage to reach the nodes: the leader may batch changes for that long.
 _SPREAD: Final = 2.0
