@@ -308,7 +308,8 @@ def without_echoed_monitor(new: ServiceSpec, old: ServiceSpec) -> ServiceSpec:
         return new
     if any(config and config.monitor for config in (old.update_config, old.rollback_config)):
         return new
-    if update.monitor != defaults.MONITOR or rollback.monitor != defaults.MONITOR:
+    # A client that brings update settings of its own still sends back those of the rollback.
+    if update.monitor not in {0, defaults.MONITOR} or rollback.monitor != defaults.MONITOR:
         return new
     if defaults.update_policy(rollback) != defaults.update_policy(rollback_config(old)):
         return new

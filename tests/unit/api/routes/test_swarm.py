@@ -801,6 +801,14 @@ async def test_defaults_that_a_client_sends_back_set_no_monitor(api, backend):
     assert not trial.applies_to(service(backend).spec)
 
 
+async def test_own_update_settings_beside_sent_back_defaults_set_no_monitor(api, backend):
+    await create(api)
+    for own in ({"UpdateConfig": {"FailureAction": "rollback"}}, {}):
+        shown = (await get(api, "/services/web?insertDefaults=true"))["Spec"]
+        await update(api, "web", shown | own)
+        assert trial.applies_to(service(backend).spec)
+
+
 async def test_sending_back_an_inspected_spec_restarts_no_task(api, backend):
     await create(api)
     tasks = {t.id for t in backend.store.tasks()}
