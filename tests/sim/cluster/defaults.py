@@ -7,6 +7,7 @@ from swarmlet.control.liveness import FailureDetector
 from swarmlet.engine.core.convert import SERVICE_LABEL
 from swarmlet.model.objects import TaskState
 
+from tests.sim.cluster.accounts import is_drained
 from tests.sim.cluster.engine import service_of, volumes_of
 from tests.sim.cluster.newcomer import SERVICES, VOLUMES
 
@@ -24,6 +25,8 @@ class DefaultChecks:
         self._created: set[str] = set()
         #: The tasks that served in the state before.
         self._serving: set[str] = set()
+        #: The tasks whose stop a drain may have decided while no other node took tasks.
+        self._without_room: set[str] = set()
         self._era = 0
         #: By node: when a leader last got a heartbeat of it.
         self._heard_at: dict[str, float] = {}
@@ -70,10 +73,13 @@ class DefaultChecks:
         tasks = [task for task in view.tasks() if task.service_name in SERVICES]
         self._serving = {task.id for task in tasks if task.is_active and task.serves}
         for task in tasks:
-            is_stopped = (
-                task.desired is TaskState.SHUTDOWN and task.status.state is TaskState.RUNNING
-            )
-            if task.id in served and is_stopped and not _must_leave(view, task):
+            if _has_no_room(view, task):
+                self._without_room.add(task.id)
+            elif task.is_active and not task.is_leaving:
+                self._without_room.discard(task.id)
+            is_stopped = task.id in served and task.desired is TaskState.SHUTDOWN
+            is_excused = task.id in self._without_room or _must_leave(view, task)
+            if is_stopped and task.status.state is TaskState.RUNNING and not is_excused:
                 self.world.counts["stop for a successor"] += 1
                 others = (other for other in view.tasks_in_slot(task.slot_key) if other.is_active)
                 has_successor = any(f"/{other.name}" in self._created for other in others)
@@ -120,6 +126,8 @@ def _must_leave(view, task) -> bool:
     if node is None or node.id in view.down_nodes() or node.is_shutting_down:
         return True
     group = view.volumes.get(VOLUMES.get(task.service_name, ""))
-    if group and group.operation:
-        return True  # its volume moves, and must arrive first
-    return node.is_drained and not any(other.schedulable for other in view.nodes())
+    return bool(group and group.operation)  # its volume moves, and must arrive first
+
+
+def _has_no_room(view, task) -> bool:
+    return is_drained(view, task.node_id) and not any(node.schedulable for node in view.nodes())
