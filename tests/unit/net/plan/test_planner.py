@@ -1,5 +1,6 @@
 """Properties of every forwarding plan."""
 
+import gc
 import ipaddress
 import tracemalloc
 from unittest import mock
@@ -143,14 +144,16 @@ def test_an_update_of_a_large_service_does_not_fill_the_memory():
     tables, plan, used = spread_over_nodes(1, 600), ForwardingPlan(), []
     tracemalloc.start()
     try:
-        for task in list(tables.tasks.values())[:80]:
+        for number, task in enumerate(list(tables.tasks.values())[:80], 1):
             tasks = tables.tasks | {task.id: replace(task, serving=False)}
             plan = build_plan(replace(tables, tasks=tasks), HostNetworkFacts(), plan)
             expected_listing(plan.rules["ip"])
-            used.append(tracemalloc.get_traced_memory()[0])
+            if number % 40 == 0:
+                gc.collect()  # or the result would depend on when the collector has last run
+                used.append(tracemalloc.get_traced_memory()[0])
     finally:
         tracemalloc.stop()
-    assert used[-1] - used[40] < 100_000
+    assert used[1] - used[0] < 100_000
 
 
 @given(clusters(), hosts(), st.data())
