@@ -270,6 +270,8 @@ class _SchedulingPass:
         stays = has_plugin or (needs.max_replicas > 0 and len(group) > 1)
         for task in group:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
+            if has_mounts and not wait:
+                wait = left_data.former_writer(self._view, task)
             data_node = data_node or sleepers.data_node(self._view, task)
             data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
             if task.nominated_node:

@@ -140,6 +140,8 @@ class TaskExecutor:
             # At each start: after a boot, the engine may have started such a container first.
             task = await self._templates.expand(handle.task)
             handle.observe(other_writer=await other_writers.check_other_writers(self._engine, task))
+            running = [other.task for other in self._handles if other.has_process]
+            await other_writers.require_no_twin(self._engine, task, handle.container_ref, running)
         self._record_incarnation(handle)
         main = self._handles.main_of(handle)
         if main and main.live_container:

@@ -1,4 +1,4 @@
-"""What a task does about plain containers that can write to its volumes.
+"""What a task does about other containers that can write to its volumes.
 
 Two databases on the same files destroy them, as when a Compose project still runs. But a container
 that makes backups often has write access too, and must not keep a service from restarting. So a
@@ -6,6 +6,7 @@ task waits only for a container that looks like another instance of its program.
 """
 
 import posixpath
+from collections.abc import Iterable
 
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert
@@ -13,8 +14,8 @@ from swarmlet.engine.core.volumes import container_name, is_stopped
 from swarmlet.errors import VolumeInUse
 from swarmlet.model.json_types import Json
 from swarmlet.model.specs import Mount
-from swarmlet.model.volumes.labels import is_opted_out
-from swarmlet.model.volumes.rivals import program_of
+from swarmlet.model.volumes.labels import POLICY, has_volume_label, is_opted_out
+from swarmlet.model.volumes.rivals import is_same_program, program_of
 from swarmlet.rpc.core.messages import Assignment
 
 
@@ -45,6 +46,41 @@ async def check_other_writers(engine: Engine, task: Assignment) -> str:
                 )
             names.append(name)
     return min(names, default="")
+
+
+async def require_no_twin(
+    engine: Engine, task: Assignment, container_ref: str, running: Iterable[Assignment]
+) -> None:
+    """Raise VolumeInUse if another service runs the very same database on a task's volume.
+
+    That happens when a service is renamed and the old one stays. Equal workers may share a volume,
+    so it counts only if the image keeps its own data there, which it says with ``VOLUME``.
+    """
+    mounts = [mount for mount in written_mounts(task) if mount.source in task.volumes]
+    twins = [other for other in running if _is_twin(task, other)] if mounts else []
+    if not twins:
+        return
+    data_paths = set(map(posixpath.normpath, await engine.declared_volumes(container_ref)))
+    for mount in mounts:
+        if posixpath.normpath(mount.target) not in data_paths:
+            continue
+        for twin in twins:
+            places = {(own.source, own.target) for own in written_mounts(twin)}
+            if (mount.source, mount.target) in places:
+                raise VolumeInUse(
+                    "waiting for another service that runs the same program on volume "
+                    f"{mount.source}; remove that one, or, if both may write there, set the "
+                    f"service label {POLICY.name} to none"
+                )
+
+
+def _is_twin(task: Assignment, other: Assignment) -> bool:
+    if other.service_id == task.service_id or other.spec.container_spec is None:
+        return False
+    if has_volume_label(task.service_labels):
+        return False  # its owner has put it on that volume's node, and was warned
+    own, others = task.spec.container, other.spec.container
+    return is_same_program(own, others) and sorted(own.env) == sorted(others.env)
 
 
 def _is_rival(container: Json, task: Assignment, mount: Mount, containers: list[Json]) -> bool:

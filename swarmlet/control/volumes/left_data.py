@@ -12,12 +12,14 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import task_volumes
 from swarmlet.model.volumes.requests import NodeVolume
 from swarmlet.model.volumes.uses import VolumeUse, written_volumes
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import NoteVolumeData
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import may_run
 
 # --- the node that a new task prefers -------------------------------------------------------------
 
@@ -53,6 +55,19 @@ def preferred_nodes(view: StoreView, task: Task) -> list[str]:
         nodes += (group.primary for group in groups if group and group.primary)
     # A replica that has had to join another one returns to its own data when it can.
     return sorted(dict.fromkeys(nodes), key=of_other_slots.__contains__)
+
+
+def former_writer(view: StoreView, task: Task) -> str:
+    """Why a task waits for a removed service that may still write to its volume; "" if it need not.
+
+    The node cannot know: it hears of that stop only when no other node sends clients there.
+    """
+    for name in task_volumes(task):
+        removed = {ident for ident in view.volumes.service_ids(name) if not view.service(ident)}
+        for other in map(view.task, view.volumes.task_ids(name) if removed else ()):
+            if other and other.service_id in removed and may_run(view, other):
+                return f"waiting for the task of a removed service to give up volume {name}"
+    return ""
 
 
 def _written_by_group(service: Service, task: Task) -> list[tuple[str, str]]:

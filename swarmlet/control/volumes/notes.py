@@ -104,9 +104,9 @@ def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
 def _is_rival(view: StoreView, spec: ServiceSpec, name: str) -> bool:
     """Whether the service of this name is another instance of a program on the same files."""
     other = view.service_by_name(name)
-    if other is None or not rivals.is_same_program(spec, other.spec):
+    if other is None or not rivals.volume_of_both(spec, other.spec):
         return False
-    return bool(rivals.volume_of_both(spec, other.spec))
+    return rivals.is_same_program(spec.task_template.container, other.spec.task_template.container)
 
 
 def _writer_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:

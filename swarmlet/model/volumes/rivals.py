@@ -2,7 +2,7 @@
 
 import posixpath
 
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ContainerSpec, ServiceSpec
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.default_policy import is_single
 
@@ -31,9 +31,8 @@ def _written_places(spec: ServiceSpec) -> set[tuple[str, str]]:
     }
 
 
-def is_same_program(first: ServiceSpec, second: ServiceSpec) -> bool:
-    """Whether two services run one command of one image. An application's worker has another."""
-    one, other = first.task_template.container, second.task_template.container
+def is_same_program(one: ContainerSpec, other: ContainerSpec) -> bool:
+    """Whether two containers run one command of one image. An application's worker has another."""
     if program_of(one.image) != program_of(other.image):
         return False
     return (one.command, one.args) == (other.command, other.args)

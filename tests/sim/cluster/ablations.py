@@ -25,7 +25,7 @@ from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
 from swarmlet.control.stacks import rollback
-from swarmlet.control.volumes import grouping, planner, protection
+from swarmlet.control.volumes import grouping, left_data, planner, protection
 from swarmlet.features.volumes.node import backups, files, restic, server, storage
 from swarmlet.manager.core import assignments
 from swarmlet.manager.lineage import LineageGuard
@@ -131,7 +131,10 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "folder-not-synced": [(durable, "sync_directory", lambda _: None)],
     "addresses-not-reserved": [(Store, "_reserve_addresses", lambda *_: None)],
     "renewal-needs-disk": [(CertificateRenewer, "_install", _install_or_fail)],
-    "start-beside-ending-task": [(TaskHandles, "_sharing_volumes", lambda *_: ())],
+    "start-beside-ending-task": [
+        (TaskHandles, "_sharing_volumes", lambda *_: ()),
+        (left_data, "former_writer", lambda *_: ""),
+    ],
     "start-first-on-one-volume": [
         (module, "must_stop_first", lambda *_: False) for module in (replacement, volume_state)
     ],

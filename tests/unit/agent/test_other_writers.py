@@ -1,13 +1,15 @@
 """For which containers outside the cluster a starting task waits, and which it only names."""
 
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.agent.volumes.other_writers import check_other_writers
+from swarmlet.agent.volumes.other_writers import check_other_writers, require_no_twin
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import VolumeInUse
 from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
+from swarmlet.model.volumes.labels import POLICY
 
 from tests.rig import task
 
@@ -73,3 +75,35 @@ async def test_a_task_that_only_reads_has_no_rival():
 async def test_with_policy_none_the_other_writer_is_only_named():
     labels = {"swarmlet.volumes.policy": "none"}
     assert await outcome(container(), service_labels=labels) == "old-db-1"
+
+
+def database(service_id, *, labels=None, **container):
+    mounts = (Mount(type="volume", source="data", target="/db"),)
+    spec = ContainerSpec(**{"image": "postgres:17", "mounts": mounts} | container)
+    return replace(
+        task(),
+        service_id=service_id,
+        service_labels=labels or {},
+        spec=TaskSpec(container_spec=spec),
+        volumes={"data": 0},
+    )
+
+
+@pytest.mark.parametrize(
+    ("new", "declared", "waits"),
+    [
+        pytest.param(database("pg"), "/db/", True, id="renamed"),
+        pytest.param(database("pg", image="postgres:17.2"), "/db", True, id="renamed-and-patched"),
+        pytest.param(database("pg"), "/elsewhere", False, id="equal-workers"),
+        pytest.param(database("pg", args=("backup",)), "/db", False, id="other-command"),
+        pytest.param(database("pg", env=("ROLE=cron",)), "/db", False, id="other-variables"),
+        pytest.param(database("db"), "/db", False, id="replica"),
+        pytest.param(replace(database("pg"), volumes={}), "/db", False, id="no-policy"),
+        pytest.param(database("pg", labels={POLICY.name: "stay"}), "/db", False, id="own-policy"),
+    ],
+)
+async def test_a_task_waits_for_its_twin_on_the_images_own_data(new, declared, waits):
+    engine = mock.AsyncMock()
+    engine.declared_volumes.return_value = [declared]
+    with pytest.raises(VolumeInUse) if waits else nullcontext():
+        await require_no_twin(engine, new, "its-container", [database("db"), new])

@@ -638,3 +638,15 @@ def test_the_setting_none_releases_a_service_that_waits():
     assert len(nodes_of(world, "db")) == 1
     assert home not in nodes_of(world, "db")
     assert not world.store.volumes
+
+
+@pytest.mark.parametrize("policy", ["move", "none"])
+def test_no_task_is_placed_while_a_removed_service_may_write_to_its_volume(policy):
+    world, home = with_database(policy)
+    world.ok(commands.DeleteService(id="db"))
+    world.service(service("pg"))
+    world.settle()
+    (new,) = world.wanted("pg")
+    assert (new.node_id, "a removed service" in new.status.err) == ("", True)
+    wait(world, 10)
+    assert nodes_of(world, "pg") == [home]
