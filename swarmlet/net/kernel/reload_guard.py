@@ -9,7 +9,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
+import trio
+
 from swarmlet.errors import ForwardingFailed
+from swarmlet.net.kernel.commands import TIMEOUT
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.plan.constants import TABLE
 from swarmlet.net.plan.nft_names import kernel_name
@@ -44,5 +47,5 @@ async def refusals_dropped(nft: Nft) -> AsyncIterator[None]:
     try:
         yield
     finally:
-        with suppress(ForwardingFailed):
+        with trio.move_on_after(TIMEOUT, shield=True), suppress(ForwardingFailed):
             await nft.run(delete_script([GUARD_TABLE]))
