@@ -30,6 +30,14 @@ def is_drained(view, node_id: str) -> bool:
     return bool(node := view.node(node_id)) and node.spec.availability == "drain"
 
 
+def _is_abandoned(view, group) -> bool:
+    """Whether users have removed both the services and the node of a volume without settings."""
+    has_service = any(view.service(ident) for ident, _ in group.owners)
+    return bool(
+        group.by_default and group.primary and not (has_service or view.node(group.primary))
+    )
+
+
 class Account:
     """The record of one volume's writes, against which its data, copies and backups are checked."""
 
@@ -134,6 +142,8 @@ class Account:
             return
         self.group = group
         self._log_change(before, group)
+        if before and _is_abandoned(view, before) and not (group and group.primary):
+            self._replace_data(None, set())
         if group and group.primary and self._era != self.world.era:
             self._era = self.world.era
             self._on_old_state()

@@ -86,11 +86,16 @@ class Admin:
         if others := [m for m in world.machines.values() if m.manager and m is not leader]:
             world.nursery.start_soon(self.lead, world.rng.choice(others))
 
-    async def drain(self, machine) -> None:
+    async def drain(self, machine) -> bool:
+        """Drain a node for a while. Returns whether it was activated again."""
         self.world.note(None, "drain", node=machine.name)
         await self.edit_node(machine.last_node_id, Availability="drain")
         await self.world.pause(8.0)
-        await self.edit_node(machine.last_node_id, Availability="active")
+        return await self.activate(machine)
+
+    async def activate(self, machine) -> bool:
+        answer, _ = await self.edit_node(machine.last_node_id, Availability="active")
+        return answer.ok
 
     async def remove(self, machine) -> None:
         """Remove a node from the cluster; the simulated operator joins it again later."""

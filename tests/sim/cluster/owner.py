@@ -67,7 +67,12 @@ class Owner:
     async def _do_planned_work(self) -> None:
         world, rng = self.world, self.world.rng
         if len(world.machines) > 1 and rng.random() < 0.3:
-            await world.admin.drain(rng.choice(list(world.machines.values())))
+            machine = rng.choice(list(world.machines.values()))
+            is_active = await world.admin.drain(machine)
+            while not is_active:  # or the next drain could take the last node
+                world.note(None, "activate again", node=machine.name)
+                await trio.sleep(1.0)
+                is_active = await world.admin.activate(machine)
         else:
             changes = {"image": f"serves:{rng.randint(1, 3)}", "replicas": rng.randint(1, 3)}
             await world.automation.edit(rng.choice(SERVERS), **changes)
