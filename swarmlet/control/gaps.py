@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmlet.control.restart import ended_by_itself
 from swarmlet.control.sidecars.status import awaits_update
-from swarmlet.model.objects import Service, TaskState
+from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.state.store import SlotKey, StoreView
 from swarmlet.state.task_claims import may_run
 
@@ -31,7 +31,7 @@ def _is_between_tasks(view: StoreView, key: SlotKey) -> bool:
     have_served = [task for task in tasks if task.running_at]
     if staying := [task for task in have_served if task.is_active]:
         return any(awaits_update(view, task) for task in staying)  # a sidecar has the gap
-    if any(may_run(view, task) for task in have_served):
+    if any(may_run(view, task) or _may_stall(view, task) for task in have_served):
         return True  # it is stopping, and its successor may be made only a moment later
     if all(task.status.state.ended for task in tasks):
         return False  # the slot is history
@@ -39,3 +39,9 @@ def _is_between_tasks(view: StoreView, key: SlotKey) -> bool:
     outcomes = [task for task in tasks if task.running_at or ended_by_itself(task)]
     last = max(outcomes, key=lambda task: task.ended_at or task.running_at, default=None)
     return last is not None and last.status.state is TaskState.SHUTDOWN
+
+
+def _may_stall(view: StoreView, task: Task) -> bool:
+    """Whether a task has yet to end on a node that is silent, but still awaited."""
+    node = view.node(task.node_id)
+    return node is not None and node.is_awaited and not task.status.state.ended

@@ -62,8 +62,8 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
             if task.service_id != service.id or groups_of(view, task):
                 continue  # one that stays with its volumes waits longer, and a drain does not help
             if holds_slot(view, service, task):
+                remedy = f"; to replace it now: swarmlet node drain {node.display_name}"
                 yield (
                     f"{slot_name(task)} may still run on {node.display_name}, and is replaced "
-                    "only if that node stays silent; to replace it now: "
-                    f"swarmlet node drain {node.display_name}"
+                    f"only if that node stays silent{'' if node.is_drained else remedy}"
                 )

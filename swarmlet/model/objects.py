@@ -723,8 +723,8 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the node is down and may only stall. A drain says that nobody waits for it."""
-        return self.status.awaited and not self.is_drained
+        """Whether the node is down and may only stall."""
+        return self.status.awaited
 
     @property
     def is_older(self) -> bool:

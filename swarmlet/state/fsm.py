@@ -134,7 +134,12 @@ def _put_node(store: Store, command: commands.PutNode, now: Instant) -> Outcome:
         return STALE
     fields = _metadata(store, old, now)
     fields["number"] = old.number if old is not None else allocator.free_node_number(store)
-    store.put_node(replace(command.node, **fields))
+    node = replace(command.node, **fields)
+    if node.is_awaited and node.is_drained and not (old and old.is_drained):
+        # Who drains a silent node does not wait for it. An earlier drain says no such thing: its
+        # copy of a volume may be the very cause of the stall.
+        node = replace(node, status=replace(node.status, awaited=False))
+    store.put_node(node)
     return None
 
 

@@ -212,8 +212,12 @@ def group_policy(view: StoreView, group: VolumeGroup) -> str:
 
 def moves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
     """Whether a volume group must leave its draining node. Its tasks run on during the copy."""
+    return group.primary not in view.down_nodes() and _leaves_with_drain(view, group)
+
+
+def _leaves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
     node = view.node(group.primary)
-    if node is None or not node.is_drained or node.status.state is NodeState.DOWN:
+    if node is None or not node.is_drained:
         return False
     if group_policy(view, group) != "move":
         return False
@@ -237,7 +241,11 @@ def _has_other_node(view: StoreView, group: VolumeGroup) -> bool:
 
 def awaits_move(view: StoreView, task: Task) -> bool:
     """Whether a task on a draining node stays until its volumes have moved."""
-    return any(moves_with_drain(view, group) for group in groups_of(view, task))
+    node = view.node(task.node_id)
+    # If a stall stopped the task, it would be down for the whole copy that follows.
+    may_stall = node is not None and node.is_awaited
+    leaves = _leaves_with_drain if may_stall else moves_with_drain
+    return any(leaves(view, group) for group in groups_of(view, task))
 
 
 def destinations(view: StoreView, task: Task) -> set[str]:

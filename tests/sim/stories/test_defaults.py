@@ -58,6 +58,32 @@ async def test_a_drain_moves_two_services_with_the_volume_that_they_share(world,
     await world.until(lambda: all(world.running(name) not in ([], [n2]) for name in SHARERS))
 
 
+@story(workers=2)
+async def test_a_stall_of_a_node_that_is_being_drained_stops_neither_its_database_nor_the_move(
+    world, n2
+):
+    await create_on(world, n2, plain_spec("postgres"))
+    await trio.sleep(5)
+    (task,) = tasks_of(world, "postgres")
+    await world.admin.edit_node(n2.node_id, Availability="drain")
+    with world.isolated(n2):
+        await trio.sleep(10)
+        assert world.view.node(n2.node_id).is_awaited
+        assert world.view.task(task.id).is_active
+    await world.until(lambda: world.running("postgres") not in ([], [n2]))
+
+
+@story(workers=2)
+async def test_a_stall_during_a_drain_starts_no_second_copy_of_an_only_task(world, n2):
+    await create_on(world, n2, plain_spec("cron"))
+    await world.until(lambda: has_state(world, "cron", TaskState.RUNNING))
+    await world.admin.edit_node(n2.node_id, Availability="drain")
+    with world.isolated(n2):
+        await trio.sleep(10)
+        assert world.running("cron") == [n2]
+    await world.until(lambda: world.running("cron") not in ([], [n2]))
+
+
 @story(
     workers=1,
     breaks={"stop-before-successor": 23},

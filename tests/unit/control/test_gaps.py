@@ -6,9 +6,11 @@ from swarmlet.control import forwarding
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.sidecars import OF
 from swarmlet.model.specs import Availability
+from swarmlet.state.commands import ChangeTasks, TaskChange
 
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import a_network, a_service
+from tests.unit.control.test_stalls import going_down
 
 
 def web(image: str = "app:1", replicas: int = 1):
@@ -127,3 +129,12 @@ def test_clients_of_a_service_that_is_down_are_refused_although_it_had_a_gap_bef
             world.update(web("app:2", replicas=0))
     world.settle()
     assert world.answers == ["served", "refused"]
+
+
+def test_clients_wait_while_the_node_of_a_stopping_task_stalls(world):
+    (task,) = world.running()
+    world.ok(ChangeTasks(changes=(TaskChange(id=task.id, desired=TaskState.SHUTDOWN),)))
+    world.ok(going_down(world, task.node_id))
+    assert world.answers == ["served", "waits"]
+    world.node_state(task.node_id, NodeState.DOWN)
+    assert world.new_client() == "refused", "the node is no longer awaited"
