@@ -652,6 +652,8 @@ class Forwarder:
         """Delete conntrack flows to removed backends. After a ``full_reload``, check all flows."""
         await stale_flows.redirect_attempts(self._commands, self._plan, new)
         waiting = await stale_flows.stalled_connections(self._commands, self._plan, new)
+        if spared := await stale_flows.spared_connections(self._commands, self._plan, new):
+            self._nursery.start_soon(stale_flows.probe_while_tasks_start, self._commands, spared)
         if full_reload or new.limits != self._plan.limits:
             await stale_flows.flush_stale_flows(self._commands, self._nft, new)
         else:

@@ -560,7 +560,7 @@ def _timeout_error(
         outcome = "keep running" if problem else "stay healthy"
         message = f"{name} did not {outcome} within {limit} s"
     else:
-        rest = f" ({others} more services did not converge either)" if others else ""
+        rest = f" ({count_of(others, 'more service')} did not converge either)" if others else ""
         count = culprit.summary
         all_run = culprit.running >= culprit.desired
         if culprit.updating and all_run and culprit.health.updated_tasks < culprit.desired:

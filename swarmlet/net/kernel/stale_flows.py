@@ -261,6 +261,9 @@ _IP: Final = struct.Struct("!BBHHHBBH4s4s")
 _TCP: Final = struct.Struct("!HHIIBBHHH")
 _ACK: Final = 0x10
 
+#: Seconds before each probe after a node's return. Its containers may take a while to start.
+PROBE_PAUSES: Final = (1, 1, 2, 4, 8, 16, 32, 64)
+
 
 async def stalled_connections(
     commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
@@ -276,6 +279,40 @@ async def stalled_connections(
         lambda: newly_dead_addresses(old, new), is_long=is_large(old.tables, new.tables)
     )
     return await open_ends(commands, set(dead_addresses), (), ()) if dead_addresses else []
+
+
+async def spared_connections(
+    commands: CommandRunner, old: ForwardingPlan, new: ForwardingPlan
+) -> list[ConnectionTuple]:
+    """The open TCP connections to tasks on nodes that were silent, and are back.
+
+    They were spared because it might be a stall. Raises ForwardingFailed.
+    """
+    if old.tables.peers is new.tables.peers:
+        return []
+    silent = {peer.number for peer in old.tables.peers.values() if peer.may_be_stalled}
+    back = silent - _lost_nodes(new)
+    back -= {peer.number for peer in new.tables.peers.values() if peer.may_be_stalled}
+    if not back:
+        return []
+
+    def addresses() -> set[str]:
+        tasks = (task for task in paced(old.tables.tasks.values()) if task.node in back)
+        return {attachment.address for task in tasks for attachment in task.attachments}
+
+    return await open_ends(commands, await compute(addresses, is_long=is_large(old.tables)), (), ())
+
+
+async def probe_while_tasks_start(
+    commands: CommandRunner, connections: Collection[ConnectionTuple]
+) -> None:
+    """Probe the clients of a node that may have lost power, or they would wait for ever.
+
+    A task that has started again resets the client's reply. One that only stalled ignores it.
+    """
+    for pause in PROBE_PAUSES:
+        await trio.sleep(pause)
+        await probe_clients(commands, connections)
 
 
 async def probe_clients(commands: CommandRunner, connections: Collection[ConnectionTuple]) -> None:

@@ -407,6 +407,33 @@ async def test_idle_clients_are_probed_only_when_their_tasks_node_is_lost(
     assert len(probed) == 1
 
 
+@pytest.mark.parametrize(
+    "silence", [{"reach": Reachability.SUSPECT}, {"reach": Reachability.LOST, "awaited": True}]
+)
+async def test_idle_clients_are_probed_for_a_while_after_their_tasks_node_is_back(
+    rig, nursery, autojump_clock, monkeypatch, silence
+):
+    """It may have lost power, and then nobody else would tell them."""
+    probes = []
+
+    async def clients(_, addresses, *__):
+        return sorted(addresses)
+
+    async def probe(_, connections):
+        probes.extend([connections] if connections else [])
+
+    await nursery.start(rig.forwarder.run)
+    silent = replace(tables().peers["p2"], **silence)
+    rig.forwarder.set_tables(replace(tables(), peers=tables().peers | {"p2": silent}))
+    await rig.forwarder.wait_applied()
+    monkeypatch.setattr(stale_flows, "open_ends", clients)
+    monkeypatch.setattr(stale_flows, "probe_clients", probe)
+    for _ in range(2):
+        rig.forwarder.set_tables(tables())
+        await trio.sleep(300)
+    assert probes == [["10.1.0.8", "10.1.0.9"]] * len(stale_flows.PROBE_PAUSES)
+
+
 async def test_enabling_bridge_nf_is_found_by_polling_and_adds_its_chain(
     rig, nursery, autojump_clock
 ):
