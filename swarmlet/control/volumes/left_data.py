@@ -131,7 +131,8 @@ def find(view: StoreView, name: str) -> LeftData | None:
     # What a removed service has written is left behind only if no other one goes on with it.
     unclaimed.difference_update(_nodes_that_mount(view, name, unclaimed))
     unclaimed.difference_update(*(user.used_on for user in users))
-    for user in users:
+    # A service that has left data itself is named before one that has never moved.
+    for user in sorted(users, key=lambda user: not user.left_on):
         if left_on := unclaimed.union(user.left_on) - excused:
             return user._replace(left_on=sorted(left_on))
     return None
