@@ -24,14 +24,17 @@ HostPort = tuple[str, int]
 _NO_RESOURCES: Final = Resources()
 _FAILED: Final = frozenset({TaskState.FAILED, TaskState.REJECTED})
 
+FailureTimes = dict[tuple[str, int], dict[str, Instant]]
+
 
 class NodeInfo(msgspec.Struct):
     """One node and the load of its tasks.
 
     ``tasks`` and ``services`` count the active tasks; resources and ports are held until a task has
-    ended, active or not. ``failures`` are by service and version, then by task. ``stopping`` counts
-    the tasks that are no longer active and have not ended. The excess is what tasks use beyond
-    their reservations. A pending task counts on the node that it is nominated for.
+    ended, active or not. ``failures`` are by service and version, then by task; ``rejections`` are
+    those of them that the node could not prepare. ``stopping`` counts the tasks that are no longer
+    active and have not ended. The excess is what tasks use beyond their reservations. A pending
+    task counts on the node that it is nominated for.
     """
 
     node: Node
@@ -45,7 +48,8 @@ class NodeInfo(msgspec.Struct):
     generic: dict[str, int] = {}
     named: dict[NamedResource, int] = {}
     ports: dict[HostPort, int] = {}
-    failures: dict[tuple[str, int], dict[str, Instant]] = {}
+    failures: FailureTimes = {}
+    rejections: FailureTimes = {}
 
     def copy(self) -> "NodeInfo":
         """A copy on which tasks can be added and removed without changing this load."""
@@ -125,6 +129,11 @@ class NodeInfo(msgspec.Struct):
         """How many tasks of a service and version have failed on this node since a time."""
         times = self.failures.get((service, spec_version))
         return sum(failed_at >= since for failed_at in times.values()) if times else 0
+
+    def has_rejected(self, service: str, spec_version: int, since: Instant) -> bool:
+        """Whether this node has failed to prepare a task of a service and version since a time."""
+        times = self.rejections.get((service, spec_version))
+        return bool(times and max(times.values()) >= since)
 
 
 class NodeSet:
@@ -211,7 +220,9 @@ def _occupies_node(task: Task) -> bool:
 
 def _count_task(load: NodeInfo, task: Task, sign: int) -> None:
     if task.status.state in _FAILED:
-        _count_failure(load, task, sign)
+        _count_failure(load.failures, task, sign)
+        if task.status.state is TaskState.REJECTED:
+            _count_failure(load.rejections, task, sign)
         return
     load.reserve(task, sign)
     if task.is_active:
@@ -220,15 +231,15 @@ def _count_task(load: NodeInfo, task: Task, sign: int) -> None:
         load.stopping += sign
 
 
-def _count_failure(load: NodeInfo, task: Task, sign: int) -> None:
+def _count_failure(failures: FailureTimes, task: Task, sign: int) -> None:
     key = (task.service_id, task.spec_version)
     if sign > 0:
-        load.failures.setdefault(key, {})[task.id] = task.status.at
+        failures.setdefault(key, {})[task.id] = task.status.at
         return
-    times = load.failures.get(key, {})
+    times = failures.get(key, {})
     times.pop(task.id, None)
     if not times:
-        load.failures.pop(key, None)
+        failures.pop(key, None)
 
 
 def _add(counts: dict[_K, int], key: _K, amount: int) -> None:

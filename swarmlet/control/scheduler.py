@@ -528,7 +528,9 @@ class _SchedulingPass:
         )
         if task.attachments:
             leaf.last_choices = self._isolated_nodes
-        return _build_spread_tree(list(self._nodes.loads.values()), spread_levels(task), leaf)
+        loads = list(self._nodes.loads.values())
+        leaf.avoid_rejections(loads)
+        return _build_spread_tree(loads, spread_levels(task), leaf)
 
     @cached_property
     def _held_slots(self) -> dict[tuple[str, int], str]:
@@ -626,6 +628,19 @@ class _LeafFactory:
         self._task = task
         self._policy = policy
         self._seed = zlib.crc32(task.service_id.encode())
+        self._rejecting: Container[str] = ()
+
+    def avoid_rejections(self, loads: Sequence[NodeInfo]) -> None:
+        """If several nodes have rejected this version, try the others, however busy they are.
+
+        Perhaps only one node has its image or its bind source. A slot's history is too short to
+        mark all others as failing, so the emptiest nodes would take turns for ever.
+        """
+        version = (self.service, self._spec_version, self._since)
+        rejecting = {load.node.id for load in loads if load.has_rejected(*version)}
+        if len(rejecting) > 1:
+            self._rejecting = rejecting
+            self._seed = zlib.crc32(self._task.id.encode())  # another order for each attempt
 
     def __call__(self, loads: Sequence[NodeInfo]) -> _SpreadNode:
         fitting = []
@@ -654,9 +669,9 @@ class _LeafFactory:
         tie = ((zlib.crc32(node_id.encode()) ^ self._seed) * _MIX) & _MASK
         fewest = load.services.get(self.service, 0)
         return (
-            failures >= MAX_FAILURES or node_id in self.last_choices,
+            failures >= MAX_FAILURES or node_id in self.last_choices or node_id in self._rejecting,
             fewest,
-            load.tasks,
+            0 if self._rejecting else load.tasks,
             tie,
             node_id,
         )

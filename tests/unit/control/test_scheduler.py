@@ -104,6 +104,22 @@ def test_a_node_where_the_service_keeps_failing_comes_last():
     assert placed(world).count("n0") == 4
 
 
+@pytest.mark.parametrize("count", [3, 12])
+def test_the_only_node_that_has_an_image_gets_its_turn_although_it_is_the_busiest(count):
+    world = world_with(a_node("home"))
+    world.service(a_service("other", replicas=3))
+    world.run()
+    world.nodes(*(a_node(f"n{number}") for number in range(count)))
+    world.service(a_service(replicas=1, restart=RestartPolicy(delay=0)))
+    for _ in range(60):
+        world.settle()
+        (task,) = world.wanted()
+        if task.node_id != "home":
+            world.report(task.id, TaskState.REJECTED)
+        world.pass_time(5)
+    assert task.node_id == "home"
+
+
 def test_preferences_spread_over_zones_before_nodes():
     """Zone a has one node and zone b two; each zone gets half of the tasks."""
     world = world_with(
