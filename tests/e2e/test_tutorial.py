@@ -78,7 +78,7 @@ def practice_settings(capable):
     Playground.open(name).down()
 
 
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1800)  # 150 s alone, and five times that beside other tests
 def test_tutorial_works_as_written(practice_settings, tmp_path):
     (tmp_path / "examples").symlink_to(CHECKOUT / "examples")
     _practice, setup, *others = read_steps()
@@ -89,15 +89,14 @@ def test_tutorial_works_as_written(practice_settings, tmp_path):
         script += (
             f"for _ in 1 2 3; do {step.command}\n"
             f"status=$?; [ $status = {NO_LEADER} ] || break; done\n"
-            f'echo "{END} $status"; [ $status = {status} ] || exit\n'
+            f'echo "after $SECONDS s {END} $status"; [ $status = {status} ] || exit\n'
         )
     done = subprocess.run(
-        ["bash", "-c", script],
+        ["bash", "-c", f"exec > >(tee -a /dev/stderr) 2>&1; {script}"],  # a timeout shows it too
         cwd=tmp_path,
         env=os.environ | {"HOME": str(tmp_path)},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
         text=True,
         check=False,
     )
