@@ -26,7 +26,7 @@ from swarmlet.model.https.routes import (
     with_guards_of,
 )
 from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
-from swarmlet.model.releases import PROMOTE
+from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec
@@ -111,8 +111,18 @@ def version_before(history: Sequence[Deployment]) -> int:
 
 
 def _was_interrupted(deployment: Deployment) -> bool:
-    is_young = deployment.ended_at - deployment.written_at < ESTABLISHED_AFTER
-    return deployment.state is DeploymentState.SUPERSEDED and is_young
+    if deployment.state is not DeploymentState.SUPERSEDED:
+        return False
+    # An atomic deployment stays open for long only in a release. Otherwise it never ran as a
+    # whole, and a jump of the clock must not make it the version to return to.
+    if deployment.atomic and not _has_release_steps(deployment):
+        return True
+    return deployment.ended_at - deployment.written_at < ESTABLISHED_AFTER
+
+
+def _has_release_steps(deployment: Deployment) -> bool:
+    specs = (decode_spec(change.after) for change in deployment.changes.values())
+    return any(spec is not None and STEPS.name in spec.labels for spec in specs)
 
 
 # --- the plan -----------------------------------------------------------------------------------

@@ -174,6 +174,26 @@ def test_a_rollback_also_undoes_the_deployment_that_the_failed_one_interrupted(w
     assert world.images() == {"web": "app:1", "worker": "app:1"}
 
 
+@pytest.mark.parametrize(
+    ("atomic", "labels", "worker"),
+    [
+        (False, {}, "app:2"),
+        (True, {"swarmlet.update.steps": "50%:manual,100%"}, "app:2"),
+        (True, {}, "app:1"),
+    ],
+)
+def test_an_old_open_deployment_stays_unless_it_was_to_be_all_or_nothing(
+    world, atomic, labels, worker
+):
+    world.fates["hangs"] = TaskState.STARTING
+    world.send(member("web", "hangs", labels=labels), member("worker", "app:2"), atomic=atomic)
+    world.tick(20)
+    world.jump(3600)
+    world.deploy(member("web", "bad"), member("worker", "app:3"), atomic=True)
+    assert world.states()[1] == "superseded"
+    assert world.images()["worker"] == worker
+
+
 def test_a_deployment_waits_for_canary_promotion_and_rolls_back_on_abort(world):
     steps = {"swarmlet.update.steps": "50%:manual,100%"}
     new = member("web", "app:2", labels=steps), member("worker", "app:2")
