@@ -628,7 +628,7 @@ class _LeafFactory:
         self._task = task
         self._policy = policy
         self._seed = zlib.crc32(task.service_id.encode())
-        self._rejecting: Container[str] = ()
+        self._rejecting: set[str] = set()
 
     def avoid_rejections(self, loads: Sequence[NodeInfo]) -> None:
         """If several nodes have rejected this version, try the others, however busy they are.
