@@ -241,8 +241,9 @@ class RaftTransport:
         If the older one still answers, the new one is refused: another machine has a copy of that
         member, and must not vote too.
         """
-        previous = self._inbound.get(peer)
-        if previous is not None:
+        # A further stream may arrive during the wait. Unless it is checked too, it would stay open
+        # without being known, and this member would take itself for unreachable for good.
+        while (previous := self._inbound.get(peer)) and not previous.scope.cancel_called:
             if await previous.is_responsive():
                 await trio.aclose_forcefully(stream)
                 return

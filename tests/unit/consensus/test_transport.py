@@ -120,6 +120,22 @@ async def test_both_streams_are_replaced_when_a_restarted_peer_dials(member, aut
     assert await read(new) == [Pong()]
 
 
+async def test_a_live_stream_stays_known_if_a_dead_one_arrives_at_the_same_time(
+    member, nursery, autojump_clock
+):
+    async def answer_pings(stream):
+        async for _ in stream:
+            await stream.send_all(encode_frame(Pong()))
+
+    await member.accept()
+    nursery.start_soon(answer_pings, await member.accept())
+    dead = await member.accept()
+    await trio.sleep(ANSWER + 0.01)
+    await dead.aclose()
+    await trio.sleep(0.01)
+    assert member.reports[-1] == (False, True)
+
+
 async def test_a_stream_does_not_time_out_while_back_pressure_holds_its_messages(
     member, autojump_clock
 ):
