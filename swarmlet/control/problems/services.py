@@ -558,7 +558,8 @@ def _overdue_job(view: StoreView, service: Service, now: Instant) -> Iterator[Cl
     running = status.last(RunState.RUNNING)
     age = now - running.started_at if running else 0
     # A job that always takes hours, or always outlasts its interval, must not be reported each run.
-    is_unusual = running is not None and age > SLOWER * _usual_length(status)
+    # A run that a wrong clock has dated in the future would never look old.
+    is_unusual = running is not None and (age < 0 or age > SLOWER * _usual_length(status))
     # Nothing says how long a first run should take, so it is left alone until it blocks another.
     is_long = age >= LONG_RUN and bool(done or undone)
     # A job that runs every minute must not be blocked for an hour before anybody learns of it.
@@ -569,7 +570,9 @@ def _overdue_job(view: StoreView, service: Service, now: Instant) -> Iterator[Cl
     )
 
     if running and is_unusual and (is_long or is_blocking):
-        hangs = f"run {running.number} has not ended after {format_age(age)}"
+        hangs = f"run {running.number} has not ended"
+        if age >= 0:
+            hangs += f" after {format_age(age)}"
         reason = "; ".join(filter(None, (hangs, waiting_reason(view, service))))
         since = running.started_at
         advice = f"swarmlet job stop {name}"

@@ -186,6 +186,8 @@ SKIPPED, STOPPED, MISSED = RunState.SKIPPED, RunState.STOPPED, RunState.MISSED
         ([run(OPEN, 30), run(SKIPPED, 20, times=2)], ""),
         ([run(OPEN, 25 * HOUR), run(SKIPPED, HOUR)], "stop"),
         ([run(OPEN, 5 * HOUR)], ""),
+        ([run(OPEN, -24 * HOUR), run(SKIPPED, -25 * HOUR, times=9)], "stop"),
+        ([run(OPEN, -24 * HOUR)], ""),
         ([run(DONE, 26 * HOUR, 26 * HOUR - 60), run(OPEN, 2 * HOUR)], "stop"),
         ([run(DONE, 26 * HOUR, 24 * HOUR), run(OPEN, 2 * HOUR)], ""),
         ([run(DONE, 600, 300), run(OPEN, 290), run(SKIPPED, 230, times=4)], ""),
