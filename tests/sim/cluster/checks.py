@@ -101,6 +101,9 @@ class Checks:
         self._chosen: set = set()
         self._snapshots: dict[bytes, History] = {}
         self._ended_at: dict[str, float] = {}
+        #: The services and images that were deployed before any version had listened. Such a
+        #: version serves at once, and may be remembered as one that does not listen.
+        self._pioneers: set[tuple[str, str]] = set()
         self._starts = Counter()
         #: The containers that an agent has stopped.
         self._stopped: set[str] = set()
@@ -256,7 +259,12 @@ class Checks:
 
     def _check_listening(self, view) -> None:
         late = (t for t in view.tasks() if t.spec.container.image.startswith((*LISTENS_AFTER,)))
-        for task in (task for task in late if task.serves):
+        for task in late:
+            version = task.service_id, task.spec.container.image
+            if not any(ports for _, ports in view.listened.get(task.service_id, ())):
+                self._pioneers.add(version)
+            if not task.serves or version in self._pioneers:
+                continue
             engines = (machine.engine for machine in self.world.machines.values())
             found = (engine.containers.get(task.container_id) for engine in engines)
             is_true = all(map(listens, filter(None, found)))
