@@ -58,10 +58,15 @@ class Observer:
         running = (c for m in self.world.machines.values() for c in m.engine.running(name))
         return any(listens(c) and trio.current_time() >= c["RunsSince"] + seconds for c in running)
 
+    def _passes_for_serving(self, name: str) -> bool:
+        """Whether a version runs for which the cluster knows of no port to wait for."""
+        running = (c for m in self.world.machines.values() for c in m.engine.running(name))
+        return any((name, c["Image"]) in self.world.checks.pioneers for c in running)
+
     def _is_well(self, name: str) -> bool:
         """Whether a container answers for more than a moment, or a job has completed again."""
         if name in self._servers:
-            return self._answers(name, seconds=2)
+            return self._answers(name, seconds=2) or self._passes_for_serving(name)
         before, self._completed[name] = self._completed[name], self.world.completions[name]
         return self._completed[name] > before
 
