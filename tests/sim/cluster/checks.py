@@ -103,7 +103,7 @@ class Checks:
         self._ended_at: dict[str, float] = {}
         #: The services and images that were deployed before any version had listened. Such a
         #: version serves at once, and may be remembered as one that does not listen.
-        self.pioneers: set[tuple[str, str]] = set()
+        self._pioneers: set[tuple[str, str]] = set()
         self._starts = Counter()
         #: The containers that an agent has stopped.
         self._stopped: set[str] = set()
@@ -260,10 +260,10 @@ class Checks:
     def _check_listening(self, view) -> None:
         late = (t for t in view.tasks() if t.spec.container.image.startswith((*LISTENS_AFTER,)))
         for task in late:
-            version = task.service_name, task.spec.container.image
+            version = task.service_id, task.spec.container.image
             if not any(ports for _, ports in view.listened.get(task.service_id, ())):
-                self.pioneers.add(version)
-            if not task.serves or version in self.pioneers:
+                self._pioneers.add(version)
+            if not task.serves or version in self._pioneers:
                 continue
             engines = (machine.engine for machine in self.world.machines.values())
             found = (engine.containers.get(task.container_id) for engine in engines)

@@ -37,6 +37,8 @@ class Observer:
         #: The services and jobs for which its patience has run out, and those ever listed.
         self.missed, self.listed = set[str](), set[str]()
         self._well_at = dict.fromkeys((*servers, *jobs), world.clock.now)
+        self._versions: dict[str, int] = {}
+        self._edited_at = dict(self._well_at)
         self._completed = world.completions.copy()
 
     def replacements(self) -> list[tuple[object, str, object]]:
@@ -58,17 +60,20 @@ class Observer:
         running = (c for m in self.world.machines.values() for c in m.engine.running(name))
         return any(listens(c) and trio.current_time() >= c["RunsSince"] + seconds for c in running)
 
-    def _passes_for_serving(self, name: str) -> bool:
-        """Whether a version runs for which the cluster knows of no port to wait for."""
-        running = (c for m in self.world.machines.values() for c in m.engine.running(name))
-        return any((name, c["Image"]) in self.world.checks.pioneers for c in running)
-
     def _is_well(self, name: str) -> bool:
         """Whether a container answers for more than a moment, or a job has completed again."""
         if name in self._servers:
-            return self._answers(name, seconds=2) or self._passes_for_serving(name)
+            return self._answers(name, seconds=2)
         before, self._completed[name] = self._completed[name], self.world.completions[name]
         return self._completed[name] > before
+
+    def _note_edit(self, name: str, now: float) -> None:
+        leader = self.world.leader()
+        service = leader and leader.manager.replica.view.service_by_name(name)
+        if service and service.spec_version != self._versions.setdefault(
+            name, service.spec_version
+        ):
+            self._versions[name], self._edited_at[name] = service.spec_version, now
 
     def _was_told(self, name: str) -> bool:
         last = {p["ID"]: p for p in self.received if p["Service"] == name}
@@ -94,6 +99,7 @@ class Observer:
                 world.note(None, "listed", titles=titles)
             self.listed |= listed
             for name, well_at in self._well_at.items():
+                self._note_edit(name, now)
                 if self._is_well(name):
                     self._well_at[name] = now
                 elif now - well_at > PATIENCE + self._jobs.get(name, 0) and not answer.is_stale:
@@ -104,6 +110,8 @@ class Observer:
                     is_listed |= name in self._servers and self._answers(name, seconds=0)
                     world.checks.require(is_listed, PROMISE, f"{name} is not listed")
                     is_told = self._was_told(name) or now - led_since < NEW_LEADER
+                    # Each new version gets time to start, so several in a row put a message off.
+                    is_told |= now - self._edited_at[name] < PATIENCE
                     world.checks.require(is_told, PROMISE, f"no message says that {name} is out")
 
 
