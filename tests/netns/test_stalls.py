@@ -196,7 +196,9 @@ def test_requests_that_wait_for_stalled_nodes_go_to_the_task_that_is_left(lan):
     watch_at_first_host(lan)
     eventually(lambda: at_once(post, lan.client) == {"web1", "web2", "web3"})
     failed_before = counter(host.space, "Tcp", "AttemptFails")
-    with dropping(lan.hosts[2]), dropping(lan.hosts[3]):
+    # One rule, so that both fall silent at once. A request that is repeated to a node which stalls
+    # a moment later has no repetition left.
+    with dropping(host, f"ip saddr {{ {lan.hosts[2].address}, {lan.hosts[3].address} }}"):
         assert at_once(post, lan.client) == {"web1"}
     # An attempt that HAProxy gives up after its own timeout is not counted.
     assert counter(host.space, "Tcp", "AttemptFails") > failed_before
