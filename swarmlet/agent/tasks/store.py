@@ -175,7 +175,7 @@ class TaskHandle:
 
 
 def _must_outwait(task: Assignment, stopping: Assignment, shared: frozenset[str]) -> bool:
-    """Whether a task may start only when another, which has the ``shared`` volumes, has stopped."""
+    """Whether a task must wait for ``stopping`` to end, since both mount the ``shared`` volumes."""
     is_managed = not shared.isdisjoint(task.volumes)
     if stopping.service_id == task.service_id:
         return is_managed

@@ -23,7 +23,7 @@ def former_writers(
             volume = rivals.volume_of_both(old, new)
             if volume and prune:
                 former.add(old.name)
-            elif volume and old.replicas and _has_same_image(old, new):
+            elif volume and old.replicas and _has_same_image_name(old, new):
                 raise InvalidSpec(
                     f"{new.name} would write to volume {volume} beside {old.name}, "
                     "which is not in the file, but still runs",
@@ -34,6 +34,6 @@ def former_writers(
     return former
 
 
-def _has_same_image(first: ServiceSpec, second: ServiceSpec) -> bool:
+def _has_same_image_name(first: ServiceSpec, second: ServiceSpec) -> bool:
     one, other = first.task_template.container, second.task_template.container
     return rivals.program_of(one.image) == rivals.program_of(other.image)

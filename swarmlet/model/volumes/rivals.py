@@ -14,7 +14,7 @@ def program_of(image: str) -> str:
 
 
 def volume_of_both(first: ServiceSpec, second: ServiceSpec) -> str:
-    """A volume that two services of one replica write at the same path; "" if there is none."""
+    """A volume that both single-replica services mount writable at the same path; else ""."""
     for spec in (first, second):
         if not is_single(spec) or labels.is_opted_out(spec.labels):
             return ""

@@ -306,7 +306,7 @@ async def spared_connections(
 async def probe_while_tasks_start(
     commands: CommandRunner, connections: Collection[ConnectionTuple]
 ) -> None:
-    """Probe the clients of a node that may have lost power, or they would wait for ever.
+    """Make idle TCP clients send an ACK, so that they learn if their server has lost power.
 
     A task that has started again resets the client's reply. One that only stalled ignores it.
     """

@@ -182,7 +182,7 @@ def test_a_rollback_also_undoes_the_deployment_that_the_failed_one_interrupted(w
         (True, {}, "app:1"),
     ],
 )
-def test_an_old_open_deployment_stays_unless_it_was_to_be_all_or_nothing(
+def test_a_rollback_undoes_an_old_unfinished_deployment_only_if_atomic_without_steps(
     world, atomic, labels, worker
 ):
     world.fates["hangs"] = TaskState.STARTING
