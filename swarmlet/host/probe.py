@@ -20,6 +20,7 @@ from swarmlet.agent.host_subnets import addresses_in_vtep_range, own_subnets
 from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import dialect
+from swarmlet.engine.folders import data_folders
 from swarmlet.errors import EngineError, EngineUnavailable, ForwardingFailed
 from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
 from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
@@ -146,6 +147,7 @@ async def _engine_facts(engine: Engine) -> EngineFacts:
         swarm=str(swarm.get("LocalNodeState", "")),
         is_manager=bool(swarm.get("ControlAvailable")),
         root_dir=str(info.get("DockerRootDir", "")),
+        image_dirs=(await trio.to_thread.run_sync(data_folders, info))[1:],
         firewall=str((info.get("FirewallBackend") or {}).get("Driver", "")),
     )
 
@@ -161,7 +163,7 @@ def _essential_facts(engine: EngineFacts, state_dir: Path, data_port: int) -> Ho
         data_port=PortFacts(
             number=data_port, taken_by=_owner("udp", data_port) if data_port else ""
         ),
-        disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir)))),
+        disks=tuple(_disks(filter(None, (str(state_dir), engine.root_dir, *engine.image_dirs)))),
         taken_addresses=addresses_in_vtep_range(),
         remains=_has_member(state_dir),
         unit=systemd.is_installed(),

@@ -12,11 +12,13 @@ from msgspec.structs import replace
 
 from swarmlet.control.problems import listing, measured
 from swarmlet.control.problems.subjects import is_known_in
+from swarmlet.engine.folders import data_folders
 from swarmlet.errors import RestartNeeded, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
+from swarmlet.model.json_types import Json
 from swarmlet.model.node_faults import Fault, Faults, present_faults
 from swarmlet.model.objects import Service
 from swarmlet.model.problems import (
@@ -53,7 +55,7 @@ class ProblemFinder(NodePart):
         self._expires_at = -math.inf
         self._lock = trio.Lock()
         self._survey: survey.NodeSurvey | None = None
-        self._engine_root = ""
+        self._engine_info: Json = None
         #: The sizes of logs by task ID, at the beginnings of the last two periods.
         self._log_sizes: list[tuple[Instant, dict[str, int]]] = []
         self._disk_thread = trio.CapacityLimiter(1)  # a disk that hangs holds only one thread
@@ -179,11 +181,15 @@ class ProblemFinder(NodePart):
 
     async def _disk_space(self, _request: None, _caller: str) -> list[DiskSpace]:
         try:
-            self._engine_root = str((await self._context.engine.info()).get("DockerRootDir", ""))
+            self._engine_info = await self._context.engine.info()
         except SwarmletError:
-            if not self._engine_root:
+            if self._engine_info is None:
                 raise  # an answer without the engine's disk would end its problem
-        paths = filter(None, (str(self._context.directory), self._engine_root))
+
+        def measure() -> list[DiskSpace]:
+            folders = data_folders(self._engine_info)
+            return list(probe.disk_space((str(self._context.directory), *folders)))
+
         return await trio.to_thread.run_sync(
-            list, probe.disk_space(paths), abandon_on_cancel=True, limiter=self._disk_thread
+            measure, abandon_on_cancel=True, limiter=self._disk_thread
         )

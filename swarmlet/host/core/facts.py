@@ -35,6 +35,7 @@ class EngineFacts(_Facts, frozen=True, kw_only=True):
     swarm: str = ""
     is_manager: bool = False
     root_dir: str = ""
+    image_dirs: tuple[str, ...] = ()
     firewall: str = ""
 
 

@@ -1,0 +1,41 @@
+"""Finds the folders in which an engine keeps its data, which may lie on several disks."""
+
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from swarmlet.engine.incarnation import UCRED
+from swarmlet.model.json_types import Json
+
+_CONTAINERD_STORE: Final = "io.containerd.snapshotter.v1"
+_CONTAINERD_SOCKET: Final = "/run/containerd/containerd.sock"
+_CONTAINERD_ROOT: Final = "/var/lib/containerd"
+#: containerd keeps this file open, below its root.
+_CONTAINERD_DATABASE: Final = ("io.containerd.metadata.v1.bolt", "meta.db")
+
+
+def data_folders(info: Json) -> tuple[str, ...]:
+    """The engine's root, then the folders of its images, for its ``/info``. Blocks."""
+    if not (root := str(info.get("DockerRootDir", ""))):
+        return ()
+    status = {pair[0]: pair[-1] for pair in info.get("DriverStatus") or ()}
+    if status.get("driver-type") == _CONTAINERD_STORE:
+        address = (info.get("Containerd") or {}).get("Address") or _CONTAINERD_SOCKET
+        return root, _containerd_root(address)
+    return root, str(Path(root, info.get("Driver") or ""))
+
+
+def _containerd_root(address: str) -> str:
+    """Ask the running containerd's open files, since an option may override its configuration."""
+    with suppress(OSError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(1)
+        connection.connect(address)
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, UCRED.size)
+        pid, _, _ = UCRED.unpack(credentials)
+        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(OSError):  # it was closed meanwhile
+                file = descriptor.readlink()
+                if file.parts[-2:] == _CONTAINERD_DATABASE:
+                    return str(file.parents[1])
+    return _CONTAINERD_ROOT
