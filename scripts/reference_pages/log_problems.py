@@ -125,6 +125,8 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "proxy-ended": Kind.PROXY_FAILED,
     "proxy-not-loaded": Kind.PROXY_FAILED,
     "proxy-not-updated": Unlisted.MENDED,
+    "pulled-images-not-read": Unlisted.ONE_LOSS,
+    "pulled-images-not-saved": Fault.STATE_FILES,
     "raft-member-not-removed": Kind.QUORUM_AT_RISK,
     "relay-ended": Fault.IPV6_RELAY,
     "relay-not-ready": Fault.IPV6_RELAY,

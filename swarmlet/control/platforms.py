@@ -123,6 +123,12 @@ def candidate_nodes(view: StoreView, spec: ServiceSpec) -> list[Node]:
     ]
 
 
+def candidate_platforms(view: StoreView, spec: ServiceSpec) -> list[str]:
+    """The platforms of the nodes that may run a spec, such as ``linux/amd64``."""
+    nodes = candidate_nodes(view, spec)
+    return _platform_names(node.description.platform for node in nodes if node.description)
+
+
 def volume_nodes(view: StoreView, spec: ServiceSpec, old: Service | None) -> set[str]:
     """The IDs of the nodes that hold a service's volumes, where its tasks must keep running.
 

@@ -17,7 +17,7 @@ from swarmlet.control import (
 from swarmlet.control.access import confinement
 from swarmlet.control.autoscaling.autoscaler import scaling_notes
 from swarmlet.control.https import certificate_status, route_notes
-from swarmlet.control.images import store as images
+from swarmlet.control.images import mirror as image_mirror
 from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.placement import notes as placement_notes
 from swarmlet.control.releases import status as release
@@ -42,7 +42,7 @@ def _invalid_labels(_view: StoreView, service: Service) -> Iterable[str]:
 
 #: By topic, a word of at most 8 letters. A source has no lines for a service without its feature.
 _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
-    "image": images.service_notes,
+    "image": image_mirror.service_notes,
     "runtime": runtimes.notes,
     "label": _invalid_labels,
     "ready": lambda view, service: serving.warnings(view, service.spec),

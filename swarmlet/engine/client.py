@@ -135,10 +135,18 @@ class Engine:
         config = (await self.image(details["Image"])).get("Config") or {}
         return list(config.get("Volumes") or ())
 
-    async def pull(self, name: str, *, auth: str = "", plain_http: bool = False) -> str:
+    async def pull(
+        self,
+        name: str,
+        *,
+        auth: str = "",
+        plain_http: bool = False,
+        begin_within: float | None = None,
+    ) -> str:
         """Pull an image, and return the digest (``sha256:…``) that the engine reports, or "".
 
-        A failure in the middle is an EngineError. ``plain_http``: the registry is on loopback.
+        A failure in the middle is an EngineError. So is a pull that has not begun after
+        ``begin_within`` seconds. ``plain_http``: the registry is on loopback.
         """
         image, tag = _image_and_tag(name)
         digest = ""
@@ -147,14 +155,20 @@ class Engine:
             request = (await self.dialect()).pull_from_loopback(name, request)
         headers = {"X-Registry-Auth": auth} if auth else {}
         request = request._replace(headers=headers, read_timeout=PULL_SILENCE)
-        async with self.http.stream_objects(request) as messages:
-            async for message in messages:
-                if "error" in message:
-                    raise EngineError(str(message["error"]), status=500)
-                status = str(message.get("status", ""))
-                if status.startswith("Digest: "):
-                    digest = status.removeprefix("Digest: ")
-        return digest
+        with trio.move_on_after(begin_within or math.inf) as scope:
+            async with self.http.stream_objects(request) as messages:
+                async for message in messages:
+                    scope.deadline = math.inf
+                    if "error" in message:
+                        raise EngineError(str(message["error"]), status=500)
+                    status = str(message.get("status", ""))
+                    if status.startswith("Digest: "):
+                        digest = status.removeprefix("Digest: ")
+            return digest
+        raise EngineError(f"the registry does not answer within {begin_within:g} s", status=504)
+
+    async def images(self) -> Json:
+        return await self.http.call(EngineRequest("GET", "/images/json"))
 
     async def untagged_digests(self) -> list[str]:
         """The ``name@digest`` references of images that have no tag in the same repository.
@@ -162,7 +176,7 @@ class Engine:
         The containerd image store lists a digest for each tag, and removes the tag with it.
         """
         names: list[str] = []
-        for image in await self.http.call(EngineRequest("GET", "/images/json")):
+        for image in await self.images():
             tagged = {tag.rpartition(":")[0] for tag in image.get("RepoTags") or ()}
             names += (n for n in image.get("RepoDigests") or () if n.split("@")[0] not in tagged)
         return names

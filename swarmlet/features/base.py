@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.session import AgentSession
-from swarmlet.agent.tasks.executor import ImagePuller, OpenImages
+from swarmlet.agent.tasks.puller import ImagePuller, OpenImages
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.usage import UsageCollector
 from swarmlet.agent.volumes.ledger import VolumeLedger

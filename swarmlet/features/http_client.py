@@ -1,6 +1,6 @@
 """The daemon's HTTP client for servers outside the cluster. Only the ACME library has its own.
 
-Each request has its own connection. An HTTPS server needs a certificate of one of the system's CAs.
+Each request has its own connection. An HTTPS server needs a certificate of a trusted CA.
 Every wait ends after :data:`IDLE_TIMEOUT`, every read has a limit, and every failure raises
 ConnectionLost. A caller adds the timeout for its whole request.
 """
@@ -89,7 +89,7 @@ class Response:
 
 
 @asynccontextmanager
-async def request(
+async def request(  # noqa: PLR0913 - options by keyword
     method: str,
     url: str,
     *,
@@ -97,16 +97,20 @@ async def request(
     headers: Mapping[str, str] = {},
     body: bytes = b"",
     public: bool = False,
+    tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Response]:
     """Send a request, and yield the response after its head. Errors call the server ``peer``.
 
     Only a request for ``public`` data follows redirects and obeys ``HTTPS_PROXY``, ``HTTP_PROXY``
-    and ``NO_PROXY``. Any other goes directly to the server that the user has named.
+    and ``NO_PROXY``. Any other goes directly to the server that the user has named. ``tls``
+    takes the place of the system's CAs.
     """
     for _ in range(MAX_REDIRECTS + 1):
         async with AsyncExitStack() as streams:
             with _errors(peer):
-                stream, target, fields = await _connect(streams, urlsplit(url), peer, public=public)
+                stream, target, fields = await _connect(
+                    streams, urlsplit(url), peer, tls, public=public
+                )
                 response = Response(stream, peer)
                 await response.exchange(method, target, {**fields, **headers}, body)
                 location = response.headers.get("location", "")
@@ -121,7 +125,12 @@ async def request(
 
 
 async def _connect(
-    streams: AsyncExitStack, url: SplitResult, peer: str, *, public: bool
+    streams: AsyncExitStack,
+    url: SplitResult,
+    peer: str,
+    tls: ssl.SSLContext | None,
+    *,
+    public: bool,
 ) -> tuple[trio.abc.Stream, str, dict[str, str]]:
     """Return a stream for a request, with the target and the headers that suit its proxy."""
     if url.scheme not in _PORTS or not url.hostname:
@@ -145,8 +154,9 @@ async def _connect(
             target, fields = f"http://{authority}{target}", fields | _login(proxy)
         if server.scheme != "https":
             return socket, target, fields
-        context = await trio.to_thread.run_sync(_tls_context)  # it reads all CAs
-        stream = TlsStream(socket, context, server_name=server.hostname)
+        if tls is None:
+            tls = await trio.to_thread.run_sync(_tls_context)  # it reads all CAs
+        stream = TlsStream(socket, tls, server_name=server.hostname)
         await streams.enter_async_context(stream)
         await stream.do_handshake()
     return stream, target, fields

@@ -30,6 +30,7 @@ class Fault(enum.StrEnum):
     AUDIT_LOG = "audit-log"
     IMAGE_STORE = "image-store"
     IMAGE_COPIES = "image-copies"
+    IMAGE_MIRROR = "image-mirror"
     ROUTE_CERTIFICATES = "route-certificates"
     DAEMON_PORT = "daemon-port"
     API_SOCKET = "api-socket"
@@ -85,6 +86,10 @@ _OF_DAEMON: Final = {
         "on {}: mend the cause, then sudo systemctl restart swarmletd",
     ),
     Fault.IMAGE_COPIES: ("the leader {} cannot make all copies of images", "swarmlet image ls"),
+    Fault.IMAGE_MIRROR: (
+        "some services can move to another node only while their registry serves them",
+        "swarmlet image ls names them, and says what to do",
+    ),
     Fault.ROUTE_CERTIFICATES: (
         "the leader {} cannot send the certificates of routes to all nodes",
         "swarmlet doctor --cluster",

@@ -844,6 +844,10 @@ class StoredImage(StoreObject, frozen=True, kw_only=True, gc=False):
     ``blobs`` has the size of everything that belongs to it, by digest, manifests included. Each of
     the ``holders`` has all of them on disk. ``subject`` is the digest of the image that it refers
     to, as a signature does. ``cached``: it came from a registry. ``unused_for`` is in seconds.
+
+    A copy from a registry has the layers for the ``architectures``. If it needed a login, only the
+    stacks in ``open_to`` get it. ``built_for`` has the stacks whose ``--build`` pushed the image,
+    the latest last; any other push empties it.
     """
 
     blobs: dict[str, int]
@@ -854,6 +858,13 @@ class StoredImage(StoreObject, frozen=True, kw_only=True, gc=False):
     subject: str = ""
     cached: bool = False
     unused_for: int = 0
+    architectures: tuple[str, ...] = ()
+    open_to: tuple[str, ...] = ()
+    built_for: tuple[str, ...] = ()
+
+    def is_open_to(self, stack: str | None) -> bool:
+        """Whether a stack may use the image; "" stands for services outside stacks."""
+        return not self.open_to or stack in self.open_to
 
     @property
     def repository(self) -> str:

@@ -16,7 +16,8 @@ from swarmlet.agent.networks.peer_health import monitor_peers
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
 from swarmlet.agent.session import AgentSession
-from swarmlet.agent.tasks.executor import ImagePuller, OpenImages, TaskImages
+from swarmlet.agent.tasks.pulled_images import PulledImages
+from swarmlet.agent.tasks.puller import ImagePuller, OpenImages, TaskImages
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.agent.tasks.worker import Worker
@@ -140,7 +141,7 @@ class Agent:
         self.volume_ledger = VolumeLedger(state.volumes, lambda: node_file.last_leader.generation)
         self.pauser = ContainerPauser(engine, self.volume_ledger)
         self.open_images: OpenImages = _no_image_store
-        self.puller = ImagePuller(engine, self._open_images)
+        self.puller = ImagePuller(engine, self._open_images, PulledImages(state.pulled_images))
         self.log_keeper = LogKeeper(engine, state.logs, clock=now)
         self.log_keeper.archive.configure(read_log_settings(node_file.file.log_labels))
         self._started = trio.Event()
@@ -157,7 +158,7 @@ class Agent:
             logs=self.log_keeper,
             viewer_sockets=viewer_sockets,
             awaits_leader=lambda: self.session.awaits_leader or renewer.awaits_leader,
-            images=self._open_images,
+            puller=self.puller,
             engine_back=self.session.refresh_description,  # it may be another version
         )
         transport.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE

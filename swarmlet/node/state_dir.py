@@ -87,6 +87,7 @@ class StateDir:
         self.forwarding = root / "forwarding"
         self.volumes = root / "volumes.json"
         self.images = root / "images"
+        self.pulled_images = root / "pulled-images.json"
         self.logs = root / "logs"
         self.proxy = root / "proxy"
         self._node = root / "node.json"
@@ -268,6 +269,7 @@ class StateDir:
         shutil.rmtree(self.forwarding, ignore_errors=True)
         self.volumes.unlink(missing_ok=True)
         shutil.rmtree(self.images, ignore_errors=True)
+        self.pulled_images.unlink(missing_ok=True)
         shutil.rmtree(self.logs, ignore_errors=True)
         shutil.rmtree(self.proxy, ignore_errors=True)
         shutil.rmtree(fallback.mirror(self.root), ignore_errors=True)

@@ -53,6 +53,15 @@ class ImageBuild:
     args: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
     contexts: Mapping[str, str] = field(default_factory=dict[str, str], compare=False)
 
+    @property
+    def platforms(self) -> list[str]:
+        """The platforms that the file asks for, such as ``linux/arm64``."""
+        options = (option.partition("=") for option in self.arguments)
+        return [p for name, _, text in options if name == "--platform" for p in text.split(",")]
+
+    def for_platform(self, platform: str) -> "ImageBuild":
+        return replace(self, arguments=(f"--platform={platform}", *self.arguments))
+
     def base_images(self, dockerfile: str | None) -> list[str]:
         """The images that this build uses. Without a Dockerfile, any build argument may be one."""
         named = {familiar_image_name(name) for name in self.contexts}
@@ -85,12 +94,7 @@ def extract_builds(project: Project, namespace: str) -> tuple[Project, dict[str,
     Secrets that only builds use are removed: the cluster does not get them.
     """
     section = FieldReader(project.root, "", project.findings).child("services")
-    images = {
-        name: section.child(name).text("image") or f"{namespace}_{name}".lower()
-        for name in section.fields
-        if "build" in section.child(name)
-    }
-    if not images:
+    if not (images := _built_images(section, namespace)):
         return project, {}
     builds: dict[str, ImageBuild] = {}
     owners: dict[str, tuple[str, ImageBuild]] = {}
@@ -108,19 +112,63 @@ def extract_builds(project: Project, namespace: str) -> tuple[Project, dict[str,
         first = images[owners[familiar_image_name(image)][0]]  # it is built once, for all its names
         tags = (*builds.get(first, build).tags, *build.tags)
         builds[first] = replace(build, tags=tuple(dict.fromkeys(tags)))
-        mark = service.mark("build")
-        fields = node.fields | (
-            {} if service.text("image") else {"image": YamlNode(mark, image, image)}
-        )
-        keys = {"image": mark} | node.keys
-        del fields["build"]
-        keys.pop("build", None)
+        named = _with_image(service, node, image)
+        fields = {key: value for key, value in named.fields.items() if key != "build"}
+        keys = {key: mark for key, mark in named.keys.items() if key != "build"}
         services[name] = YamlNode(node.mark, fields, keys=keys)
+    return _with_services(project, section, services), builds
+
+
+def name_unbuilt(
+    project: Project, namespace: str
+) -> tuple[Project, frozenset[str], frozenset[str]]:
+    """Give each service with ``build:`` the ``image:`` of its last build, and build nothing.
+
+    Also returns the full names of all images with ``build:``, and of those without ``image:``.
+    """
+    section = FieldReader(project.root, "", project.findings).child("services")
+    images = _built_images(section, namespace)
+    unbuilt = set(images.values())
+    unnamed = set[str]()
+    services: dict[str, YamlNode] = {}
+    for name, image in images.items():
+        service, node = section.child(name), section.fields[name]
+        if tags := node.fields["build"].fields.get("tags"):
+            unbuilt.update(tag.text for tag in tags.items)
+        if not service.text("image"):
+            unnamed.add(image)
+        services[name] = _with_image(service, node, image)
+    return (
+        _with_services(project, section, services) if services else project,
+        frozenset(map(familiar_image_name, unbuilt)),
+        frozenset(map(familiar_image_name, unnamed)),
+    )
+
+
+def _built_images(section: FieldReader, namespace: str) -> dict[str, str]:
+    """The image of each service with ``build:``."""
+    return {
+        name: section.child(name).text("image") or f"{namespace}_{name}".lower()
+        for name in section.fields
+        if "build" in section.child(name)
+    }
+
+
+def _with_image(service: FieldReader, node: YamlNode, image: str) -> YamlNode:
+    mark = service.mark("build")
+    added = {} if service.text("image") else {"image": YamlNode(mark, image, image)}
+    return YamlNode(node.mark, node.fields | added, keys={"image": mark} | node.keys)
+
+
+def _with_services(
+    project: Project, section: FieldReader, services: dict[str, YamlNode]
+) -> Project:
+    """The project with these services replaced, and without the secrets that only builds use."""
     root, before = project.root, project.root.fields["services"]
     changed = {"services": before.with_value(before.fields | services)}
     if secrets := root.fields.get("secrets"):
         changed["secrets"] = _without_build_secrets(secrets, section)
-    return project._replace(root=root.with_value(root.fields | changed)), builds
+    return project._replace(root=root.with_value(root.fields | changed))
 
 
 def _recipe(build: ImageBuild) -> object:

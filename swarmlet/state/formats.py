@@ -25,6 +25,7 @@ from swarmlet.model.objects import (
     Revision,
     ScalingStatus,
     Service,
+    StoredImage,
     Task,
     TaskStatus,
     UpdateStatus,
@@ -66,6 +67,7 @@ V0_4: Final = 8
 #: A cluster has a default volume policy, which keeps services without settings with their volumes.
 #: A completed update is on trial, and a deployment that has succeeded can fail after a later one.
 #: The cluster remembers the ports at which only one replica of a service listens.
+#: A stored image names the stacks that built it or may use it, and a copy its architectures.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -81,6 +83,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Revision: {"replicas": V0_2} | dict.fromkeys(("cause", "failed_task", "plain_reason"), V0_5),
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4),
     Service: {"scaling": V0_2},
+    StoredImage: dict.fromkeys(("architectures", "open_to", "built_for"), V0_5),
     UpdateStatus: {
         "release": V0_2,
         "aborted": V0_2,

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images.store import MAX_IMAGES, MAX_TAGS
+from swarmlet.model.objects import StoredImage
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import ChangeImages, DeleteImages, Outcome, PutImage, Refusal
 from swarmlet.state.store import Store, applies
@@ -39,8 +40,22 @@ def _put_image(store: Store, command: PutImage, now: Instant) -> Outcome:
             holders = old.holders + new.holders
         # An image that was ever pushed stays so: nodes cannot count on a registry to have it.
         merged = replace(merged, created_at=old.created_at, cached=new.cached and old.cached)
+        merged = replace(merged, open_to=_open_to(old, new), built_for=_built_for(old, new))
     images.put(replace(merged, holders=tuple(dict.fromkeys(holders))))
     return None
+
+
+def _open_to(old: StoredImage, new: StoredImage) -> tuple[str, ...]:
+    """The stacks that may use an image which was stored twice; none if it is open to all."""
+    if not (old.open_to and new.open_to):
+        return ()
+    return tuple(dict.fromkeys(old.open_to + new.open_to))
+
+
+def _built_for(old: StoredImage, new: StoredImage) -> tuple[str, ...]:
+    if not new.built_for:
+        return ()  # whoever pushes an image by hand releases it to every stack
+    return (*(stack for stack in old.built_for if stack not in new.built_for), *new.built_for)
 
 
 @applies
@@ -57,6 +72,9 @@ def _change_images(store: Store, command: ChangeImages, _now: Instant) -> None:
             tags=tuple(tag for tag in old.tags if tag != change.remove_tag),
             unused_for=old.unused_for if change.unused_for is None else change.unused_for,
         )
+        if new.tags != old.tags:
+            # Who removes a tag wants the registry's image again, not the build that a stack keeps.
+            new = replace(new, built_for=())
         if new != old:
             images.put(replace(new, version=store.index))
 

@@ -1,12 +1,15 @@
-"""Images without a registry. The last worker runs Podman, if this machine has it."""
+"""The cluster's own copies of images. The last worker runs Podman, if this machine has it."""
 
+import json
 import platform
 import re
 import shutil
+import sys
 from pathlib import Path
 from random import Random
 
 import pytest
+from swarmlet.cli.images import new_layers
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.playground.playground import PlaygroundOptions
 
@@ -111,24 +114,78 @@ def test_a_multi_platform_image_gives_each_engine_its_platform(cluster, tmp_path
     assert run_on(cluster, "w2", "unpinned", "team/multi:2", "--no-resolve-image") == "native"
 
 
-def test_the_image_cache_works_while_the_registry_is_down_and_skips_private_images(
+def test_the_image_cache_resolves_a_tag_while_the_registry_is_down(cluster, tmp_path):
+    with registry.running(cluster.playground.record.gateway, tmp_path) as public:
+        public.push(cluster, "open:1", "open")
+        cluster.swarmlet("m1", "update", "--image-cache", f"http://{public.address}")
+        assert run_on(cluster, "w1", "first", f"{public.address}/open:1") == "open"
+    assert run_on(cluster, "w2", "second", f"{public.address}/open:1") == "open"
+
+
+def deploy_on(cluster, folder, host, image, *options, stack="shop", check=True):
+    service = {
+        "image": image,
+        "command": "sleep 100000",
+        "stop_grace_period": "0s",
+        "deploy": {
+            "placement": {"constraints": [f"node.hostname=={host}"]},
+            "update_config": {"monitor": "1ms"},
+        },
+    }
+    (folder / "stack.yml").write_text(json.dumps({"services": {"app": service}}))
+    words = ("stack", "deploy", *options, "-c", f"{folder}/stack.yml", stack)
+    return cluster.swarmlet("m1", *words, check=check)
+
+
+def test_a_private_image_starts_anywhere_without_its_registry_but_only_for_its_stack(
     cluster, tmp_path, monkeypatch
 ):
-    gateway = cluster.playground.record.gateway
-    with (
-        registry.running(gateway, tmp_path) as public,
-        registry.running(gateway, tmp_path, login=True) as private,
-    ):
+    with registry.running(cluster.playground.record.gateway, tmp_path, login=True) as private:
         monkeypatch.setenv("DOCKER_CONFIG", str(private.login(tmp_path / "login")))
-        public.push(cluster, "open:1", "open")
-        private.push(cluster, "shut:1", "shut")
-        both = f"http://{public.address},http://{private.address}"
-        cluster.swarmlet("m1", "update", "--image-cache", both)
-        assert run_on(cluster, "w1", "first", f"{public.address}/open:1") == "open"
-        name = f"{private.address}/shut:1"
-        assert run_on(cluster, "w1", "shut", name, "--with-registry-auth") == "shut"
-    assert run_on(cluster, "w2", "second", f"{public.address}/open:1") == "open"
-    assert "shut" not in cluster.swarmlet("m1", "image", "ls", "-q").stdout
+        image = f"{private.address}/shut:latest"
+        for word in ("one", "two"):
+            digest = private.push(cluster, "shut:latest", word)
+            deploy_on(cluster, tmp_path, "w1", image, "--with-registry-auth")
+    assert "which release" in deploy_on(cluster, tmp_path, "m1", image, check=False).stderr
+
+    deploy_on(cluster, tmp_path, "m1", f"{image}@{digest}", "--detach", stack="other")
+    eventually(
+        lambda: any(
+            "No such image" in t["Status"].get("Err", "") for t in cluster.tasks("other_app")
+        ),
+        "another stack does not get the copy",
+    )
+    cluster.remove("other_app")
+
+    deploy_on(cluster, tmp_path, "w2", image, "--resolve-image=changed")
+    assert word_on(cluster, "w2", "shop_app") == "two"
+    cluster.swarmlet("m1", "system", "prune", "--yes")
+    cluster.docker("w1", "image", "prune", "--all", "--force", "--filter=until=0s")
+    assert cluster.engine("w1", "images", "--all", "--digests").stdout.count("/shut ") == 2
+    cluster.swarmlet("m1", "stack", "rollback", "--to=1", "shop")
+    assert word_on(cluster, "w1", "shop_app") == "one"
+
+
+def test_a_stack_keeps_its_build_and_sends_only_the_changed_layer_of_a_large_image(
+    cluster, tmp_path
+):
+    (tmp_path / "Dockerfile").write_text(f"FROM {IMAGE}\nCOPY big /\nCOPY word /\n")
+    (tmp_path / "big").write_bytes(bytes(new_layers.WORTH_FROM))
+    (tmp_path / "stack.yml").write_text(STACK.replace("global", "replicated") + "    image: big\n")
+
+    def deploy(stack, *options):
+        words = ("-m", "swarmlet", "stack", "deploy", *options, f"-c{tmp_path}/stack.yml", stack)
+        return cluster.playground.run("m1", sys.executable, *words).stderr
+
+    for stack in ("prod", "staging"):
+        (tmp_path / "word").write_text(stack)
+        sent = re.findall(r"([0-9a-f]{12}): sending", deploy(stack, "--build"))
+    assert len(sent) == 2, "the word's layer, and the configuration"
+    assert max(image["Size"] for image in stored(cluster, "big")) < new_layers.WORTH_FROM / 10
+    assert "127.0.0.1:37700" not in cluster.engine("m1", "images").stdout
+    assert "prod_app  unchanged" in deploy("prod")
+    assert "staging_app  unchanged" in deploy("staging", "--build")
+    assert cluster.swarmlet("m1", "exec", "prod_app", "cat", "/word").stdout == "prod"
 
 
 def test_docker_push_needs_a_login_and_the_image_survives_the_loss_of_its_node(hosts, tmp_path):

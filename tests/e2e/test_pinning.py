@@ -3,7 +3,7 @@
 import json
 
 import pytest
-from swarmlet.cli.service.registry import auth_header
+from swarmlet.cli.service.logins import auth_header
 
 from tests.e2e import registry
 from tests.e2e.cluster import FOREVER, Cluster, eventually, has_on_disk

@@ -1,9 +1,9 @@
 """The executor: calls to the engine that carry out the next step of a task."""
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from pathlib import Path
-from typing import Final, Protocol, assert_never
+from typing import Final, assert_never
 
 import structlog
 import trio
@@ -15,6 +15,7 @@ from swarmlet.agent.description import describe_node
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.monitor import EngineWatcher
+from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.start_checks import require_architecture
 from swarmlet.agent.tasks.store import TaskHandle, TaskHandles, TaskPersister
@@ -30,7 +31,6 @@ from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.open_files import DefaultOpenFiles
 from swarmlet.errors import (
     EngineError,
-    EngineUnavailable,
     NotFound,
     PreparationFailed,
     SwarmletError,
@@ -38,7 +38,7 @@ from swarmlet.errors import (
 from swarmlet.model import template_expansion, templates
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import ImageSource, NodeDescription, TaskState
+from swarmlet.model.objects import NodeDescription, TaskState
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import Driver, Mount, VolumeOptions
 from swarmlet.model.template_expansion import TemplateContext, has_templates
@@ -46,19 +46,6 @@ from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 
 log = structlog.get_logger(__name__)
-
-
-class TaskImages(Protocol):
-    """This node's part of the cluster's image store."""
-
-    address: str
-
-    async def pull(self, source: ImageSource, task_id: str) -> None:
-        """Make the engine pull an image from the image store. Raises SwarmletError."""
-
-
-#: Returns the image store, and starts it if needed. Raises SwarmletError.
-OpenImages = Callable[[], Awaitable[TaskImages]]
 
 
 class TaskExecutor:
@@ -78,7 +65,7 @@ class TaskExecutor:
         pauser: ContainerPauser | None = None,
         logs: LogKeeper | None = None,
         viewer_sockets: ViewerSockets,
-        images: OpenImages | None,
+        puller: ImagePuller,
     ) -> None:
         self._viewer_sockets = viewer_sockets
         self._engine = engine
@@ -88,7 +75,7 @@ class TaskExecutor:
         self._payloads = payloads
         self._templates = TemplateContextProvider(engine)
         self._persister = persister
-        self._puller = ImagePuller(engine, images)
+        self._puller = puller
         self._calls = calls
         self._protected_volumes = protected_volumes
         self._pauser = pauser
@@ -179,12 +166,25 @@ class TaskExecutor:
         while True:
             task = handle.task
             try:
-                return await self._puller.fetch(task)
+                return await self._puller.fetch(task, refresh=self._is_new_version(handle))
             except EngineError:
                 if handle.task.registry_auth == task.registry_auth:
                     raise
 
+    def _is_new_version(self, handle: TaskHandle) -> bool:
+        """Whether no task of this version of the service has a container on this node.
+
+        A restart after a crash must not bring a database its tag's next major release.
+        """
+        task = handle.task
+        same_service = (h for h in self._handles if h.task.service_id == task.service_id)
+        return not any(h.observed.container and h.task.spec == task.spec for h in same_service)
+
     async def _create(self, handle: TaskHandle) -> None:
+        may_refresh = not handle.pulled and await self._puller.may_be_outdated(handle.task)
+        if may_refresh and self._is_new_version(handle):
+            handle.observe(image_missing=True)
+            return
         async with self._creates:
             if unsupported := convert.too_new(handle.task, parse_version(self._engine.api_version)):
                 raise PreparationFailed(unsupported)
@@ -394,77 +394,6 @@ class TemplateContextProvider:
         except templates.BadTemplate as exc:
             raise PreparationFailed(str(exc)) from exc
         return replace(task, spec=replace(task.spec, container_spec=container))
-
-
-# Each image is pulled once, however many tasks wait for it.
-
-#: Two parallel pulls usually saturate the network.
-PARALLEL_PULLS: Final = 2
-
-
-class ImagePuller:
-    def __init__(self, engine: Engine, images: OpenImages | None) -> None:
-        self._engine = engine
-        self._images = images
-        self._limit = trio.CapacityLimiter(PARALLEL_PULLS)
-        self._locks: dict[str, trio.Lock] = {}
-
-    async def fetch(self, task: Assignment) -> None:
-        """Pull a task's image unless it is present. Raises EngineError if the pull fails."""
-        image = task.spec.container.image
-        async with self._locks.setdefault(image, trio.Lock()), self._limit:
-            if await self._is_present(await self.engine_name(task)):
-                return
-            if not await self._pull_from_store(task):
-                await self._pull(image, task)
-
-    async def engine_name(self, task: Assignment) -> str:
-        """The name of a task's image in the local engine. Raises PreparationFailed."""
-        image = task.spec.container.image
-        source = task.image_source
-        if not source or not self._images or (source.cached and await self._is_present(image)):
-            return image
-        try:
-            return f"{(await self._images()).address}/{source.id}"
-        except SwarmletError as exc:
-            if source.cached:
-                return image
-            raise PreparationFailed(f"the image store does not start: {exc.message}") from exc
-
-    async def _pull_from_store(self, task: Assignment) -> bool:
-        """Pull from the cluster's image store. Returns False if the registry must be used."""
-        image = task.spec.container.image
-        source = task.image_source
-        if not source or not self._images:
-            return False
-        try:
-            await (await self._images()).pull(source, task.task_id)
-        except EngineUnavailable:
-            raise
-        except SwarmletError as exc:
-            log.info("pull-failed", image=image, source="store", reason=exc.message)
-            if source.cached:
-                return False
-            raise PreparationFailed("; ".join(filter(None, (exc.message, exc.advice)))) from exc
-        log.info("image-pulled", image=image, source="store")
-        return True
-
-    async def _pull(self, image: str, task: Assignment) -> None:
-        try:
-            digest = await self._engine.pull(image, auth=task.registry_auth)
-            log.info("image-pulled", image=image, digest=digest)
-        except (EngineError, NotFound) as exc:
-            log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
-            if not await self._is_present(image):
-                # Name the missing image first, then the registry's error.
-                raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc
-
-    async def _is_present(self, image: str) -> bool:
-        try:
-            await self._engine.image(image)
-        except NotFound:
-            return False
-        return True
 
 
 # Checks that the existing volumes of this node match a task's spec.

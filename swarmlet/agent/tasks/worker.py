@@ -18,8 +18,9 @@ from swarmlet.agent.core import lifecycle, sidecars
 from swarmlet.agent.core.lifecycle import LifecycleStep, ObservedTask, TaskAction
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
-from swarmlet.agent.tasks.executor import OpenImages, TaskExecutor
+from swarmlet.agent.tasks.executor import TaskExecutor
 from swarmlet.agent.tasks.monitor import EngineWatcher
+from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.shutdown import TaskShutdown
 from swarmlet.agent.tasks.store import (
@@ -92,7 +93,7 @@ class Worker:
         viewer_sockets: ViewerSockets | None = None,
         awaits_leader: Callable[[], bool] = lambda: False,
         engine_back: Callable[[], None] = lambda: None,
-        images: OpenImages | None = None,
+        puller: ImagePuller | None = None,
         alone_after: Seconds = ALONE_AFTER,
         parallel: int = PARALLEL,
     ) -> None:
@@ -137,7 +138,7 @@ class Worker:
                 pauser=pauser,
                 logs=logs,
                 viewer_sockets=self._viewer_sockets,
-                images=images,
+                puller=puller or ImagePuller(engine),
             ),
             publish=self._publish,
             observed=self._on_observed,

@@ -1,5 +1,6 @@
 """Checks a service's image for platform support, pins its digest, and renews its registry login."""
 
+from contextlib import suppress
 from typing import Final
 from urllib.parse import quote
 
@@ -8,91 +9,164 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.control.images import logins
+from swarmlet.control.images import logins, mirror, tags
 from swarmlet.control.images import store as images
-from swarmlet.control.platforms import check_platform
+from swarmlet.control.platforms import candidate_platforms, check_platform
+from swarmlet.engine.connection import FOREVER
 from swarmlet.engine.core.dialect import EngineRequest
-from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
+from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError, Unavailable
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
 from swarmlet.model.json_types import Json
+from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.commands import PutService
 from swarmlet.state.lookup import find_service
+from swarmlet.state.store import StoreView
 
 # Timeout in seconds for a registry to resolve a tag that is also cached. Clients wait five.
 REGISTRY_PATIENCE: Final = 4.5
 
+_NOT_ACCESSED: Final = "could not be accessed on a registry"
 
-async def ask_registry(call: ApiCall, image: str) -> Json:
-    """Fetch an image's descriptor from its registry with the caller's login.
+
+async def ask_registry(
+    call: ApiCall, image: str, *, login: str = "", patience: float = REGISTRY_PATIENCE
+) -> Json:
+    """Fetch an image's descriptor from its registry, with ``login`` or else the caller's.
 
     Raises SwarmletError.
     """
-    auth = call.exchange.request.header(b"x-registry-auth")
+    auth = login or call.exchange.request.header(b"x-registry-auth")
     path = f"/distribution/{quote(image, safe='/:@')}/json"
-    with trio.move_on_after(REGISTRY_PATIENCE):
+    with trio.move_on_after(patience):
         headers = {"X-Registry-Auth": auth} if auth else None
-        return await call.engine.call(EngineRequest("GET", path, headers=headers))
-    raise Unavailable(f"no answer within {REGISTRY_PATIENCE:g} s")
+        request = EngineRequest("GET", path, headers=headers, read_timeout=FOREVER)
+        return await call.engine.call(request)
+    raise Unavailable(f"no answer within {patience:g} s")
 
 
 async def resolve_image(
     call: ApiCall, spec: ServiceSpec, old: Service | None
 ) -> tuple[ServiceSpec, list[SpecNotice]]:
-    """The spec with a digest for a cached image whose registry fails, and warnings."""
+    """The spec with a digest for a tag whose registry fails, and warnings.
+
+    Raises FailedPrecondition if that tag may stand for a new release.
+    """
     image, view = spec.template.container.image, call.backend.view()
-    warnings: list[SpecNotice] = []
     before = old.spec.template.container.image if old else ""
-    if view.images and image != before and (stored := view.images.resolve(image)):
-        reference = ImageReference.parse(image)
-        if stored.cached and not reference.digest:
-            spec, warnings = await _pin_without_registry(call, spec, before, stored.digest)
-        elif not stored.cached and reference.tag in stored.tags and reference.registry != HUB:
-            text = f"image {reference.name}:{reference.tag}: {FROM_STORE}"
-            warnings = [SpecNotice(text, NoticeCause.IMAGE_FROM_STORE)]
-    return spec, warnings
-
-
-async def _pin_without_registry(
-    call: ApiCall, spec: ServiceSpec, before: str, cached_digest: str
-) -> tuple[ServiceSpec, list[SpecNotice]]:
-    """If the registry fails, pin an image tag to the service's current digest or a cached one."""
-    image = spec.template.container.image
-    reference, current = ImageReference.parse(image), ImageReference.parse(before)
-    keeps_digest = bool(current.digest) and current._replace(digest="") == reference
-    pinned = f"{image}@{current.digest if keeps_digest else cached_digest}"
-    if images.image_source(call.backend.view(), pinned) is None:
+    if image == before:
         return spec, []
+    reference, current = ImageReference.parse(image), ImageReference.parse(before)
+    stored = view.images.resolve(image) if view.images else None
+    if stored and not stored.cached:
+        return spec, _pushed_image_warnings(view, spec, stored)
+    if reference.digest:
+        return spec, []
+    is_cached = stored is not None and reference.registry in images.settings(view).cache
+    if old and current.digest and tags.has_same_tag(reference, current):
+        if not call.flag("unpinned"):
+            return await _stay_pinned(call, spec, old, is_cached=is_cached)
+    elif stored and is_cached:
+        return await _pin_from_cache(call, spec, stored)
+    return spec, _unpinned_warnings(call, spec)
+
+
+def _pushed_image_warnings(
+    view: StoreView, spec: ServiceSpec, stored: StoredImage
+) -> list[SpecNotice]:
+    reference = ImageReference.parse(spec.template.container.image)
+    name = f"{reference.name}:{reference.tag}".rstrip(":")
+    warnings = []
+    if reference.tag in stored.tags and reference.registry != HUB:
+        warnings.append(SpecNotice(f"image {name}: {FROM_STORE}", NoticeCause.IMAGE_FROM_STORE))
+    if builder := tags.foreign_builder(view, spec):
+        warnings.append(SpecNotice(f"service {spec.name} gets {name} as stack {builder} built it"))
+    return warnings
+
+
+def _unpinned_warnings(call: ApiCall, spec: ServiceSpec) -> list[SpecNotice]:
+    has_login = bool(call.exchange.request.header(b"x-registry-auth"))
+    if not has_login or not mirror.is_mirroring(call.backend.view()):
+        return []
+    text = (
+        f"image {spec.template.container.image} has no digest, so the cluster keeps no copy: "
+        "another node can run it only while its registry accepts this login"
+    )
+    return [SpecNotice(text)]
+
+
+async def _stay_pinned(
+    call: ApiCall, spec: ServiceSpec, old: Service, *, is_cached: bool
+) -> tuple[ServiceSpec, list[SpecNotice]]:
+    """Handle a pinned service's tag that comes without a digest.
+
+    Docker's client sends it so if it could not ask the registry, and then reports success.
+    """
+    image = spec.template.container.image
     try:
         await ask_registry(call, image)
     except SwarmletError as exc:
         reason = exc.message
     else:
-        return spec, []
-    effect = (
-        "the service keeps its old digest"
-        if keeps_digest
-        else "the digest in the cluster's cache is used, which may be outdated"
-    )
+        return spec, _unpinned_warnings(call, spec)  # the client wants no digest
+    has_own_login = bool(call.exchange.request.header(b"x-registry-auth"))
+    if old.registry_auth and not has_own_login:
+        with suppress(SwarmletError):
+            answer = await ask_registry(call, image, login=old.registry_auth)
+            return _with_image(spec, f"{image}@{answer['Descriptor']['digest']}", old), []
+    if tags.carries_releases(call.backend.view(), old):
+        raise FailedPrecondition(  # Docker's client shows no advice
+            f"cannot find out which release {image} is now ({reason}); try again later, or keep "
+            "the present images with stack deploy --resolve-image changed"
+        )
+    if not is_cached and spec.labels.get(IMAGE_LABEL) is None:
+        return spec, []  # the nodes pull the tag, or have had it loaded
+    text = f"image {image} {_NOT_ACCESSED}: the service keeps its old digest ({reason})"
+    return _with_image(spec, old.spec.template.container.image, old), [SpecNotice(text)]
+
+
+async def _pin_from_cache(
+    call: ApiCall, spec: ServiceSpec, cached: StoredImage
+) -> tuple[ServiceSpec, list[SpecNotice]]:
+    """If the registry fails, pin a tag to the digest that it has in the cache."""
+    image = spec.template.container.image
+    try:
+        await ask_registry(call, image)
+    except SwarmletError as exc:
+        effect = "the digest in the cluster's cache is used, which may be outdated"
+        text = f"image {image} {_NOT_ACCESSED}: {effect} ({exc.message})"
+        return _with_image(spec, f"{image}@{cached.digest}"), [SpecNotice(text)]
+    return spec, []
+
+
+def _with_image(spec: ServiceSpec, image: str, old: Service | None = None) -> ServiceSpec:
+    """A spec with another image. The image of ``old`` keeps its spelling and its platforms."""
     template = spec.task_template
-    container = replace(template.container, image=before if keeps_digest else pinned)
-    spec = replace(spec, task_template=replace(template, container_spec=container))
-    text = f"image {image} could not be accessed on a registry: {effect} ({reason})"
-    return spec, [SpecNotice(text)]
+    before = old.spec.template if old else None
+    if before and before.container.image.endswith(image.partition("@")[2]):
+        image = before.container.image
+        if platforms := before.effective_placement.platforms:
+            placement = replace(template.effective_placement, platforms=platforms)
+            template = replace(template, placement=placement)
+    container = replace(template.container, image=image)
+    return replace(spec, task_template=replace(template, container_spec=container))
 
 
 async def preview_platform(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/check-platform``: check an image's platforms without a write."""
+    """``POST /swarmlet/services/check-platform``: check an image's platforms without a write.
+
+    ``NodePlatforms`` are those of the nodes that may run the service.
+    """
     spec = await call.body(ServiceSpec)
     view = await fresh_view(call)
     old = view.service_by_name(spec.name) if spec.name else None
     warnings = check_platform(view, spec, old, required=call.flag("requirePlatform"))
-    return ApiResponse({"Warnings": warnings})
+    return ApiResponse({"Warnings": warnings, "NodePlatforms": candidate_platforms(view, spec)})
 
 
 async def renew_login(call: ApiCall) -> ApiResponse:

@@ -61,7 +61,6 @@ ROUTES: Final = routes(
     ("POST", "/containers/{id}/update", ADMIN, containers.update_container),
     ("POST", "/containers/{id}/start", ADMIN, containers.start_container),
     ("POST", "/containers/{id}/restart", ADMIN, containers.start_container),
-    ("POST", "/images/prune", ADMIN, pruning.prune_images),
     ("GET", "/networks", VIEW, networks.list_networks),
     ("POST", "/networks/create", DEPLOY, networks.create_network),
     ("POST", "/networks/prune", ADMIN, networks.prune_networks),

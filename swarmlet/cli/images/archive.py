@@ -37,18 +37,30 @@ class _ImageConfig(msgspec.Struct):
     rootfs: _RootFs
 
 
-class ImageArchive:
-    """One image in a tar file. Raises InvalidSpec for any other content.
+class ImageBlobs:
+    """An image to upload, with its blobs in a file. It may lack those that the store has.
 
     ``blobs`` maps digests to byte ranges of the file. ``manifests`` has each manifest before the
     index that lists it. ``platforms`` are in the format of a service's ``Placement.Platforms``.
     """
 
-    def __init__(self, file: IO[bytes], name: str) -> None:
+    def __init__(self, file: IO[bytes]) -> None:
         self.blobs: dict[str, range] = {}
         self.manifests: list[bytes] = []
         self.platforms: list[dict[str, str]] = []
         self._file = file
+
+    def pieces(self, span: range) -> Iterator[bytes]:
+        """Yield a byte range of the file in chunks. Safe to call from several threads."""
+        for offset in span[::_CHUNK]:
+            yield os.pread(self._file.fileno(), min(_CHUNK, span.stop - offset), offset)
+
+
+class ImageArchive(ImageBlobs):
+    """One image in a tar file. Raises InvalidSpec for any other content."""
+
+    def __init__(self, file: IO[bytes], name: str) -> None:
+        super().__init__(file)
         try:
             file.seek(0)
             with tarfile.open(fileobj=file, mode="r:") as tar:
@@ -60,11 +72,6 @@ class ImageArchive:
                 why=str(exc),
                 advice="docker save IMAGE > FILE writes one; of compressions, only gzip is read",
             ) from exc
-
-    def pieces(self, span: range) -> Iterator[bytes]:
-        """Yield a byte range of the file in chunks. Safe to call from several threads."""
-        for offset in span[::_CHUNK]:
-            yield os.pread(self._file.fileno(), min(_CHUNK, span.stop - offset), offset)
 
     def _read_image(self, name: str) -> None:
         has_listing = "manifest.json" in self._members

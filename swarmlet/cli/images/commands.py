@@ -72,6 +72,7 @@ def ls(app: App, wanted: FilterValues) -> None:
     if app.quiet:
         rows = list({row["ID"]: row for row in rows}.values())
     print_table(app, COLUMNS, rows, key="ID")
+    registry.warn_of_missing_copies(app)
 
 
 def _row(image: Json) -> dict[str, str]:

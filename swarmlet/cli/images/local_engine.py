@@ -1,17 +1,30 @@
 """Runs the user's ``docker`` or ``podman`` command, with its builders, contexts and logins."""
 
+import json
 import os
 import shutil
+import socket
 import subprocess
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import CliError
+from swarmlet.model.constraints import normalize_architecture
+from swarmlet.model.images.store import INDEX_TYPES
 from swarmlet.model.json_types import Json
+
+
+class LocalImage(NamedTuple):
+    """An image of the user's engine. ``platform`` is as in a service's ``Placement.Platforms``."""
+
+    id: str
+    size: int
+    platform: dict[str, str]
 
 
 class EngineCli:
@@ -38,6 +51,35 @@ class EngineCli:
     def login(self) -> Json:
         """The address and credentials of the daemon's image store, which only admins get."""
         return self._app.client.post("/swarmlet/images/login")
+
+    @cached_property
+    def _info(self) -> Json:
+        """Docker's ``/info``, or Podman's own; empty if the engine does not answer."""
+        return self._json("info", "--format", "{{json .}}")
+
+    @property
+    def platform(self) -> str:
+        """The engine's platform, such as ``linux/arm64``; "" if it does not say."""
+        name = self._info.get("Architecture") or (self._info.get("host") or {}).get("arch")
+        return f"linux/{normalize_architecture(name)}" if name else ""
+
+    @property
+    def shares_loopback(self) -> bool:
+        """Whether this is a Docker Engine on this very machine, not in a VM or far away."""
+        return str(self._info.get("Name")) == socket.gethostname()
+
+    def inspect(self, name: str) -> LocalImage | None:
+        """Describe an image; None if the engine has none, or if it is an index of several."""
+        details = self._json("image", "inspect", "--format", "{{json .}}", name)
+        if not details or (details.get("Descriptor") or {}).get("mediaType") in INDEX_TYPES:
+            return None
+        platform = {"Architecture": details["Architecture"], "OS": details["Os"]}
+        return LocalImage(details["Id"], details["Size"], platform)
+
+    def _json(self, *words: str) -> Json:
+        with suppress(ValueError):
+            return json.loads(self.output(*words)) or {}
+        return {}
 
     def _command(self, *words: str) -> list[str]:
         if not self.program:

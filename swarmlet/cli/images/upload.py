@@ -8,17 +8,19 @@ import shutil
 import sys
 import tempfile
 import threading
+import time
 import zlib
 from collections.abc import Generator, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final, NamedTuple
+from urllib.parse import urlencode
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
 from swarmlet.cli.errors import BadValue, CliError
-from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive
+from swarmlet.cli.images.archive import GZIP_MAGIC, ImageArchive, ImageBlobs
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.client.api import DaemonUnreachable, RemoteError
 from swarmlet.client.duplex import DuplexStream
@@ -30,6 +32,12 @@ from swarmlet.model.quantities import format_bytes, quote_input
 
 #: Layers that are uploaded at once.
 PARALLEL_UPLOADS: Final = 4
+
+#: Fewer bytes are sent sooner than a further connection is opened over ssh.
+PARALLEL_FROM: Final = 1 << 20
+
+#: Seconds for which an idle connection is used again. The store closes it after 60.
+REUSE_FOR: Final = 20.0
 
 #: The pause in seconds before each retry of an interrupted push.
 RETRY_PAUSES: Final = (1, 2, 4, 8, 15)
@@ -101,14 +109,53 @@ class _Response(NamedTuple):
     body: bytes
 
 
+class _Connection(NamedTuple):
+    stream: DuplexStream
+    closer: ExitStack
+    idle_since: float
+
+
 class ImageUpload:
-    def __init__(self, app: App, reference: ImageReference) -> None:
+    """Pushes an image under one name. ``stack`` is the stack whose deployment has built it."""
+
+    def __init__(self, app: App, reference: ImageReference, stack: str = "") -> None:
         self.reference = reference
+        self._stack = stack
         self._app = app
         self._sent: list[int] = []
         self._stopped = threading.Event()
+        self._idle: list[_Connection] = []
+        #: The sizes of the blobs that the store has confirmed.
+        self._present: dict[str, int] = {}
 
-    def run(self, archive: ImageArchive, *, is_rebuild: bool = False) -> str:
+    def size_in_store(self, digest: str) -> int | None:
+        """The size of a blob, if the store has it. It then keeps the blob for this push."""
+        if digest not in self._present:
+            with self._connect() as stream:
+                response = self._request(stream, "HEAD", f"blobs/{digest}")
+            if response.status != 200:
+                return None
+            self._present[digest] = int(response.headers["Content-Length"])
+        return self._present[digest]
+
+    def manifest_of(self, image_id: str) -> bytes | None:
+        """The tag's manifest, if the store has the engine's image with this ID, complete."""
+        path = f"manifests/{self.reference.tag}"
+        try:
+            with self._connect() as stream:
+                data = self._request(stream, "GET", path).body
+        except RemoteError:
+            return None
+        if not manifests.describes(data, image_id):
+            return None
+        blobs = manifests.parse_manifest(data).blobs
+        return data if all(self.size_in_store(blob.digest) is not None for blob in blobs) else None
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.pop().closer.close()
+
+    def run(self, archive: ImageBlobs, *, is_rebuild: bool = False) -> str:
         """Push the image, wait until it is replicated, and return its name with its digest.
 
         With ``is_rebuild``, an image that differs only in build attestations keeps the old digest.
@@ -124,26 +171,33 @@ class ImageUpload:
                     raise
                 self._app.warn(f"{error.message}; the push continues in {pause} s")
                 self._app.sleep(pause)
+                self._present.clear()  # another manager may answer next
+            finally:
+                self.close()
         name = f"{self.reference.name}:{self.reference.tag}"
-        total = sum(map(len, archive.blobs.values()))
+        sizes = {blob: len(span) for blob, span in archive.blobs.items()}
+        total = sum((self._present | sizes).values())
         self._app.note(f"{name}: sent {format_bytes(sum(self._sent))} of {format_bytes(total)}")
         return f"{name}@{digest}"
 
-    def _push(self, archive: ImageArchive, *, is_rebuild: bool) -> str:
+    def _push(self, archive: ImageBlobs, *, is_rebuild: bool) -> str:
         queue = iter(sorted(archive.blobs, key=lambda digest: -len(archive.blobs[digest])))
 
         def work(_: int) -> None:
-            with self._connect() as stream:
-                for digest in queue:
-                    self._upload(stream, archive, digest)
+            for digest in queue:
+                if self.size_in_store(digest) is None:
+                    with self._connect() as stream:
+                        self._upload(stream, archive, digest)
 
-        if is_limited(self._app):  # else each parallel upload would leave refusals in the audit log
+        is_large = sum(map(len, archive.blobs.values())) >= PARALLEL_FROM
+        workers = min(PARALLEL_UPLOADS if is_large else 1, len(archive.blobs))
+        if is_limited(self._app):  # else each request would leave a refusal in the audit log
             with self._connect() as stream:
-                self._request(stream, "GET", f"blobs/uploads/{min(archive.blobs)}")
+                self._request(stream, "GET", f"blobs/uploads/{min(archive.blobs or self._present)}")
         self._stopped.clear()
         with ThreadPoolExecutor(PARALLEL_UPLOADS) as pool:
             try:
-                list(pool.map(work, range(min(PARALLEL_UPLOADS, len(archive.blobs)))))
+                list(pool.map(work, range(workers)))
             finally:
                 self._stopped.set()
         with self._connect() as stream, self._app.note_if_slow("copying it to other nodes"):
@@ -159,7 +213,9 @@ class ImageUpload:
 
     def _put_manifest(self, stream: DuplexStream, name: str, data: bytes) -> str:
         headers = {"Content-Length": len(data)}
-        response = self._request(stream, "PUT", f"manifests/{name}", headers, [data])
+        is_build = self._stack and name == self.reference.tag
+        query = f"?{urlencode({'stack': self._stack})}" if is_build else ""
+        response = self._request(stream, "PUT", f"manifests/{name}{query}", headers, [data])
         if warning := response.headers["Warning"]:
             self._app.warn(warning.split('"')[1])
         return manifests.digest_of(data)
@@ -177,9 +233,7 @@ class ImageUpload:
         earlier = self._request(stream, "GET", path).body
         return earlier if outline(earlier) == outline(index) else None
 
-    def _upload(self, stream: DuplexStream, archive: ImageArchive, digest: str) -> None:
-        if self._request(stream, "HEAD", f"blobs/{digest}").status == 200:
-            return
+    def _upload(self, stream: DuplexStream, archive: ImageBlobs, digest: str) -> None:
         path = f"blobs/uploads/{digest}"
         span = archive.blobs[digest]
         if (state := self._request(stream, "GET", path)).status == 201:
@@ -191,7 +245,7 @@ class ImageUpload:
         headers = {"Content-Length": len(rest), "Content-Range": f"{offset}-{len(span) - 1}"}
         self._request(stream, "PUT", f"{path}?digest={digest}", headers, self._count(archive, rest))
 
-    def _count(self, archive: ImageArchive, span: range) -> Iterable[bytes]:
+    def _count(self, archive: ImageBlobs, span: range) -> Iterable[bytes]:
         for piece in archive.pieces(span):
             if self._stopped.is_set():
                 raise InterruptedError
@@ -200,9 +254,24 @@ class ImageUpload:
 
     @contextmanager
     def _connect(self) -> Generator[DuplexStream]:
+        """Yield a connection to the store. Unless the block fails, the next one gets it too."""
         client = self._app.client
-        with client.upgrade("/swarmlet/images/connect", {}) as stream, client.connection_errors():
+        stream, closer, _ = self._idle_connection() or self._open()
+        with closer, client.connection_errors():
             yield stream
+            self._idle.append(_Connection(stream, closer.pop_all(), time.monotonic()))
+
+    def _idle_connection(self) -> _Connection | None:
+        with suppress(IndexError):
+            while time.monotonic() - (idle := self._idle.pop()).idle_since > REUSE_FOR:
+                idle.closer.close()
+            return idle
+        return None
+
+    def _open(self) -> _Connection:
+        closer = ExitStack()
+        stream = closer.enter_context(self._app.client.upgrade("/swarmlet/images/connect", {}))
+        return _Connection(stream, closer, time.monotonic())
 
     def _request(
         self,

@@ -18,7 +18,7 @@ from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.https.route import print_urls
-from swarmlet.cli.service import edit, flags, registry, wait
+from swarmlet.cli.service import edit, flags, logins, registry, wait
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import labels_by_route
@@ -30,6 +30,8 @@ def _wait_and_report(
     app: App, ids: list[str], timeout: float | None, follow: str, *, scaling: bool = False
 ) -> None:
     statuses = wait.wait_for_convergence(app, ids, timeout=timeout, follow=follow, scaling=scaling)
+    for service_id in () if scaling else ids:
+        registry.wait_for_copies(app, {"service": service_id}, timeout)
     wait.print_results(app, statuses)
 
 
@@ -58,7 +60,7 @@ def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> Non
     require_support(app, spec, {})
     secret.resolve_references(app, spec)
     headers = edit.registry_headers(image, with_auth=given["with_registry_auth"])
-    _image_pinner(app, {**given, "image": image}, is_new=True)(spec, "")
+    _image_pinner(app, {**given, "image": image}, is_new=True)(spec, None)
     # A command that waits should fail at once if no node can run the image.
     query = None if given["detach"] else {"requirePlatform": "1"}
     answer = app.client.post("/services/create", spec, query, headers)
@@ -105,9 +107,14 @@ def _renew_login(app: App, name: str) -> None:
     """Send the user's registry login to a service, without triggering a service update."""
     service = services.get_service(app, name)
     image = edit.image_of(service["Spec"])
-    if not (headers := registry.auth_header(image)):
-        server = registry.registry_of(image)
+    if not (headers := logins.auth_header(image)):
+        server = logins.registry_of(image)
         raise BadValue(f"you have no login for {server}", advice=f"docker login {server}")
+    # By its tag, since the cluster's own copy answers for a digest.
+    tag = image.partition("@")[0]
+    answer = registry.resolve_digests(app, {tag: headers}).get(tag)
+    if isinstance(answer, registry.UnresolvedImage):
+        registry.require_accepted_login(answer)
     registry.send_login(app, service["ID"], headers)
     app.out(name)
     app.note(f"service {name}: login renewed")
@@ -141,8 +148,11 @@ def edit_service(app: App, name: str, options: Json) -> None:
         secret.resolve_references(app, spec)
         image = edit.image_of(spec)
         headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
-        pin(spec, edit.image_of(service["Spec"]))
-        answer = services.write_service(app, service, spec, headers, registryAuthFrom="spec")
+        pin(spec, service)
+        query = {"unpinned": "1"} if options.get("no_resolve_image") else {}
+        answer = services.write_service(
+            app, service, spec, headers, registryAuthFrom="spec", **query
+        )
         for warning in edit.removal_warnings(service["Spec"], options):
             app.warn(warning)
         print_warnings(app, answer)
@@ -150,8 +160,11 @@ def edit_service(app: App, name: str, options: Json) -> None:
     retry_on_conflict(update)
 
 
-def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, str], None]:
-    """Resolve the digest of a new image once; return a function that writes it into a spec."""
+def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, Json], None]:
+    """Resolve the digest of a new image once; return a function that writes it into a spec.
+
+    That function also takes the existing service, or None. It raises FailedPrecondition.
+    """
     image = options.get("image")
     if image is None:
         return lambda _spec, _before: None
@@ -161,11 +174,16 @@ def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[
     answer = registry.resolve_digests(app, {} if is_skipped else {image: headers}).get(image)
     cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
 
-    def pin(spec: Json, before: str) -> None:
+    def pin(spec: Json, service: Json) -> None:
         """Pin the image in ``spec``. A cached digest never replaces the service's own digest."""
-        keeps_digest = (
-            bool(cached) and registry.is_pinned(before) and registry.same_name(before, image)
-        )
+        before = edit.image_of(service["Spec"]) if service else ""
+        has_digest = registry.is_pinned(before) and registry.same_name(before, image)
+        if isinstance(answer, registry.UnresolvedImage):
+            pinned = decode(service, ApiService) if has_digest else None
+            option = "leaving out --image" if has_digest else "--no-resolve-image"
+            registry.require_no_release(app, answer, pinned, option=option)
+            registry.require_accepted_login(answer, option="--no-resolve-image")
+        keeps_digest = bool(cached) and has_digest
         if keeps_digest:
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = before
         else:

@@ -18,7 +18,7 @@ from swarmlet.cli.service.flags import (
     RepeatedFlag,
     param_name,
 )
-from swarmlet.cli.service.registry import auth_header
+from swarmlet.cli.service.logins import auth_header
 from swarmlet.model import quantities
 from swarmlet.model.https import routes as http_routes
 from swarmlet.model.json_types import Json

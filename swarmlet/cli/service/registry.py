@@ -1,25 +1,23 @@
-"""Reads registry logins, and resolves tags to digests so that every node runs the same image.
+"""Resolves tags to digests so that every node runs the same image, and renews registry logins.
 
 As with Docker, the client requests the digest: the daemon's engine forwards the request to the
-registry with the user's login. An image that cannot be resolved keeps its tag.
+registry with the user's login. An image that cannot be resolved keeps its tag or its old digest,
+unless the tag may stand for a new release.
 """
 
-import base64
-import json
-import os
 import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
-from swarmlet.model.images.store import FROM_STORE
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
 from swarmlet.model.notices import NoticeCause, SpecNotice
@@ -41,18 +39,26 @@ class PinnedImage(NamedTuple):
     """An image name with its digest and its platforms.
 
     ``is_pushed``: the digest comes from the cluster's image store, not from a registry.
+    ``is_kept``: it is the stack's own, although another stack has built this tag since.
     """
 
     image: str
     platforms: list[Json]
     is_pushed: bool = False
+    is_kept: bool = False
 
 
 class UnresolvedImage(NamedTuple):
-    """Why a tag could not be resolved, and its last known digest from the cluster's cache."""
+    """Why a tag could not be resolved, and its last known digest from the cluster's cache.
 
+    ``image`` is the name with its tag; "" if only the platforms of a pinned image were wanted.
+    """
+
+    image: str
     reason: str
     cached: PinnedImage | None = None
+    is_rate_limited: bool = False
+    is_login_refused: bool = False
 
 
 DigestResult = PinnedImage | UnresolvedImage
@@ -74,32 +80,45 @@ def full_name(image: str) -> str:
     return image if is_pinned(image) else familiar_image_name(image)
 
 
-def resolve_digests(app: App, images: Mapping[str, RegistryHeaders]) -> dict[str, DigestResult]:
+def resolve_digests(
+    app: App, images: Mapping[str, RegistryHeaders], built_for: Mapping[str, str] = {}
+) -> dict[str, DigestResult]:
     """Resolve images to digests concurrently. ``images`` maps each to its login headers.
 
-    An image's ID is left out, because no registry has it.
+    ``built_for`` names the stack that builds an image. An image's ID is left out, because no
+    registry has it.
     """
-    logins = {
-        image: headers
-        for image, headers in images.items()
-        if image and not IMAGE_ID.fullmatch(image)
-    }
+    names = [image for image in images if image and not IMAGE_ID.fullmatch(image)]
     client = app.client_with_timeout(timeout=REGISTRY_TIMEOUT)
-    if len(logins) < 2:
-        return {image: _resolve_digest(client, image, headers) for image, headers in logins.items()}
-    with ThreadPoolExecutor(max_workers=min(len(logins), AT_ONCE)) as pool:
-        answers = pool.map(lambda item: _resolve_digest(client, *item), logins.items())
-        return dict(zip(logins, answers, strict=True))
+
+    def resolve(image: str) -> DigestResult:
+        return _resolve_digest(client, full_name(image), images[image], built_for.get(image, ""))
+
+    if len(names) < 2:
+        return {image: resolve(image) for image in names}
+    with ThreadPoolExecutor(max_workers=min(len(names), AT_ONCE)) as pool:
+        return dict(zip(names, pool.map(resolve, names), strict=True))
 
 
-def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> DigestResult:
-    path = f"/distribution/{quote(full_name(image), safe='/:@')}/json"
+def _resolve_digest(
+    client: Client, name: str, headers: RegistryHeaders, stack: str
+) -> DigestResult:
+    path = f"/distribution/{quote(name, safe='/:@')}/json"
+    query = {"cached": "1"} | ({"builtFor": stack} if stack else {})
+    tag = "" if is_pinned(name) else name
     try:
-        distribution = client.call("GET", path, query={"cached": "1"}, headers=headers)
+        distribution = client.call("GET", path, query=query, headers=headers)
     except RemoteError as error:
-        return UnresolvedImage(error.message)
+        # Docker Hub also refuses a good login for a name that it lacks, such as a loaded image's.
+        is_refused = error.status in {401, 403} and ImageReference.parse(name).registry != HUB
+        return UnresolvedImage(
+            tag,
+            error.message,
+            is_rate_limited=error.status == 429,
+            is_login_refused=is_refused and bool(headers),
+        )
     except DaemonTimeout as error:
-        return UnresolvedImage(error.why)
+        return UnresolvedImage(tag, error.why)
     try:
         digest = str(distribution["Descriptor"]["digest"])
         platforms = [_spec_platform(platform) for platform in distribution.get("Platforms") or ()]
@@ -107,13 +126,52 @@ def _resolve_digest(client: Client, image: str, headers: RegistryHeaders) -> Dig
         digest = ""
         platforms = []
     if not _DIGEST.fullmatch(digest):
-        return UnresolvedImage("the engine's answer has no digest")
-    name = full_name(image)
+        return UnresolvedImage(tag, "the engine's answer has no digest")
     source = distribution.get("Source")
     pinned = PinnedImage(
-        name if is_pinned(name) else f"{name}@{digest}", platforms, is_pushed=source == "store"
+        f"{tag}@{digest}" if tag else name,
+        platforms,
+        is_pushed=source in {"store", "stack"},
+        is_kept=source == "stack",
     )
-    return UnresolvedImage(distribution["RegistryError"], pinned) if source == "cache" else pinned
+    if source == "cache":
+        return UnresolvedImage(tag, distribution["RegistryError"], pinned)
+    return pinned
+
+
+def require_no_release(
+    app: App, answer: UnresolvedImage, pinned: ApiService | None, *, option: str
+) -> None:
+    """Refuse to go on with an old image, if its tag may stand for a new release by now.
+
+    ``pinned`` is the service, if it has a digest for this tag. Raises FailedPrecondition.
+    """
+    is_latest = answer.image.endswith(":latest")
+    if pinned is not None:
+        tag = app.client.find(f"/swarmlet/services/{quote_segment(pinned.id)}/image-tag")
+        is_risky = is_latest if tag is None else tag["CarriesReleases"]
+    else:
+        # Any other failure is also that of an image which was only loaded into the engines.
+        is_risky = is_latest and (answer.is_rate_limited or answer.cached is not None)
+    if is_risky:
+        raise FailedPrecondition(
+            f"cannot find out which release {answer.image} is now, so nothing was changed: "
+            f"{answer.reason}",
+            advice="try again later, or after docker login with --with-registry-auth; "
+            f"{option} keeps the present images",
+        )
+
+
+def require_accepted_login(answer: UnresolvedImage, *, option: str = "") -> None:
+    """Raise FailedPrecondition if the registry has refused the user's login for a tag."""
+    if answer.is_login_refused and answer.image:
+        server = ImageReference.parse(answer.image).registry
+        otherwise = f"; if the nodes have the image, add {option}" if option else ""
+        raise FailedPrecondition(
+            f"{server} refuses your login for {answer.image}, so nothing was changed: "
+            f"{answer.reason}",
+            advice=f"docker login {server}{otherwise}",
+        )
 
 
 def _spec_platform(platform: Json) -> Json:
@@ -144,7 +202,9 @@ def report(app: App, image: str, answer: DigestResult, *, keeps_digest: bool = F
         return
     name = familiar_image_name(image)
     if isinstance(answer, PinnedImage):
-        if answer.is_pushed:
+        if answer.is_kept:
+            app.note(f"image {name}: this stack keeps its own; --build replaces it")
+        elif answer.is_pushed:
             app.note(f"image {name}: {FROM_STORE} (swarmlet image rm {name} removes the tag)")
             app.explained.add(SpecNotice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
         return
@@ -179,6 +239,10 @@ def warn_of_platform(app: App, image: PinnedImage) -> None:
 def _check_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> list[str]:
     if not image.platforms:
         return []
+    return list(_post_platforms(app, spec, image, waits=waits)["Warnings"])
+
+
+def _post_platforms(app: App, spec: Json, image: PinnedImage, *, waits: bool) -> Json:
     placement = spec.get("TaskTemplate", {}).get("Placement") or {}
     request = {key: spec[key] for key in ("Name", "Labels", "Mode") if key in spec}
     request["TaskTemplate"] = {
@@ -187,19 +251,61 @@ def _check_platform(app: App, spec: Json, image: PinnedImage, *, waits: bool) ->
     }
     path = "/swarmlet/services/check-platform"
     query = {"requirePlatform": str(int(waits))}
-    return list(app.client.post(path, request, query)["Warnings"])
+    return app.client.post(path, request, query)
+
+
+def node_platforms(app: App, spec: Json) -> list[str]:
+    """The platforms of the nodes that may run a service; none from an older daemon."""
+    with suppress(RemoteError):
+        image = PinnedImage(spec["TaskTemplate"]["ContainerSpec"]["Image"], [])
+        answer = _post_platforms(app, spec, image, waits=False)
+        return list(answer.get("NodePlatforms") or ())
+    return []
+
+
+# --- copies in the cluster ----------------------------------------------------------------------
+
+_MIRRORED: Final = "/swarmlet/images/mirrored"
+
+
+def wait_for_copies(app: App, selection: Mapping[str, str], timeout: float | None) -> None:
+    """Wait until the images of a ``stack`` or a ``service`` need no registry; warn if they do."""
+    start = app.monotonic()
+    query = {**selection, "wait": "1", "retry": "1"}
+    poller = RetryingPoller(app, app.note)
+    with app.note_if_slow("copying the images into the cluster's store"):
+        while True:
+            progress = poller.poll(lambda: _ask_for_copies(app, query))
+            query.pop("retry", None)
+            if progress is not None and not progress["Pending"]:
+                break
+            if timeout is not None and app.monotonic() - start > timeout:
+                app.warn("the images are still being copied; until then, recovery needs a registry")
+                return
+            app.sleep(POLL)
+    _warn_of_copies(app, progress["Problems"])
+
+
+def warn_of_missing_copies(app: App) -> None:
+    """Warn of each service whose image could not be copied into the cluster."""
+    with suppress(RemoteError):
+        _warn_of_copies(app, _ask_for_copies(app, {})["Problems"])
+
+
+def _ask_for_copies(app: App, query: Mapping[str, str]) -> Json:
+    return app.client.find(_MIRRORED, query) or {"Pending": False, "Problems": []}
+
+
+def _warn_of_copies(app: App, problems: Json) -> None:
+    for problem in problems:
+        app.warn(
+            f"service {problem['Service']}: the cluster lacks copies of its image, so a drain or a "
+            f"lost node may need the registry ({problem['Reason']}); renew the login with "
+            "--with-registry-auth, or do without copies: swarmlet update --image-mirror false"
+        )
 
 
 # --- credentials --------------------------------------------------------------------------------
-
-HUB: Final = "https://index.docker.io/v1/"
-
-
-def registry_of(image: str) -> str:
-    """Return the key under which Docker's config.json stores the login for an image."""
-    first, slash, _ = image.partition("/")
-    has_registry = slash and ("." in first or ":" in first or first == "localhost")
-    return first if has_registry and first != "docker.io" else HUB
 
 
 def send_login(app: App, service_id: str, headers: RegistryHeaders) -> None:
@@ -221,59 +327,3 @@ def renew_login(app: App, service: ApiService, headers: RegistryHeaders) -> bool
         )
         return False
     return bool(headers)
-
-
-def auth_header(image: str) -> dict[str, str]:
-    """Build ``X-Registry-Auth`` from Docker's config.json; empty without a login for the image."""
-    file = Path(os.environ.get("DOCKER_CONFIG") or Path.home() / ".docker") / "config.json"
-    try:
-        config = json.loads(file.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError) as exc:
-        raise BadValue(f"cannot read {file}", why=str(exc)) from exc
-    if not isinstance(config, dict):
-        raise BadValue(f"cannot read {file}", why="it is not a JSON object")
-    server = registry_of(image)
-    if server in (config.get("credHelpers") or {}) or config.get("credsStore"):
-        raise BadValue(
-            f"the login for {server} is kept by a credential helper",
-            why="swarmlet reads logins from docker's config.json only",
-            advice="log in with a DOCKER_CONFIG directory that has no credsStore",
-        )
-    try:
-        return _login_header(_login_entry(config.get("auths") or {}, server), server)
-    except (AttributeError, TypeError, ValueError) as exc:
-        raise BadValue(
-            f"cannot read the login for {server} in {file}",
-            why=str(exc),
-            advice=f"docker login {server}",
-        ) from exc
-
-
-def _login_entry(auths: Json, server: str) -> Json:
-    """Find a registry's entry in ``auths``; an old key is a URL, whose host is compared."""
-    if server in auths:
-        return auths[server]
-    return next((auths[key] for key in auths if _server_host(key) == _server_host(server)), {})
-
-
-def _server_host(server: str) -> str:
-    return server.rpartition("://")[2].partition("/")[0]
-
-
-def _login_header(entry: Json, server: str) -> dict[str, str]:
-    login: dict[str, str] = {"serveraddress": server}
-    if entry.get("identitytoken"):
-        login["identitytoken"] = str(entry["identitytoken"])
-    elif entry.get("registrytoken"):
-        login["registrytoken"] = str(entry["registrytoken"])
-    elif entry.get("auth"):
-        user, _, password = base64.b64decode(entry["auth"], validate=True).decode().partition(":")
-        login |= {"username": user, "password": password.rstrip("\0")}
-    elif entry.get("username"):
-        login |= {"username": str(entry["username"]), "password": str(entry.get("password", ""))}
-    else:
-        return {}
-    text = base64.urlsafe_b64encode(json.dumps(login).encode()).decode()
-    return {"X-Registry-Auth": text}

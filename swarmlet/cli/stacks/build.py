@@ -1,17 +1,21 @@
 """``stack deploy --build``: builds the images of a stack, and pushes them to the cluster."""
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 from typing import Final
 
 from swarmlet.cli.app import App
-from swarmlet.cli.images import upload
+from swarmlet.cli.images import new_layers, upload
+from swarmlet.cli.images.archive import ImageBlobs
 from swarmlet.cli.images.local_engine import EngineCli
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.model.images.store import FROM_STORE
+from swarmlet.model.json_types import Json
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.stack.builds import ImageBuild, builders_of
 
@@ -22,7 +26,7 @@ _PULL: Final = "--pull=true"
 
 
 def build_images(
-    app: App, loaded: LoadedStack, *, dry: bool
+    app: App, loaded: LoadedStack, stack: str, *, dry: bool
 ) -> dict[str, registry.PinnedImage | None]:
     """Build all images, then push them, so that a failed build changes nothing in the cluster.
 
@@ -40,28 +44,95 @@ def build_images(
         return {name: None for tags in names.values() for name in tags}
     app.client.get("/nodes")  # on a worker, fail before the builds
     app.explained.add(SpecNotice(FROM_STORE, NoticeCause.IMAGE_FROM_STORE))
-    builder = _Builder(app, builds)
+    engine = EngineCli(app)
+    users = {image: _services_with(loaded, tags) for image, tags in names.items()}
+    builds = _for_the_nodes(app, engine, builds, users)
+    builder = _Builder(app, engine, builds)
     for image in names:
         builder.build(image, bases[image])
     pushed: dict[str, registry.PinnedImage | None] = {}
     for image, tags in names.items():
-        pushed |= _push(app, builder.engine, image, tags, loaded)
+        pushed |= _push(app, engine, tags, users[image], stack)
     return pushed
 
 
+def _services_with(loaded: LoadedStack, tags: Sequence[str]) -> list[Json]:
+    return [spec for spec in loaded.stack.services if registry.full_name(image_of(spec)) in tags]
+
+
+def _for_the_nodes(
+    app: App,
+    engine: EngineCli,
+    builds: Mapping[str, ImageBuild],
+    users: Mapping[str, Sequence[Json]],
+) -> dict[str, ImageBuild]:
+    """Give each build a platform that its nodes run. Raises RemoteError if it names another."""
+    chosen = dict(builds)
+    default = os.environ.get("DOCKER_DEFAULT_PLATFORM")
+    for image, build in builds.items():
+        if named := build.platforms or list(filter(None, [default])):
+            for spec in users[image]:
+                unbuilt = registry.PinnedImage(image_of(spec), list(map(_spec_platform, named)))
+                registry.require_platform(app, spec, unbuilt, waits=True)
+        elif platform := _platform_of_nodes(app, engine, image, users[image]):
+            chosen[image] = build.for_platform(platform)
+    return chosen
+
+
+def _platform_of_nodes(app: App, engine: EngineCli, image: str, users: Sequence[Json]) -> str:
+    """The platform for which to build an image; "" for that of the user's engine."""
+    wanted = [set(found) for spec in users if (found := registry.node_platforms(app, spec))]
+    if not wanted:
+        return ""
+    everywhere = set.union(*wanted)
+    fitting = set.intersection(*wanted) or everywhere
+    own = engine.platform
+    platform = own if own in fitting else min(fitting)
+    if others := sorted(everywhere - {platform}):
+        app.warn(
+            f"image {image} is built for {platform}, so nodes with {', '.join(others)} will not "
+            "run it; name all platforms under build: platforms:"
+        )
+    if platform == own or not own:
+        return ""
+    app.note(f"image {image}  is built for the nodes' {platform}; this machine emulates it")
+    return platform
+
+
+def _spec_platform(text: str) -> Json:
+    system, _, rest = text.strip().lower().partition("/")
+    if not rest:  # a builder takes an architecture alone too
+        return {"OS": "linux", "Architecture": "" if system in {"linux", "local"} else system}
+    return {"OS": system, "Architecture": rest.partition("/")[0]}
+
+
 def _push(
-    app: App, engine: EngineCli, image: str, tags: Sequence[str], loaded: LoadedStack
+    app: App, engine: EngineCli, tags: Sequence[str], users: Sequence[Json], stack: str
 ) -> dict[str, registry.PinnedImage]:
-    with upload.saved_image(app, engine, image) as archive:
-        for spec in loaded.stack.services:  # an image that is refused does not get the tag
-            if registry.full_name(image_of(spec)) in tags:
-                unpushed = registry.PinnedImage(image_of(spec), archive.platforms)
-                registry.require_platform(app, spec, unpushed, waits=False)
-        uploads = {tag: upload.ImageUpload(app, upload.parse_target(tag)) for tag in tags}
+    uploads = {tag: upload.ImageUpload(app, upload.parse_target(tag), stack) for tag in tags}
+    first = uploads[tags[0]]
+    with closing(first), _exported(app, engine, tags[0], first) as archive:
+        for spec in users:  # an image that is refused does not get the tag
+            unpushed = registry.PinnedImage(image_of(spec), archive.platforms)
+            registry.require_platform(app, spec, unpushed, waits=False)
         return {
             tag: registry.PinnedImage(push.run(archive, is_rebuild=True), archive.platforms)
             for tag, push in uploads.items()
         }
+
+
+@contextmanager
+def _exported(
+    app: App, engine: EngineCli, name: str, push: upload.ImageUpload
+) -> Generator[ImageBlobs]:
+    """Yield what the store needs of a built image: its new layers if that pays, or all of it."""
+    image = engine.inspect(name) if engine.shares_loopback else None
+    with ExitStack() as files:
+        blobs = None
+        if image is not None and image.size >= new_layers.WORTH_FROM:
+            with app.note_if_slow(f"compressing the new layers of {name}"):
+                blobs = files.enter_context(new_layers.pushed_by_engine(engine, name, image, push))
+        yield blobs or files.enter_context(upload.saved_image(app, engine, name))
 
 
 def _read_dockerfile(build: ImageBuild) -> str | None:
@@ -110,12 +181,12 @@ def build_order(
 class _Builder:
     """Runs ``docker build`` reproducibly, and loads the image into the local engine."""
 
-    def __init__(self, app: App, builds: Mapping[str, ImageBuild]) -> None:
-        self.engine = EngineCli(app)
+    def __init__(self, app: App, engine: EngineCli, builds: Mapping[str, ImageBuild]) -> None:
+        self._engine = engine
         self._app = app
         self._builds = builds
         # Some builders of buildx keep the image to themselves, and the old one would be pushed.
-        self._load = ["--load"] if "--load" in self.engine.output("build", "--help") else []
+        self._load = ["--load"] if "--load" in self._engine.output("build", "--help") else []
 
     def build(self, image: str, bases: Sequence[str]) -> None:
         """Build and tag one image. Raises CliError."""
@@ -135,7 +206,7 @@ class _Builder:
                 self._pull(build, foreign)
         tags = [f"--tag={tag}" for tag in (image, *build.tags)]
         words = ("build", *tags, *quiet, *self._load, *arguments)
-        self.engine.run(*words, stdin=build.stdin.encode(), variables=variables)
+        self._engine.run(*words, stdin=build.stdin.encode(), variables=variables)
 
     def _pull(self, build: ImageBuild, bases: Sequence[str]) -> None:
         platform = [a for a in build.arguments if a.startswith("--platform=") and "," not in a]
@@ -143,4 +214,4 @@ class _Builder:
             return
         for base in bases:
             if "$" not in base:
-                self.engine.run("pull", "--quiet", *platform, "--", base)
+                self._engine.run("pull", "--quiet", *platform, "--", base)

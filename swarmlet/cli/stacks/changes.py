@@ -81,53 +81,28 @@ def _image(spec: ServiceSpec) -> str:
 
 
 def desired_services(
-    app: App,
     specs: Sequence[Json],
     existing: Mapping[str, EditableService],
     built: Mapping[str, registry.PinnedImage | None],
-    *,
-    when: str,
-    auth: bool,
+    answers: Mapping[str, registry.DigestResult],
+    logins: Mapping[str, Mapping[str, str]],
 ) -> dict[str, DesiredService]:
-    """Return the desired services by name, with resolved digests; warn of unresolved images.
+    """Return the desired services by name, with their digests and logins.
 
-    ``built`` has the images of ``--build`` by name and tag, each None in a dry run. ``when`` is the
-    value of ``--resolve-image``.
+    ``built`` has the images of ``--build`` by name and tag, each None in a dry run. ``answers`` and
+    ``logins`` are by service.
     """
-    headers: dict[str, Mapping[str, str]] = {}
     desired: dict[str, DesiredService] = {}
-    # By image, the names of the services that need its digest.
-    users: dict[str, list[str]] = {}
     for spec_json in specs:
         spec = decode(spec_json, ServiceSpec)
-        image = _image(spec)
-        tag = registry.full_name(image)
-        headers[image] = edit.registry_headers(image, with_auth=auth)
+        tag = registry.full_name(_image(spec))
         is_unbuilt = tag in built and built[tag] is None
         service = DesiredService(
-            spec_json, existing.get(spec.name), built.get(tag), headers[image], is_unbuilt
+            spec_json, existing.get(spec.name), built.get(tag), logins[spec.name], is_unbuilt
         )
-        desired[spec.name] = service
-        if tag not in built and _needs_registry(service, when):
-            users.setdefault(image, []).append(spec.name)
-    answers = registry.resolve_digests(app, {image: headers[image] for image in users})
-    for image, answer in answers.items():
-        for name in users[image]:
-            desired[name] = _with_digest(desired[name], answer)
-        all_have_digest = all(desired[name].has_digest for name in users[image])
-        registry.report(app, image, answer, keeps_digest=all_have_digest)
+        answer = answers.get(spec.name)
+        desired[spec.name] = service if answer is None else _with_digest(service, answer)
     return desired
-
-
-def _needs_registry(service: DesiredService, when: str) -> bool:
-    """Whether to ask the registry about a service's image, given ``--resolve-image``."""
-    if when == "never" or (when == "changed" and service.has_same_image):
-        return False
-    if registry.is_pinned(_image(service.spec)):
-        # Only its platforms are unknown. Without them, an update could stop running tasks for an
-        # image that no node can run.
-        return service.existing is not None and not service.has_same_image
-    return True
 
 
 def _with_digest(service: DesiredService, answer: registry.DigestResult) -> DesiredService:

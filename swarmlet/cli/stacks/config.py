@@ -27,7 +27,7 @@ from swarmlet.model.notices import SpecNotice
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
-from swarmlet.stack.builds import ImageBuild, extract_builds
+from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
@@ -54,12 +54,18 @@ class StackInputs(NamedTuple):
 
 
 class LoadedStack(NamedTuple):
-    """A loaded stack: its objects, its merged YAML, the data of secrets and configs, its builds."""
+    """A loaded stack: its objects, its merged YAML, the data of secrets and configs, its builds.
+
+    Without ``--build``, ``unbuilt`` has the full names of the images with ``build:``. Of those,
+    the ``unnamed`` ones have no ``image:``, so that no registry has them.
+    """
 
     stack: Stack
     root: YamlNode
     data: list[bytes]
     builds: Mapping[str, ImageBuild]
+    unbuilt: frozenset[str] = frozenset()
+    unnamed: frozenset[str] = frozenset()
 
 
 def load_stack(
@@ -87,6 +93,7 @@ def load_stack(
             profiles=sources.profiles,
         )
         project, builds = extract_builds(project, name) if sources.build else (project, {})
+        project, unbuilt, unnamed = name_unbuilt(project, name)
 
         def data_problems(converted: Stack) -> Sequence[Diagnostic]:
             payloads, problems = read_contents(converted.files, project.variables)
@@ -101,7 +108,7 @@ def load_stack(
     for warning in stack.warnings:
         app.warn(warning.line)
         app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
-    return LoadedStack(stack, project.root, data, builds)
+    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed)
 
 
 def _split_file_list(files: str) -> list[str]:

@@ -17,6 +17,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import InvalidSpec, NoSuchObject
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.https.stack_checks import plan_routes
+from swarmlet.cli.service import registry
 from swarmlet.cli.service.wait import in_release, print_results
 from swarmlet.cli.stacks import access, changes, config, idempotent, renames, secrets
 from swarmlet.cli.stacks import networks as stack_networks
@@ -25,6 +26,7 @@ from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.commands import editable_services, list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deployment import RecordedDeployment
+from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
 from swarmlet.model import host_access
@@ -93,22 +95,18 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
     stack = loaded.stack
     confined = access.check_stack(app, loaded, name, prune=how["prune"])
-    built = build_images(app, loaded, dry=dry)
     existing = editable_services(app, name)
+    images = resolve_images(app, loaded, name, existing, when=how["when"], auth=how["auth"])
+    if built := build_images(app, loaded, name, dry=dry):
+        existing = editable_services(app, name)  # a build takes minutes
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}
     moves = plan_routes(app, name, in_file, current, prune=how["prune"])
     ports = moves.with_holders(port_holders(app, in_file, current, prune=how["prune"]))
     former_writers = renames.former_writers(in_file, current, prune=how["prune"])
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
-    desired = changes.desired_services(
-        app,
-        access.with_confined_fields(specs, confined),
-        existing,
-        built,
-        when=how["when"],
-        auth=how["auth"],
-    )
+    specs = access.with_confined_fields(specs, confined)
+    desired = changes.desired_services(specs, existing, built, images.answers, images.logins)
     changes.require_platforms(app, desired, detach=how["detach"])
     obsolete = {
         service_name: existing[service_name]
@@ -147,13 +145,22 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         record.mark_sent()
         if how["detach"]:
             app.note(f"follow it with: swarmlet stack ps {name}")
+            _name_unchecked(app, images.unchecked)
             return
         statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}")
         print_results(app, statuses)
         if not (releasing := in_release(statuses)):
             _remove_obsolete(app, record, last, prune=True)
             record.mark_succeeded()
+    registry.wait_for_copies(app, {"stack": name}, rollout.time_left)
     _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
+    _name_unchecked(app, images.unchecked)
+
+
+def _name_unchecked(app: App, images: Sequence[str]) -> None:
+    """End with the images that may be outdated: a pipeline's log often shows only its last line."""
+    if images:
+        app.note(f"not checked for a newer image: {', '.join(images)}")
 
 
 def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seconds: float) -> None:

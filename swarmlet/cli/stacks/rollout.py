@@ -50,6 +50,10 @@ class Rollout:
         self._is_default_timeout = is_default_timeout
         self._unchanged_ids: set[str] = set()
 
+    @property
+    def time_left(self) -> float | None:
+        return None if self._ends is None else max(0.0, self._ends - self._app.monotonic())
+
     def wait(
         self, ids: list[str], *, follow: str, until: Callable[[ServiceProgress], bool] | None = None
     ) -> list[ServiceProgress]:
@@ -57,7 +61,7 @@ class Rollout:
         return wait_for_convergence(
             self._app,
             ids,
-            timeout=None if self._ends is None else max(0.0, self._ends - self._app.monotonic()),
+            timeout=self.time_left,
             follow=follow,
             until=until,
             unchanged=self._unchanged_ids,

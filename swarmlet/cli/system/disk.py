@@ -141,8 +141,8 @@ def _is_free(image: Json, released: Mapping[str, int], options: PruneOptions) ->
     if (image.get("Containers") or 0) > released.get(str(image.get("Id")), 0):
         return False
     names = [name for name in image.get("RepoTags") or () if name != "<none>:<none>"]
-    if not options.all_images:
-        return not names
+    if names and not options.all_images:
+        return False
     return options.keep.isdisjoint([*names, *(image.get("RepoDigests") or ())])
 
 
@@ -230,11 +230,9 @@ def prune(app: App, *, every: bool, volumes: bool, yes: bool) -> None:
     """Remove unused data on all nodes: ended containers, networks, images and build cache.
 
     Images of the cluster's services stay, also on nodes that do not run them at the moment. A
-    worker prunes only itself, and does not know which images other nodes run.
+    worker prunes only itself.
     """
-    options = PruneOptions(
-        all_images=every, volumes=volumes, keep=_images(app) if every else frozenset()
-    )
+    options = PruneOptions(all_images=every, volumes=volumes, keep=_images(app))
     if not yes:
         _preview(app, options)
     if _stored_images(app):

@@ -1,15 +1,16 @@
 """Decisions of the image store: what a task pulls, how many copies exist, what is deleted."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from swarmlet.control.images.needs import RECENT_IMAGES, ImageUse, image_uses
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.images.store import INDEX_TYPES, ImageReference, ImageSettings, read_settings
 from swarmlet.model.objects import ImageSource, Service, StoredImage, TaskState
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.state import formats
+from swarmlet.model.stacks import stack_of
+from swarmlet.state import formats, history
 from swarmlet.state.commands import ImageChange
-from swarmlet.state.history import spec_changes
-from swarmlet.state.stacks import earlier_specs
 from swarmlet.state.store import StoreView
 
 
@@ -17,18 +18,22 @@ def settings(view: StoreView) -> ImageSettings:
     return read_settings(view.cluster_labels)
 
 
-def image_source(view: StoreView, image: str) -> ImageSource | None:
-    """The stored image that a task pulls; None if its engine pulls from elsewhere."""
+def image_source(view: StoreView, image: str, stack: str | None = None) -> ImageSource | None:
+    """The stored image that a task of a stack pulls; None if its engine pulls from elsewhere."""
     stored = view.images.resolve(image) if view.images else None
     if stored is not None and not stored.cached:
         return ImageSource(stored.id)
     is_pinned = "@" in image
     if not is_pinned or view.format < formats.V0_2:
         return None
+    if stored is not None and not stored.is_open_to(stack):
+        return None  # the copy was made with the login of another stack
+    if stored is not None and live_holders(view, stored):
+        return ImageSource(stored.id, cached=True)
     if cache := settings(view).cache:
         reference = ImageReference.parse(image)
         if reference.registry in cache and reference.is_valid:
-            return ImageSource(f"{reference.repository}@{reference.digest}", cached=True)
+            return ImageSource(reference.image_id, cached=True)
     return None
 
 
@@ -67,10 +72,10 @@ def check_copies(view: StoreView, spec: ServiceSpec, old: Service | None) -> lis
     return [f"{title} has no copy on any node; push it again"]
 
 
-def service_notes(view: StoreView, service: Service) -> Iterator[str]:
+def holder_notes(view: StoreView, service: Service) -> Iterator[str]:
     """The line of ``service why`` that names the nodes which hold the service's stored image."""
     image = view.images.resolve(service.spec.task_template.container.image) if view.images else None
-    if image is None:
+    if image is None or not image.is_open_to(stack_of(service.spec)):
         return
     names = [node.hostname for node in map(view.node, live_holders(view, image)) if node]
     if names:
@@ -83,25 +88,25 @@ def service_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def image_users(view: StoreView) -> Iterator[tuple[str, str] | None]:
-    """Pairs of an image ID and a service that runs the image or can roll back to it.
+    """Pairs of a stored image's ID and a service that needs it.
 
     Yields None between short steps, where the state may change.
     """
     if not view.images:
         return
-    for service in list(view.services()):
-        earlier = (change.before for change in spec_changes(view, service))
-        specs = (service.spec, service.previous_spec, *earlier)
-        names = {spec.task_template.container.image for spec in specs if spec}
-        for task in list(view.active_tasks(service.id)):
-            names.add(task.spec.container.image)
+    chosen = settings(view)
+    for use in image_uses(view):
+        image = view.images.resolve(use.image) if use else None
+        if use and image and _is_kept_in_store(image, use, chosen):
+            yield image.id, use.service
+        else:
             yield None
-        for image in map(view.images.resolve, names):
-            yield (image.id, service.spec.name) if image else None
-    for stack in list(view.deployments):
-        for spec in earlier_specs(view, stack):
-            image = view.images.resolve(spec.task_template.container.image)
-            yield (image.id, spec.name) if image else None
+
+
+def _is_kept_in_store(image: StoredImage, use: ImageUse, chosen: ImageSettings) -> bool:
+    if not image.cached or ImageReference.parse(use.image).registry in chosen.cache:
+        return use.needs(has_other_source=False)
+    return chosen.mirror and use.needs(has_other_source=True)
 
 
 def index_parts(images: Iterable[StoredImage]) -> set[str]:
@@ -133,6 +138,26 @@ def age_images(
         if image.id in kept and ages[image.id] != image.unused_for
     ]
     return changes, [image.id for image in images if image.id not in kept]
+
+
+def superseded(images: Collection[StoredImage], used: Iterable[str]) -> list[str]:
+    """The unused images that many later ones have replaced, so that releases fill no disk.
+
+    A tag that somebody has pushed keeps its image.
+    """
+    parts = index_parts(images)
+    whole = [image for image in images if image.id not in parts and not image.subject]
+    kept = set(used)
+    later = Counter[str]()
+    for image in sorted(whole, key=lambda image: -image.updated_at):
+        versions = RECENT_IMAGES if image.cached else history.KEPT
+        if later[image.repository] < versions:
+            kept.add(image.id)
+        later[image.repository] += 1
+    kept |= {image.id for image in images if image.tags and not image.cached}
+    kept = with_parts(images, kept)
+    replaced = with_parts(images, (image.id for image in whole if image.id not in kept))
+    return sorted(replaced - kept)
 
 
 def prunable(images: Collection[StoredImage], used: Iterable[str], *, tagged: bool) -> list[str]:

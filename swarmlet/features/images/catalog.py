@@ -155,11 +155,12 @@ class ImageCatalog:
             return []
         await self.manager.proposer.propose(DeleteImages(ids=tuple(ids), decided_at=decided_at))
         deleted = [image for image in images if self.view.images.get(image.id) is None]
+        node_ids = set[str]()
         for image in deleted:
             log.info("image-deleted", image=image.id, tags=image.tags)
-            self._readers.pop(image.repository, None)
+            node_ids.update(image.holders, self._readers.pop(image.repository, ()))
         if sweep:
-            await self._sweep({node for image in deleted for node in image.holders})
+            await self._sweep(node_ids)
         return [image.id for image in deleted]
 
     async def _sweep(self, node_ids: Collection[str]) -> None:

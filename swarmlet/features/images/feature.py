@@ -18,13 +18,13 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import nodes
-from swarmlet.api.routes.images import ask_registry
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.images import store as decisions
 from swarmlet.engine.connection import splice
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
+from swarmlet.features.images import lookups, messages, pruning
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.images.store import STORE_ADDRESSES, STORE_USER, ImageReference
 from swarmlet.model.json_types import Json
@@ -56,48 +56,6 @@ def _running_store(call: ApiCall) -> ImageService | None:
 
 
 # --- the engine's routes ------------------------------------------------------------------------
-
-
-async def inspect_distribution(call: ApiCall) -> ApiResponse | None:
-    """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
-
-    An image pushed to the cluster takes precedence over a registry. A tag in the pull-through
-    cache may be stale, so it is used only if its registry fails and the client passes ``cached``.
-    """
-    response = await _inspect_stored(call, call.params["name"])
-    if response is None and not call.caller.is_admin:  # only an admin's request is passed on
-        return ApiResponse(await ask_registry(call, call.params["name"]))
-    return response
-
-
-async def _inspect_stored(call: ApiCall, name: str) -> ApiResponse | None:
-    try:
-        image = (await fresh_view(call)).images.resolve(name)
-    except Unavailable:
-        return None
-    policy.require_image(call, name)
-    if image is None or decisions.image_source(call.backend.view(), _pinned(name, image)) is None:
-        return None
-    source = {"Source": "store"}
-    if image.cached and "@" not in name:
-        if not call.flag("cached"):
-            return None
-        try:
-            return ApiResponse(await ask_registry(call, name))
-        except SwarmletError as exc:
-            source = {"Source": "cache", "RegistryError": exc.message}
-    size = image.blobs[image.digest]
-    return ApiResponse(
-        {
-            "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": size},
-            "Platforms": [{"architecture": p.architecture, "os": p.os} for p in image.platforms],
-            **source,
-        }
-    )
-
-
-def _pinned(name: str, image: StoredImage) -> str:
-    return f"{name.partition('@')[0]}@{image.digest}"
 
 
 async def add_store_login(call: ApiCall) -> None:
@@ -136,12 +94,15 @@ async def connect(call: ApiCall) -> ApiResponse:
         raise InvalidInput("this route needs the headers Connection: Upgrade and Upgrade: tcp")
     await call.raw_body()
 
-    def require(action: str, repository: str) -> None:
+    def require(action: str, name: str) -> None:
         try:
-            require_permission(call.caller, OPERATE if action == "image.remove" else DEPLOY)
-            policy.require_repository(call, repository)
+            if action == messages.READ:
+                _require_readable(call, name)
+            else:
+                require_permission(call.caller, OPERATE if action == "image.remove" else DEPLOY)
+                policy.require_repository(call, name)
         except NotAllowed:
-            call.record_step(action, repository, refused=True)
+            call.record_step(action, name, refused=True)
             raise
 
     callbacks = require, call.record_step
@@ -158,6 +119,16 @@ async def connect(call: ApiCall) -> ApiResponse:
             await splice(client, trio.SocketStream(own))
             nursery.cancel_scope.cancel()
     return ApiResponse(status=101)
+
+
+def _require_readable(call: ApiCall, digest: str) -> None:
+    """Refuse a deployer the manifest of another stack's private image, which names its layers."""
+    if call.caller.is_admin:
+        return
+    same = [image for image in call.backend.view().images.ordered() if image.digest == digest]
+    stacks = call.caller.stacks or ("",)
+    if same and not any(image.is_open_to(stack) for image in same for stack in stacks):
+        raise NotAllowed(f"{digest} was copied with the registry login of another stack")
 
 
 async def get_usage(call: ApiCall) -> ApiResponse:
@@ -191,6 +162,7 @@ async def list_images(call: ApiCall) -> ApiResponse:
     if not call.caller.sees_all_stacks:
         own = policy.own_repositories(call, {image.repository for image in listed})
         listed = [image for image in listed if image.id in users or image.repository in own]
+        listed = [image for image in listed if any(map(image.is_open_to, call.caller.stacks))]
     entries = (
         _image_to_json(view, image)
         | {
@@ -288,7 +260,9 @@ async def _hand_over(call: ApiCall, node: Node) -> list[str]:
 
 
 ROUTES: Final = routes(
-    ("GET", "/distribution/{name}/json", DEPLOY, inspect_distribution),
+    ("GET", "/distribution/{name}/json", DEPLOY, lookups.inspect_distribution),
+    ("GET", "/swarmlet/services/{id}/image-tag", VIEW, lookups.inspect_tag),
+    ("GET", "/swarmlet/images/mirrored", VIEW, lookups.check_mirrored),
     ("GET", "/swarmlet/nodes/{id}/image-copies", ADMIN, await_hand_over),
     ("GET", "/swarmlet/nodes/{id}/image-losses", ADMIN, list_losses),
     ("GET", "/swarmlet/images", VIEW, list_images),
@@ -298,6 +272,7 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/images/prune", ADMIN, prune_images),
     ("POST", "/swarmlet/images/sweep", ADMIN, sweep),
     ("DELETE", "/swarmlet/images/{name}", ADMIN, remove_image),
+    ("POST", "/images/prune", ADMIN, pruning.prune_images),
     ("POST", "/images/create", ADMIN, add_store_login),
     ("POST", "/images/{name}/push", ADMIN, add_store_login),
     ("DELETE", "/nodes/{id}", ADMIN, remove_node),

@@ -4,23 +4,25 @@ It keeps nothing that the next leader needs: transfers resume from the files on 
 """
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 import trio
 from msgspec.structs import replace
 
 from swarmlet.control.images import holders as image_holders
+from swarmlet.control.images import mirror
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.catalog import ImageCatalog
+from swarmlet.features.images.downloads import Downloader, Downloads
 from swarmlet.features.images.messages import ImageProgress, ImageReply
-from swarmlet.model.constraints import normalize_architecture
-from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, ImageReference, is_repository
+from swarmlet.model.images.store import DIGEST, MAX_BLOBS, TAG, is_repository
 from swarmlet.model.objects import StoredImage
+from swarmlet.model.stacks import stack_of
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.runtime.setbacks import Setbacks
@@ -31,8 +33,7 @@ from swarmlet.state.volumes import destinations
 
 log = structlog.get_logger()
 
-#: Copies an image from the registry at a URL, for these architectures.
-Mirror = Callable[[str, ImageReference, Collection[str]], Awaitable[None]]
+Progress = TypeVar("Progress", ImageProgress, messages.MirrorProgress)
 
 #: Image copies that run at the same time, and the retry delay in seconds after a failure.
 PARALLEL_COPIES: Final = 4
@@ -54,16 +55,15 @@ DEBOUNCE: Final = 0.5
 class ImageLeader:
     """Replicates, caches and garbage-collects the cluster's images during one leadership."""
 
-    def __init__(self, catalog: ImageCatalog, mirror: Mirror) -> None:
+    def __init__(self, catalog: ImageCatalog, download: Downloader) -> None:
         self._catalog = catalog
         self._propose = catalog.manager.proposer.propose
-        self._mirror = mirror
         self._due, self._progress = Wakeup(), Wakeup()
+        self.downloads = Downloads(lambda: catalog.view, download, self._due.set)
+        self._has_new_image = False
         #: By image ID: the node that is copying it, and the copy's cancel scope.
         self._copying: dict[str, tuple[str, trio.CancelScope]] = {}
-        self._mirroring: set[str] = set()
-        self._mirror_queue: list[tuple[str, ImageReference]] = []
-        #: Recent failures by image, then by node; the node "" is the registry.
+        #: Recent failures by image, then by node.
         self._failures: dict[str, dict[str, str]] = {}
         self.failed_copies = Setbacks()
         #: By image ID: the holders that must confirm that they still have its files.
@@ -73,7 +73,7 @@ class ImageLeader:
         self._leaving: dict[str, float] = {}
 
     async def run(self, changed: Wakeup) -> None:
-        """Work until cancelled. ``changed`` is set when nodes or the cluster's settings change."""
+        """Work until cancelled. ``changed`` is set when nodes, services or settings change."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._reconcile)
             while True:
@@ -97,6 +97,7 @@ class ImageLeader:
                 await self._propose(PutImage(image=replace(request.image, holders=(node_id,))))
                 log.info("image-stored", image=request.image.id, tags=request.image.tags)
                 self._recheck_holders(request.image.id, besides=node_id)
+                self._has_new_image = True
             case messages.CommitCopy():
                 if self._copying.get(request.image_id, ("",))[0] != node_id:
                     raise NotAllowed("this leader did not ask for the copy")
@@ -105,7 +106,17 @@ class ImageLeader:
         self._due.set()
         return EmptyResponse()
 
-    async def _poll(self, progress: Callable[[], ImageProgress]) -> ImageProgress:
+    async def check_mirrored(self, request: messages.CheckMirrored) -> messages.MirrorProgress:
+        if not request.waits:
+            return self._mirror_progress(request.service_ids)
+        view = self._catalog.view
+        for service in filter(None, map(view.service, request.service_ids)):
+            if request.retries and (download := mirror.missing_copy(view, service)):
+                self.downloads.retry(download)
+        self._due.set()
+        return await self._poll(lambda: self._mirror_progress(request.service_ids))
+
+    async def _poll(self, progress: Callable[[], Progress]) -> Progress:
         with trio.move_on_after(LONG_POLL):
             while progress().pending:
                 await self._progress.wait()
@@ -122,21 +133,40 @@ class ImageLeader:
         problem = f"the image has {copies} of {wanted} copies: {reason}"
         return ImageProgress(problem=problem if copies < wanted else "")
 
+    def _mirror_progress(self, service_ids: tuple[str, ...]) -> messages.MirrorProgress:
+        view = self._catalog.view
+        is_pending = False
+        problems: dict[str, str] = {}
+        for service in filter(None, map(view.service, service_ids)):
+            image = view.images.resolve(service.spec.task_template.container.image)
+            if download := mirror.missing_copy(view, service):
+                failure = self.downloads.failure_of(download)
+                progress = ImageProgress(pending=not failure, problem=failure)
+            elif image is not None and mirror.is_mirrored(view, service):
+                progress = self._copy_progress(image.id)
+            else:
+                continue
+            is_pending |= progress.pending
+            if progress.problem:
+                problems[service.id] = progress.problem
+        return messages.MirrorProgress(is_pending, problems)
+
     def _cache_progress(self, task_id: str, node_id: str) -> ImageProgress:
         view = self._catalog.view
         task = view.task(task_id)
-        name = task.spec.container.image if task and node_id in destinations(view, task) else ""
-        if not name or (source := decisions.image_source(view, name)) is None:
+        service = view.service(task.service_id) if task else None
+        if task is None or service is None or node_id not in destinations(view, task):
+            return ImageProgress(problem="the node has no such task")
+        name = task.spec.container.image
+        if (source := decisions.image_source(view, name, stack_of(service.spec))) is None:
             return ImageProgress(problem="the task has no image that is cached")
         image = view.images.get(source.id)
         if not source.cached or (image and decisions.live_holders(view, image)):
             return ImageProgress()
-        if problem := self._failures.get(source.id, {}).get(""):
+        download = mirror.download_for(view, service, name)
+        if problem := self.downloads.failure_of(download):
             return ImageProgress(problem=problem)
-        if source.id not in self._mirroring:
-            self._mirroring.add(source.id)
-            self._mirror_queue.append((source.id, ImageReference.parse(name)))
-            self._due.set()
+        self.downloads.request(download)
         return ImageProgress(pending=True)
 
     # --- handing images over --------------------------------------------------------------------
@@ -175,7 +205,7 @@ class ImageLeader:
 
     def _hand_over_progress(self, node_id: str) -> ImageProgress:
         view, leavers = self._catalog.view, self._leaving_nodes()
-        held = [image for image in self._held_by(node_id) if not image.cached]
+        held = self._held_by(node_id)
         for image in held:
             is_safe = image_holders.has_staying_holder(view, image, leavers | {node_id})
             if self._unconfirmed_holder(image) or (not is_safe and self._next_holder(image)):
@@ -215,6 +245,9 @@ class ImageLeader:
                     if trio.current_time() >= collected_at + period:
                         collected_at = trio.current_time()
                         await self._collect(period, keep)
+                    if self._has_new_image:
+                        self._has_new_image = False
+                        await self._delete_superseded()
                 except SwarmletError as exc:
                     log.info("images-not-reconciled", reason=exc.message)
                     collected_at = trio.current_time()
@@ -225,8 +258,7 @@ class ImageLeader:
     def _start_work(self, nursery: trio.Nursery) -> Iterator[ImageChange | None]:
         """Start copying images that need copies. Yields the changes that drop surplus copies."""
         view = self._catalog.view
-        while self._mirror_queue:
-            nursery.start_soon(self._cache, *self._mirror_queue.pop())
+        yield from self.downloads.start(nursery)
         for node_id, scope in self._copying.values():
             if node_id in view.down_nodes():
                 scope.cancel()
@@ -282,19 +314,6 @@ class ImageLeader:
         if not unconfirmed:
             del self._unconfirmed[image_id]
 
-    async def _cache(self, image_id: str, reference: ImageReference) -> None:
-        view, problem = self._catalog.view, "its registry is not cached any more"
-        platforms = (node.description.platform for node in view.nodes() if node.description)
-        architectures = {normalize_architecture(platform.architecture) for platform in platforms}
-        try:
-            if url := decisions.settings(view).cache.get(reference.registry):
-                await self._mirror(url, reference, architectures)
-                problem = ""
-        except SwarmletError as exc:
-            problem = exc.message
-        self._mirroring.remove(image_id)
-        await self._finish(image_id, "", problem)
-
     async def _finish(self, image_id: str, node_id: str, problem: str) -> None:
         """Wake the loop after a transfer. A failed transfer is not retried for RETRY_AFTER."""
         self._due.set()
@@ -317,6 +336,16 @@ class ImageLeader:
         if changes:
             await self._propose(ChangeImages(changes=tuple(changes)))
         await self._catalog.delete(expired, index)
+
+    async def _delete_superseded(self) -> None:
+        view = self._catalog.view
+        if decisions.settings(view).is_keep_set:
+            return  # who has chosen a time counts on it
+        if not decisions.superseded(view.images.ordered(), ()):
+            return  # the usual case, which needs no look at the history of each service
+        index, used = await self._catalog.used()
+        images = self._catalog.view.images.ordered()
+        await self._catalog.delete(decisions.superseded(images, dict(used)), index)
 
 
 def _validate(image: StoredImage) -> None:

@@ -9,6 +9,9 @@ from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import Callers, NodeMethod
 
+#: The action of a client of the store that reads a blob or a manifest.
+READ: Final = "image.read"
+
 
 class ImageMessage(msgspec.Struct, frozen=True, omit_defaults=True):
     """Base class of the image store's requests and replies."""
@@ -62,6 +65,24 @@ class HeldBlobs(ImageMessage, frozen=True, tag="HeldBlobs"):
     image_ids: frozenset[str]
 
 
+class EngineImages(ImageMessage, frozen=True, tag="EngineImages"):
+    """The tags, digests and IDs of an engine's images, and of those that the cluster has pulled."""
+
+    names: frozenset[str]
+    pulled: frozenset[str]
+
+
+class ImageNeeds(ImageMessage, frozen=True, tag="ImageNeeds"):
+    """The names that are ``needed``, and those that another version may have ``replaced``.
+
+    ``keep`` is the seconds for which any other image stays unused.
+    """
+
+    needed: frozenset[str]
+    replaced: frozenset[str]
+    keep: int
+
+
 # Requests to the leader.
 
 
@@ -87,6 +108,24 @@ class AwaitCached(ImageMessage, frozen=True, tag="AwaitCached"):
     """Wait until the image of one of the caller's tasks is in the pull-through cache."""
 
     task_id: str
+
+
+class CheckMirrored(ImageMessage, frozen=True, tag="CheckMirrored"):
+    """Ask whether the images of services are in the store.
+
+    With ``waits``, it is a long poll. ``retries`` first repeats the downloads that have failed.
+    """
+
+    service_ids: tuple[str, ...]
+    waits: bool = False
+    retries: bool = False
+
+
+class MirrorProgress(ImageMessage, frozen=True, tag="MirrorProgress"):
+    """Whether a copy is still being made, and by service ID why another could not be."""
+
+    pending: bool = False
+    problems: dict[str, str] = {}
 
 
 class AwaitHandOver(ImageMessage, frozen=True, tag="AwaitHandOver"):
@@ -159,4 +198,10 @@ def _method(request: object, callers: Callers) -> NodeMethod[Any, ImageReply]:
 CATALOG: Final[NodeMethod[CatalogRequest, ImageReply]] = _method(CatalogRequest, Callers.MEMBERS)
 BLOB: Final[NodeMethod[GetBlob, ImageReply]] = _method(GetBlob, Callers.MEMBERS)
 VERIFY: Final[NodeMethod[VerifyBlob, ImageReply]] = _method(VerifyBlob, Callers.MEMBERS)
+NEEDS: Final[NodeMethod[EngineImages, ImageNeeds]] = NodeMethod(
+    "images/needs/1", EngineImages, ImageNeeds, Callers.MEMBERS
+)
+MIRRORED: Final[NodeMethod[CheckMirrored, MirrorProgress]] = NodeMethod(
+    "images/mirrored/1", CheckMirrored, MirrorProgress
+)
 HOLDER: Final[NodeMethod[HolderRequest, ImageReply]] = _method(HolderRequest, Callers.MANAGERS)

@@ -9,10 +9,12 @@ from typing import TYPE_CHECKING, Final
 import structlog
 import trio
 
+from swarmlet.control.images import mirror
 from swarmlet.control.images import store as images
 from swarmlet.errors import FailedPrecondition, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images import messages
+from swarmlet.features.images.cleaning import EngineCleaner
 from swarmlet.features.images.messages import CatalogRequest, ImageReply
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.node_faults import Fault, Faults
@@ -55,8 +57,10 @@ class NodeImages(NodePart):
         self._starting = trio.Lock()
         self._start_error = ""
         self._nursery: trio.Nursery | None = None
+        self.cleaner = EngineCleaner(context)
         context.agent.open_images = self.service
         context.nodes.handle(messages.CATALOG, self._answer_catalog)
+        context.nodes.handle(messages.MIRRORED, self._check_mirrored)
         context.nodes.handle(messages.VERIFY, self._maintain_blobs)
         context.nodes.handle(messages.HOLDER, self._maintain_blobs)
         context.nodes.handle_stream(messages.BLOB, self._send_blob)
@@ -69,7 +73,7 @@ class NodeImages(NodePart):
                 if self._root.exists():
                     with _logged_failure():
                         await self.service()
-                await trio.sleep_forever()
+                await self.cleaner.run()
         finally:
             self._nursery = self.running = None
 
@@ -146,6 +150,16 @@ class NodeImages(NodePart):
             return await leader.handle(request, caller)
         return await (await self.service()).catalog().handle(request, caller)
 
+    async def check_mirrored(self, request: messages.CheckMirrored) -> messages.MirrorProgress:
+        """Ask the leader for the copies of services' images. Raises SwarmletError."""
+        return await self._context.call_leader(messages.MIRRORED, request)
+
+    async def _check_mirrored(
+        self, request: messages.CheckMirrored, _caller: str
+    ) -> messages.MirrorProgress:
+        leader = await self._context.leader_task(ImageLeaderTask).leader()
+        return await leader.check_mirrored(request)
+
     async def _maintain_blobs(
         self, request: messages.VerifyBlob | messages.HolderRequest, _caller: str
     ) -> ImageReply:
@@ -159,14 +173,15 @@ class NodeImages(NodePart):
 
 
 class ImageLeaderTask(LeaderTask):
-    """Runs the leader's part of the image store, once the cluster has an image or a push."""
+    """Runs the leader's part of the image store, once it has an image, or is to get one."""
 
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._replica = leader.replica
         self._images = node.part(NodeImages)
         self._leader: ImageLeader | None = None
         self._crash = ""
-        self._started = trio.Event()
+        self._format = 0
+        self._is_wanted = Wakeup()
         self._changed = Wakeup()
 
     def metrics(self) -> Iterator[MetricSample]:
@@ -176,26 +191,35 @@ class ImageLeaderTask(LeaderTask):
 
     def faults(self) -> Faults:
         failing = self._leader.failed_copies.lasting if self._leader else ""
-        return {Fault.IMAGE_COPIES: self._crash or failing}
+        unmirrored = self._leader.downloads.lasting_failures() if self._leader else ""
+        return {Fault.IMAGE_COPIES: self._crash or failing, Fault.IMAGE_MIRROR: unmirrored}
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
-        """Wake the image leader when nodes or the cluster's settings change."""
-        if change.nodes or change.cluster:
+        """Wake the image leader when nodes or settings change, or a service lacks its copy."""
+        # An upgrade ends with a new format, which comes with no change of a service.
+        is_general = change.cluster or view.format != self._format
+        self._format = view.format
+        services = view.services() if is_general else map(view.service, change.services)
+        lacks_copy = any(service and mirror.missing_copy(view, service) for service in services)
+        if lacks_copy:
+            self._is_wanted.set()
+        if lacks_copy or change.nodes or change.cluster:
             self._changed.set()
 
     async def leader(self) -> ImageLeader:
         """Return the image leader, starting it if needed. Raises SwarmletError."""
         service = await self._images.service()
         self._leader = self._leader or service.new_leader()
-        self._started.set()
+        self._is_wanted.set()
         return self._leader
 
     async def run(self) -> None:
         if self._replica.view.images:
+            self._is_wanted.set()
+        while self._leader is None:
+            await self._is_wanted.take()
             with _logged_failure():
                 await self.leader()
-        await self._started.wait()
-        assert self._leader is not None
         try:
             await self._leader.run(self._changed)
         except Exception as exc:

@@ -2,6 +2,7 @@
 
 One extension lets any client resume an upload: a blob's digest names an upload that always exists.
 A status request for it waits for other writers, and returns 201 if the blob is then complete.
+Another is the parameter ``stack`` of a manifest's upload, for an image that a stack has built.
 """
 
 import hmac
@@ -19,6 +20,7 @@ import msgspec
 from swarmlet.errors import InvalidInput, NotFound, SwarmletError, Unavailable
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import CHUNK, BlobWriter, DigestMismatch
+from swarmlet.features.images.messages import READ
 from swarmlet.features.images.store import ImageStore
 from swarmlet.model.images import manifests
 from swarmlet.model.images.manifests import Descriptor, Manifest
@@ -31,6 +33,7 @@ from swarmlet.model.images.store import (
     is_repository,
 )
 from swarmlet.model.objects import StoredImage
+from swarmlet.runtime.request_body import read_body
 
 #: In seconds: a client's idle timeout, and how long the body of a refused request is drained.
 IDLE_TIMEOUT: Final = 60.0
@@ -44,7 +47,6 @@ _PATH: Final = re.compile(r"/v2/(.+)/(blobs/uploads|blobs|manifests|tags|referre
 _UPLOAD: Final = re.compile(r"[0-9a-f]{32}")
 _NUMBER: Final = re.compile(r"[0-9]{1,19}")
 _RANGE: Final = re.compile(r"(?:bytes[= ])?([0-9]{0,19})-([0-9]{0,19})")
-_CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,16})(?:;.*)?\r\n")
 _TLS_HANDSHAKE: Final = b"\x16"
 
 #: The specification's codes for our errors. Engines do not retry what is DENIED.
@@ -66,7 +68,8 @@ class _RegistryError(Exception):
         self.status, self.code, self.message = status, code, message
 
 
-#: Gets an action such as ``image.store``, and the name of a repository or an image.
+#: Gets an action such as ``image.store``, and the name of a repository or an image; for
+#: :data:`.messages.READ`, a digest.
 ImageCallback = Callable[[str, str], None]
 
 
@@ -185,6 +188,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
     # --- blobs ----------------------------------------------------------------------------------
 
     def _get_blob(self, digest: str) -> None:
+        self._require(READ, digest)
         headers = {
             "Docker-Content-Digest": _digest(digest),
             "Content-Type": "application/octet-stream",
@@ -281,6 +285,7 @@ class _RegistryHandler(BaseHTTPRequestHandler):
             raise NotFound("no such tag")
         image = self._store.locate(self._repository, reference).image
         digest = reference if is_digest else image.digest
+        self._require(READ, digest)
         try:
             data = self._store.read(digest)
             media_type = manifests.parse_manifest(data).content_type
@@ -299,7 +304,10 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         tag = reference if TAG.fullmatch(reference) else ""
         if not tag and reference != manifests.digest_of(bytes(data)):
             raise DigestMismatch(f"{reference[:80]!r} is no tag, and not the manifest's digest")
-        image = self._store.put_manifest(self._repository, tag, bytes(data))
+        for part in manifests.parse_manifest(bytes(data)).manifests or ():
+            self._require(READ, part.digest)
+        stack = self._query.get("stack", "")[:MAX_NAME]
+        image = self._store.put_manifest(self._repository, tag, bytes(data), stack)
         self._record("image.store", f"{self._repository}:{tag}".rstrip(":"))
         headers = {"OCI-Subject": image.subject} if image.subject else {}
         if problem := self._store.await_copies(image.id):
@@ -352,23 +360,9 @@ class _RegistryHandler(BaseHTTPRequestHandler):
         return _number(self.headers.get("Content-Length", "0"))
 
     def _body(self) -> Iterator[bytes]:
-        if "Transfer-Encoding" not in self.headers:
-            yield from self._read(self._content_length())
-        else:
-            while match := _CHUNK_SIZE.fullmatch(self.rfile.readline(256)):
-                yield from self._read(size := int(match[1], 16))
-                if self.rfile.read(2) != b"\r\n" or not size:
-                    break
-            if match is None or int(match[1], 16):
-                raise InvalidInput("the chunks of the request's body are malformed")
+        is_chunked = "Transfer-Encoding" in self.headers
+        yield from read_body(self.rfile, None if is_chunked else self._content_length())
         self._has_body = False
-
-    def _read(self, size: int) -> Iterator[bytes]:
-        while size:
-            if not (piece := self.rfile.read(min(size, CHUNK))):
-                raise InvalidInput("the request's body ended early")
-            size -= len(piece)
-            yield piece
 
     def _reply(
         self, status: int, headers: Mapping[str, str], body: bytes = b"", *, length: int = 0

@@ -13,7 +13,10 @@ from typing import Final, TypeVar
 import msgspec
 import structlog
 import trio
+from msgspec.structs import replace
 
+from swarmlet.control.images.mirror import Download
+from swarmlet.control.images.store import settings
 from swarmlet.errors import (
     DiskFailed,
     EngineError,
@@ -29,11 +32,18 @@ from swarmlet.features.images.catalog import ImageCatalog
 from swarmlet.features.images.leader import ImageLeader
 from swarmlet.features.images.messages import CatalogRequest, ImageReply
 from swarmlet.features.images.registry import ImageCallback, serve_registry
+from swarmlet.features.images.remote import (
+    RegistryAddress,
+    RemoteRepository,
+    find_endpoints,
+    first_answer,
+)
 from swarmlet.features.images.store import ImageStore
 from swarmlet.features.images.transfer import REPLY_TIMEOUT, BlobTransfers
 from swarmlet.features.images.upstream import UpstreamImage
+from swarmlet.model.images.manifests import ImagePlatform
 from swarmlet.model.images.store import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
-from swarmlet.model.objects import ImageSource
+from swarmlet.model.objects import ImageSource, StoredImage
 from swarmlet.obs.audit_entry import AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditSeries, to_datetime
 from swarmlet.rpc import bulk
@@ -302,12 +312,56 @@ class ImageService:
         """Build the leader's part of the store. Raises Unavailable on a worker."""
         return ImageLeader(self.catalog(), self.mirror)
 
-    async def mirror(
-        self, url: str, reference: ImageReference, architectures: Collection[str]
+    # --- registries -----------------------------------------------------------------------------
+
+    async def mirror(self, download: Download, architectures: Collection[str]) -> None:
+        """Copy an image from its registry into the store. Raises SwarmletError."""
+        reference = download.reference
+        if url := settings(self.catalog().view).cache.get(reference.registry):
+            try:  # first without a login, so that a public image is open to every stack
+                return await self._cache(RegistryAddress(url), reference, architectures)
+            except SwarmletError:
+                if not download.login:
+                    raise
+            endpoints = [RegistryAddress(url)]
+        else:
+            endpoints = await find_endpoints(reference.registry, await self.engine.info())
+
+        async def copy_from(endpoint: RegistryAddress) -> StoredImage:
+            remote = RemoteRepository(endpoint, reference, download.login)
+            return await self._download(remote, reference, architectures)
+
+        image = await first_answer(endpoints, copy_from)
+        open_to = (download.stack,) if download.login else ()
+        return await self._commit(replace(image, open_to=open_to))
+
+    async def platform_of(self, reference: ImageReference, login: str) -> ImagePlatform | None:
+        """Read a pinned image's platform from its registry. Raises SwarmletError."""
+
+        async def read_from(endpoint: RegistryAddress) -> ImagePlatform | None:
+            return await RemoteRepository(endpoint, reference, login).platform_of(reference.digest)
+
+        endpoints = await find_endpoints(reference.registry, await self.engine.info())
+        return await first_answer(endpoints, read_from)
+
+    async def _cache(
+        self, endpoint: RegistryAddress, reference: ImageReference, architectures: Collection[str]
     ) -> None:
-        """Copy an image from the public registry at ``url`` into the store."""
-        image = UpstreamImage(self.store, url, reference, self._on_loop)
-        await _in_thread(partial(image.mirror, architectures))
+        """Copy a public image, with its tag if the registry confirms that."""
+        remote = RemoteRepository(endpoint, reference, "")
+        image = await self._download(remote, reference, architectures)
+        if reference.tag and await remote.digest_of_tag(reference.tag) == reference.digest:
+            image = replace(image, tags=(reference.tag,))
+        await self._commit(image)
+
+    async def _download(
+        self, remote: RemoteRepository, reference: ImageReference, architectures: Collection[str]
+    ) -> StoredImage:
+        upstream = UpstreamImage(self.store, remote, reference, self._on_loop)
+        return await _in_thread(partial(upstream.download, architectures))
+
+    async def _commit(self, image: StoredImage) -> None:
+        await _in_thread(partial(self.store.hold, image, messages.CommitImage(image)))
 
 
 async def _call(function: ImageCallback, action: str, image: str) -> None:

@@ -34,9 +34,6 @@ LOCATION_LIFE: Final = 10.0
 
 _PLATFORM_CHARS: Final = 32
 
-#: Built at import: msgspec can crash if two threads are the first to use a type.
-_PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
-
 
 class BlobMissing(InvalidInput):
     code = "manifest-blob-unknown"
@@ -113,8 +110,11 @@ class ImageStore:
 
     # --- writing --------------------------------------------------------------------------------
 
-    def put_manifest(self, repository: str, tag: str, data: bytes) -> StoredImage:
-        """Finish a push: store the manifest, and commit the image with this node as its holder."""
+    def put_manifest(self, repository: str, tag: str, data: bytes, stack: str = "") -> StoredImage:
+        """Finish a push: store the manifest, and commit the image with this node as its holder.
+
+        ``stack`` is the stack whose deployment has built the image, if any.
+        """
         manifests.parse_manifest(data)
         root = Descriptor(manifests.digest_of(data), len(data))
         with self.blobs.lease(repository, root.digest):
@@ -124,6 +124,7 @@ class ImageStore:
             except NotFound as exc:
                 raise BlobMissing(exc.message) from exc
         image = msgspec.structs.replace(image, tags=(tag,) if tag else ())
+        image = msgspec.structs.replace(image, built_for=(stack,) if stack else ())
         self.hold(image, messages.CommitImage(image))
         return image
 
@@ -204,9 +205,7 @@ def describe_image(
                 queue.append(manifests.parse_manifest(read(child.digest)))
         manifests.require_few_blobs(max(len(blobs), len(platforms)))
     if top.config is not None and top.config.size <= MAX_MANIFEST_BYTES:
-        config = (read_config or read)(top.config.digest)
-        with suppress(ValueError, RecursionError):  # an artifact's config may be anything
-            platforms.append(_PLATFORM_DECODER.decode(config))
+        platforms.append(manifests.parse_platform((read_config or read)(top.config.digest)))
     runnable = (
         Platform(architecture=p.architecture[:_PLATFORM_CHARS], os=p.os[:_PLATFORM_CHARS])
         for p in platforms

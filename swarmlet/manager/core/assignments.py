@@ -81,8 +81,8 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         labels = service.spec.labels
     else:
         labels = view.removed_labels(task.service_id) or {}
-    stack = stack_of(service.spec) if service and spec.container.mounts else ""
-    grants = grants_of(view, stack)
+    stack = stack_of(service.spec) if service else ""
+    grants = grants_of(view, stack if spec.container.mounts else "")
     is_confined = task.service_name in grants.confined
     return Assignment(
         task_id=task.id,
@@ -98,7 +98,7 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
         attachments=task.attachments,
         generic_resources=task.generic_resources,
         registry_auth=service.registry_auth if service and task.is_active else "",
-        image_source=image_source(view, spec.container.image),
+        image_source=image_source(view, spec.container.image, stack if service else None),
         service_labels=labels,
         job=task.job_iteration is not None,
         volumes=_managed_volumes(view, task),
@@ -155,7 +155,7 @@ def service_assignment(view: StoreView, service: Service, slot: int, node_id: st
         desired=TaskState.RUNNING,
         state=TaskState.ASSIGNED,
         registry_auth=service.registry_auth,
-        image_source=image_source(view, spec.container.image),
+        image_source=image_source(view, spec.container.image, stack_of(service.spec)),
         service_labels=service.spec.labels,
     )
 

@@ -72,6 +72,7 @@ class Manifest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
 
 #: Created at import: msgspec can crash if two threads are the first to use a type.
 _DECODER: Final = msgspec.json.Decoder(Manifest)
+_PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
 
 
 def digest_of(data: bytes) -> str:
@@ -96,6 +97,26 @@ def parse_manifest(data: bytes) -> Manifest:
         if not 0 <= part.size <= MAX_BLOB_BYTES:
             raise ManifestInvalid(f"{part.digest}: a layer has at most {MAX_BLOB_BYTES >> 30} GiB")
     return manifest
+
+
+def describes(data: bytes, image_id: str) -> bool:
+    """Whether this is the manifest of the single image that an engine knows by this ID.
+
+    The classic image store takes the digest of the configuration, containerd that of the manifest.
+    """
+    try:
+        config = parse_manifest(data).config
+    except ManifestInvalid:
+        return False
+    return config is not None and image_id in {config.digest, digest_of(data)}
+
+
+def parse_platform(config: bytes) -> ImagePlatform:
+    """The platform in an image's configuration; empty for an artifact, which may have anything."""
+    try:
+        return _PLATFORM_DECODER.decode(config)
+    except (ValueError, RecursionError):
+        return ImagePlatform()
 
 
 def require_few_blobs(count: int) -> None:

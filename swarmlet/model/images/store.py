@@ -66,6 +66,11 @@ class ImageReference(NamedTuple):
         return self.name.replace(":", "__")
 
     @property
+    def image_id(self) -> str:
+        """The ID that a pinned image has in the store."""
+        return f"{self.repository}@{self.digest}"
+
+    @property
     def registry(self) -> str:
         """The registry from which an engine would pull the image."""
         first, slash, _ = self.name.partition("/")
@@ -87,13 +92,16 @@ class ImageReference(NamedTuple):
 class ImageSettings(NamedTuple):
     """The cluster's labels ``swarmlet.images.…``. ``keep`` is in seconds.
 
-    ``cache`` has the URL of each registry that is cached, by its name.
+    ``cache`` has the URL of each registry that is cached, by its name. ``mirror``: the store keeps
+    copies of registries' images. ``is_keep_set``: the user has chosen ``keep``.
     """
 
     copies: int
     keep: int
     cache: Mapping[str, str]
     worker_push: bool
+    mirror: bool
+    is_keep_set: bool
 
 
 def _parse_copies(text: str) -> int:
@@ -134,7 +142,7 @@ _KEEP: Final = Label(
     _parse_keep,
     "--image-keep",
     "TIME",
-    "Time for which the store keeps an image that no service needs (default 24h).",
+    "Time for which the cluster keeps an image that no service needs (default 24h).",
     places=(Place.CLUSTER,),
 )
 _CACHE: Final = Label(
@@ -153,7 +161,15 @@ _WORKER_PUSH: Final = Label(
     "Let workers accept pushes too. A worker can then replace the image of any tag.",
     places=(Place.CLUSTER,),
 )
-GROUP: Final = LabelGroup((_COPIES, _KEEP, _CACHE, _WORKER_PUSH))
+_MIRROR: Final = Label(
+    "swarmlet.images.mirror",
+    parse_bool,
+    "--image-mirror",
+    "true|false",
+    "Store a copy of each service's image, so that recovery needs no registry (default true).",
+    places=(Place.CLUSTER,),
+)
+GROUP: Final = LabelGroup((_COPIES, _KEEP, _CACHE, _WORKER_PUSH, _MIRROR))
 
 
 def read_settings(labels: Mapping[str, str]) -> ImageSettings:
@@ -163,4 +179,6 @@ def read_settings(labels: Mapping[str, str]) -> ImageSettings:
         keep=_KEEP.get(labels, 24 * 3600),
         cache=_CACHE.get(labels, {}),
         worker_push=bool(_WORKER_PUSH.read(labels)),
+        mirror=_MIRROR.read(labels) is not False,
+        is_keep_set=_KEEP.read(labels) is not None,
     )

@@ -141,7 +141,7 @@ def test_service_notes_report_that_no_holder_of_the_image_is_up():
     world = World()
     world.nodes(a_node("n1", state=NodeState.DOWN))
     world.ok(put(A, "1", holders=("n1",)))
-    assert "push it again" in next(images.service_notes(world.store, a_service()))
+    assert "push it again" in next(images.holder_notes(world.store, a_service()))
 
 
 @pytest.mark.parametrize(("key", "text"), [("copies", "0"), ("keep", "soon"), ("cache", "true")])

@@ -6,7 +6,8 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from swarmlet.agent.tasks.executor import ImagePuller, TemplateContextProvider
+from swarmlet.agent.tasks.executor import TemplateContextProvider
+from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core import convert

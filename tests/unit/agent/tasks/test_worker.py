@@ -53,9 +53,12 @@ def drop() -> None:
 
 
 async def test_starting_a_task_takes_three_engine_calls(rig, fake):
-    """Create, start, inspect: more would slow the start of many."""
-    assignment = task()
-    rig.assign(assignment)
+    """Create, start, inspect: more would slow the start of many. The first checks its tag."""
+    first, assignment = task(), task()
+    rig.assign(first)
+    await rig.until(first, TaskState.RUNNING)
+    fake.calls.clear()
+    rig.assign(first, assignment)
     await rig.until(assignment, TaskState.RUNNING)
     calls = [c for c in fake.calls if c[0] == "POST" or c[1].endswith("/json")]
     assert [c for c in calls if c[1] != "/containers/json"] == [

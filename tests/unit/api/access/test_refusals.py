@@ -3,6 +3,7 @@
 import json
 from contextlib import suppress
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import h11
@@ -16,14 +17,15 @@ from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import NotAllowed
 from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.features.images import feature as images
+from swarmlet.features.images.messages import READ
 from swarmlet.features.web.actions import ActionRequest, plan_action
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import ApiClient
+from swarmlet.model.objects import ApiClient, StoredImage
 from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.web import WebSession
 from swarmlet.obs.audit_log import AuditLog
-from swarmlet.state.commands import PutGrants, ReplaceVolumeGroups
+from swarmlet.state.commands import PutGrants, PutImage, ReplaceVolumeGroups
 
 from tests.unit.api.access.stacks import CONTAINERS, DEPLOYER, EXEC, VIEWER, script, service_body
 from tests.unit.api.access.test_routes import (
@@ -322,3 +324,33 @@ async def test_listing_another_stacks_grants_is_audited_as_refused(api, ended):
         target = filtered("/swarmlet/grants", "label", f"{STACK_LABEL}={stack}")
         await ask_as(api, DEPLOYER, "GET", target)
         assert results(ended) == expected
+
+
+@pytest.mark.parametrize(
+    ("open_to", "is_refused"), [(("bank",), True), (("shop",), False), ((), False)]
+)
+async def test_a_deployer_cannot_read_the_manifest_of_another_stacks_private_image(
+    api, backend, monkeypatch, open_to, is_refused
+):
+    digest = f"sha256:{'a' * 64}"
+    copy = StoredImage(id=f"reg.example/app@{digest}", blobs={digest: 1}, cached=True)
+    await backend.propose(PutImage(image=replace(copy, open_to=open_to)))
+    refusals, served = [], trio.Event()
+
+    async def serve_client(sock, require, _record):
+        with sock:
+            try:
+                require(READ, digest)
+            except NotAllowed as error:
+                refusals.append(error)
+        served.set()
+
+    monkeypatch.setattr(
+        images, "_store", AsyncMock(return_value=SimpleNamespace(serve_client=serve_client))
+    )
+    headers = [("Host", "x"), ("Connection", "Upgrade"), ("Upgrade", "tcp")]
+    async with connected(HttpServer(lambda exchange: api.handle(exchange, DEPLOY_ONLY))) as client:
+        head = h11.Request(method="POST", target="/swarmlet/images/connect", headers=headers)
+        await client.send(head, h11.EndOfMessage())
+        await served.wait()
+    assert bool(refusals) == is_refused

@@ -39,6 +39,7 @@ VERDICTS = {
         GET /swarmlet/services/{id}/history, GET /swarmlet/services/{id}/connections,
         GET /swarmlet/stacks/{name}/deployments, GET /swarmlet/stacks/{name}/deployments/{id},
         GET /swarmlet/jobs, GET /swarmlet/jobs/{id}, GET /swarmlet/images,
+        GET /swarmlet/images/mirrored, GET /swarmlet/services/{id}/image-tag,
         GET /swarmlet/volumes, GET /swarmlet/volumes/{name}, GET /swarmlet/volume-protection,
         GET /swarmlet/services-at-risk,
         GET /swarmlet/volumes/{name}/requests/{id},

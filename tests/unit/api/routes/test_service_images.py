@@ -127,11 +127,44 @@ async def test_an_image_tag_is_pinned_to_a_known_digest_with_a_warning_if_the_re
     created = await ask(api, "POST", "/services/create", running())
     assert "cache is used, which may be outdated" in created.json["Warnings"][0]
     assert service(backend).spec.template.container.image == f"{NAME}@{OLD}"
-    await update(api, "web", running(f"{NAME}@{NEW}"))
     assert "keeps its old digest" in (await update(api, "web", running())).json["Warnings"][0]
+    await update(api, "web", running(f"{NAME}@{NEW}"))
+    assert "which release" in (await update(api, "web", running())).message, "the tag has moved"
     assert service(backend).spec.template.container.image == f"{NAME}@{NEW}"
     await update(api, "web", running(), X_Registry_Auth="me")
     assert service(backend).spec.template.container.image == NAME, "as --no-resolve-image asks"
+
+
+@pytest.mark.parametrize("tag", ["latest", "1"])
+async def test_a_tag_that_dockers_client_could_not_resolve_is_not_taken_for_unchanged(
+    api, backend, registry, tag
+):
+    name = f"reg.example/app:{tag}"
+    labels = {"com.docker.stack.image": name}
+    await add_node(backend, "n1", "x86_64")
+    await create(api, running(f"{name}@{OLD}", "amd64", Labels=labels))
+    before = service(backend).spec
+    reply = await update(api, "web", running(name, Labels=labels))
+    assert service(backend).spec == before
+    if tag == "latest":
+        assert (reply.status, "--resolve-image changed" in reply.message) == (400, True)
+    else:
+        assert "keeps its old digest" in reply.json["Warnings"][0]
+    await update(api, "web", running(name, Labels=labels), "&unpinned=1")
+    assert service(backend).spec.template.container.image == name
+
+
+async def test_a_tag_is_resolved_with_the_stored_login_if_the_client_has_none(
+    api, backend, registry
+):
+    await create(api, running(f"{NAME}@{OLD}"), X_Registry_Auth="me")
+    await update(api, "web", running())
+    assert service(backend).spec.template.container.image == f"{NAME}@{NEW}"
+
+
+async def test_a_private_image_without_a_digest_is_warned_of(api, backend):
+    created = await ask(api, "POST", "/services/create", running(), X_Registry_Auth="me")
+    assert "the cluster keeps no copy" in created.json["Warnings"][0]
 
 
 async def test_a_pushed_tag_that_shadows_a_registry_is_warned_of(api, backend):

@@ -2,12 +2,14 @@
 
 import base64
 import json
+import os
 import threading
 
 import pytest
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.service import registry
-from swarmlet.cli.service.registry import auth_header, same_name
+from swarmlet.cli.service.logins import auth_header
+from swarmlet.cli.service.registry import same_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import familiar_image_name
 
@@ -231,19 +233,55 @@ def test_moved_tag_updates_services_only_with_resolve_image_always(api, cli, sta
     assert bool([r for r in api.requests if "distribution" in r.path]) == moves
 
 
-def test_a_redeployment_without_the_registry_restarts_nothing(api, cli, stack):
+@pytest.fixture
+def deployed(api, cli, stack):
+    """The services of the stack, deployed while both registries answered."""
     _known(api, "nginx:latest")
     _known(api, POSTGRES)
     cli(*stack)
-    _deployed(api)
-    api.refuse("GET /distribution/nginx:latest/json", 500, "dial tcp: i/o timeout")
+    return _deployed(api)
+
+
+def _writes(api: FakeApi) -> list[str]:
+    return [request.path for request in api.requests if request.method != "GET"]
+
+
+@pytest.mark.usefixtures("deployed")
+def test_a_fixed_tag_that_cannot_be_checked_keeps_its_digest_and_is_named_last(api, cli, stack):
+    api.refuse(f"GET /distribution/{POSTGRES}/json", 429, "too many requests")
+    _known(api, "nginx:latest", OTHER)
     result = cli(*stack)
-    assert result.err.count("unchanged") == 3
-    assert not _updates(api)
-    assert result.err.splitlines()[0] == (
-        "warning: image nginx:latest could not be accessed on a registry:"
-        " the service keeps its old digest (dial tcp: i/o timeout)"
+    assert (result.status, sorted(_updates(api))) == (0, ["shop_api", "shop_web"])
+    first, *_, last = result.err.splitlines()
+    assert first == (
+        f"warning: image {POSTGRES} could not be accessed on a registry:"
+        " the service keeps its old digest (too many requests)"
     )
+    assert last == f"not checked for a newer image: {POSTGRES}"
+
+
+@pytest.mark.usefixtures("deployed")
+@pytest.mark.parametrize("status", [401, 404, 429, 500])
+@pytest.mark.parametrize("image", ["nginx:latest", POSTGRES])
+def test_a_tag_with_releases_that_cannot_be_checked_fails_before_any_change(
+    api, cli, stack, image, status
+):
+    api.on("GET /swarmlet/services/id-of-shop_db/image-tag", {"CarriesReleases": True})
+    api.refuse(f"GET /distribution/{image}/json", status, "no luck")
+    result = cli(*stack)
+    assert (result.status != 0, _writes(api)) == (True, [])
+    assert f"which release {image} is now" in result.err
+    assert "--resolve-image changed keeps" in result.err
+    assert cli(*stack, "--resolve-image", "changed").status == 0
+
+
+def test_a_new_service_with_latest_fails_at_a_rate_limit_but_may_have_a_loaded_image(
+    api, cli, stack
+):
+    api.refuse("GET /distribution/nginx:latest/json", 429, "too many requests")
+    assert (cli(*stack).status != 0, _writes(api)) == (True, [])
+    api.refuse("GET /distribution/nginx:latest/json", 403, "denied")
+    assert cli(*stack).status == 0
 
 
 def test_resolve_image_changed_resolves_only_for_new_services(api, cli, stack):
@@ -270,28 +308,40 @@ def test_deploy_restores_the_files_image_after_a_manual_change(api, cli, stack):
     assert updated == {"shop_web": f"nginx:latest@{DIGEST}"}
 
 
-def _from(api: FakeApi, source: str) -> None:
+def _from(api: FakeApi, source: str, name: str = "nginx:latest") -> None:
     answer = {"Descriptor": {"digest": OTHER}, "Source": source, "RegistryError": "429"}
-    api.on("GET /distribution/nginx:latest/json", answer)
+    api.on(f"GET /distribution/{name}/json", answer)
 
 
-def test_cached_digest_is_used_only_for_services_without_a_digest(api, cli, stack):
-    _known(api, "nginx:latest")
+def test_cached_digest_is_used_only_for_services_without_a_digest(api, cli, stack, tmp_path):
+    (tmp_path / "stack.yml").write_text(FILE.replace("nginx", "nginx:1"))
+    _known(api, "nginx:1")
     _known(api, POSTGRES)
     cli(*stack)
     old = _deployed(api)
     api.on("GET /services", [s for name, s in old.items() if name != "shop_api"])
-    _from(api, "cache")
+    _from(api, "cache", "nginx:1")
     assert "cache is used, which may be outdated (429)" in cli(*stack).err
     assert not _updates(api)
-    assert _image(_sent(api, "POST /services/create")) == f"nginx:latest@{OTHER}"
+    assert _image(_sent(api, "POST /services/create")) == f"nginx:1@{OTHER}"
+
+
+def test_a_cached_digest_of_latest_is_not_taken_for_the_newest_release(api, cli, stack):
+    _from(api, "cache")
+    assert (cli(*stack).status != 0, _writes(api)) == (True, [])
 
 
 def test_update_does_not_replace_the_services_digest_with_a_cached_one(api, cli):
-    web = _service(api, f"nginx:latest@{DIGEST}")
-    _from(api, "cache")
-    assert "keeps its old digest" in cli("service", "update", "-d", "--image", "nginx", "web").err
-    assert _image(_sent(api, f"POST /services/{web['ID']}/update")) == f"nginx:latest@{DIGEST}"
+    web = _service(api, f"nginx:1@{DIGEST}")
+    _from(api, "cache", "nginx:1")
+    assert "keeps its old digest" in cli("service", "update", "-d", "--image", "nginx:1", "web").err
+    assert _image(_sent(api, f"POST /services/{web['ID']}/update")) == f"nginx:1@{DIGEST}"
+
+
+def test_an_update_to_latest_fails_if_the_registry_does_not_say_what_that_is(api, cli):
+    _service(api, f"nginx:latest@{DIGEST}")
+    result = cli("service", "update", "-d", "--image", "nginx", "web")
+    assert ("which release nginx:latest" in result.err, _writes(api)) == (True, [])
 
 
 def test_digest_from_the_image_store_prints_a_notice(api, cli, stack):
@@ -355,6 +405,22 @@ def test_with_registry_auth_renews_the_login_of_an_unchanged_service(api, cli, c
     assert "no login for" in cli("service", "update", "--with-registry-auth", "shop_db").err
 
 
+def test_a_refused_login_changes_nothing_and_does_not_replace_the_stored_one(
+    api, cli, config, stack
+):
+    config.write_text(json.dumps({"auths": {"reg.example:5000": {"username": "me"}}}))
+    api.refuse(f"GET /distribution/{POSTGRES}/json", 401, "unauthorized")
+    assert "refuses your login" in cli(*stack, "--with-registry-auth").err
+    assert not _writes(api)
+    _known(api, POSTGRES)
+    cli(*stack, "--with-registry-auth")
+    api.on("GET /services/shop_db", _deployed(api)["shop_db"])
+    api.refuse(f"GET /distribution/{POSTGRES}/json", 401, "unauthorized")
+    assert cli(*stack, "--with-registry-auth").status == 0
+    assert "refuses your login" in cli("service", "update", "--with-registry-auth", "shop_db").err
+    assert not [path for path in _writes(api) if path.endswith(("/login", "/update"))]
+
+
 def test_the_registry_is_asked_with_the_users_login(api, cli, config):
     auth = base64.b64encode(b"me:pass:word").decode()
     config.write_text(json.dumps({"auths": {"reg.example:5000": {"auth": auth}}}))
@@ -397,14 +463,77 @@ def test_login_for_another_registry_is_not_sent(config, image):
         ("[]", "cannot read"),
         ('{"auths": {"reg.example": {"auth": "%%%"}}}', "cannot read the login for reg.example"),
         ('{"auths": {"reg.example": "x"}}', "cannot read the login for reg.example"),
-        ('{"credsStore": "desktop"}', "is kept by a credential helper"),
-        ('{"credHelpers": {"reg.example": "ecr"}}', "is kept by a credential helper"),
+        ('{"credsStore": "absent"}', "docker-credential-absent gives no login for reg.example"),
+        ('{"credHelpers": ["ecr"]}', "cannot read"),
     ],
 )
 def test_unreadable_login_is_an_error(config, text, message):
     config.write_text(text)
     with pytest.raises(BadValue, match=message):
         auth_header("reg.example/x")
+
+
+@pytest.fixture
+def helper(tmp_path, monkeypatch):
+    """Install a credential helper: a shell script that has the registry in ``$server``."""
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+
+    def install(name, script):
+        program = tmp_path / f"docker-credential-{name}"
+        program.write_text(f'#!/bin/sh\n[ "$1" = get ] || exit 9\nserver=$(cat)\n{script}\n')
+        program.chmod(0o755)
+
+    return install
+
+
+def _answers(user):
+    return f"""printf '{{"Username": "{user}", "Secret": "for %s"}}' "$server" """
+
+
+@pytest.mark.parametrize(
+    ("image", "login"),
+    [
+        ("nginx", {"username": "store", "password": "for https://index.docker.io/v1/"}),
+        ("index.docker.io/a/b", {"password": "for https://index.docker.io/v1/"}),
+        ("reg.example/x", {"username": "store", "password": "for reg.example"}),
+        ("cloud.example/x", {"identitytoken": "for cloud.example"}),
+        ("plain.example/x", {"username": "file"}),
+        ("ci.example/x", {"username": "variable", "password": "p"}),
+    ],
+)
+def test_logins_are_looked_for_in_dockers_order(config, helper, monkeypatch, image, login):
+    helper("store", _answers("store"))
+    helper("cloud", _answers("<token>"))
+    helpers = {"cloud.example": "cloud", "plain.example": ""}
+    auths = {name: {"username": "file"} for name in ("reg.example", "plain.example")}
+    config.write_text(json.dumps({"credsStore": "store", "credHelpers": helpers, "auths": auths}))
+    entry = {"auth": base64.b64encode(b"variable:p").decode()}
+    monkeypatch.setenv("DOCKER_AUTH_CONFIG", json.dumps({"auths": {"ci.example": entry}}))
+    assert login.items() <= _login(auth_header(image)).items()
+
+
+@pytest.mark.parametrize(
+    "script", ["echo credentials not found in native keychain; exit 1", "echo '{}'"]
+)
+def test_a_helper_without_a_login_for_a_registry_is_no_error(config, helper, script):
+    helper("store", script)
+    config.write_text('{"credsStore": "store"}')
+    assert auth_header("reg.example/x") == {}
+
+
+@pytest.mark.parametrize(
+    "case",
+    [("echo the keychain is locked; exit 1", "is locked"), ("echo hunter2", "not a JSON object")],
+)
+def test_a_helper_that_fails_stops_a_deployment_before_any_change(
+    api, cli, config, helper, stack, case
+):
+    script, why = case
+    helper("store", script)
+    config.write_text('{"credsStore": "store"}')
+    result = cli(*stack, "--with-registry-auth")
+    assert (result.status, why in result.err, "hunter2" in result.err) == (2, True, False)
+    assert {request.method for request in api.requests} <= {"GET"}
 
 
 def test_an_image_id_is_not_looked_up_in_a_registry(api, cli):

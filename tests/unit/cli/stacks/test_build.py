@@ -10,6 +10,7 @@ from swarmlet.cli.images.upload import ImageUpload
 from tests.fakes.images import image_blobs, oci_archive
 
 DIGEST = f"sha256:{'a' * 64}"
+OUTPUTS = {"build": "--load", "info": '{"Architecture": "aarch64"}'}
 CHECK = "POST /swarmlet/services/check-platform"
 
 
@@ -33,7 +34,7 @@ def engine(api, monkeypatch):
         return f"{name}@{DIGEST}"
 
     monkeypatch.setattr(EngineCli, "run", run)
-    monkeypatch.setattr(EngineCli, "output", lambda *_: "--load")
+    monkeypatch.setattr(EngineCli, "output", lambda _, verb, *__: OUTPUTS.get(verb, ""))
     monkeypatch.setattr(ImageUpload, "run", push)
     api.on("POST /swarmlet/images/login", {"EngineSocket": "/nowhere"})
     api.on("GET /nodes", [])
@@ -122,3 +123,48 @@ def test_a_dry_run_does_not_call_an_unbuilt_image_unchanged(api, engine, deploy)
     assert "s_web  unchanged" in deploy(services).err
     assert "s_web  would be updated if the build gives" in deploy(services, "--diff").out
     assert len(built(engine)) == 2
+
+
+@pytest.mark.parametrize(
+    ("nodes", "options"),
+    [
+        (["linux/amd64"], ["--platform=linux/amd64"]),
+        (["linux/arm64"], []),
+        (["linux/amd64", "linux/arm64"], []),
+        ([], []),
+    ],
+)
+def test_an_image_is_built_for_the_nodes_processors(api, engine, deploy, nodes, options):
+    api.on(CHECK, {"Warnings": [], "NodePlatforms": nodes})
+    result = deploy({"web": inline("FROM b")})
+    assert [word for word in engine[0][0] if word.startswith("--platform")] == options
+    assert ("nodes with linux/amd64 will not run it" in result.err) == (len(nodes) > 1)
+
+
+@pytest.mark.parametrize("variable", ["", "linux/s390x"])
+def test_a_platform_that_no_node_has_is_refused_before_the_build(
+    api, engine, deploy, monkeypatch, variable
+):
+    monkeypatch.setenv("DOCKER_DEFAULT_PLATFORM", variable)
+    api.refuse(CHECK, 400, "no node can run it")
+    web = inline("FROM b", **({} if variable else {"platforms": ["linux/s390x"]}))
+    assert "no node can run it" in deploy({"web": web}).err
+    (check,) = api.sent(CHECK)
+    assert check.body["TaskTemplate"]["Placement"]["Platforms"][0]["Architecture"] == "s390x"
+    assert not engine
+
+
+@pytest.mark.parametrize(("source", "is_built"), [("store", True), ("stack", True), (None, False)])
+def test_without_the_option_a_service_without_an_image_gets_only_its_stacks_build(
+    api, engine, cli, tmp_path, source, is_built
+):
+    file = {"services": {"web": inline("FROM b", secrets=["npm"])}}
+    (tmp_path / "x.yml").write_text(json.dumps(file | {"secrets": {"npm": {"environment": "NPM"}}}))
+    route = "GET /distribution/s_web:latest/json"
+    api.on(route, {"Descriptor": {"digest": DIGEST}, "Source": source})
+    result = cli("stack", "deploy", "-d", "-c", f"{tmp_path}/x.yml", "s")
+    created = [r.body["TaskTemplate"]["ContainerSpec"] for r in api.sent("POST /services/create")]
+    assert [spec["Image"] for spec in created] == ([f"s_web:latest@{DIGEST}"] if is_built else [])
+    assert ("was never built" in result.err) != is_built
+    assert api.sent(route)[0].query["builtFor"] == "s"
+    assert not engine

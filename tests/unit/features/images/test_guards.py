@@ -10,10 +10,11 @@ import threading
 import pytest
 import trio
 from msgspec.structs import replace
+from swarmlet.control.images.mirror import Download
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import CHUNK, BlobStore, NoSpace
-from swarmlet.features.images.upstream import _challenge_parameters
+from swarmlet.features.images.remote import _challenge_parameters
 from swarmlet.model.images.manifests import digest_of
 from swarmlet.model.images.store import (
     MAX_BLOB_BYTES,
@@ -261,14 +262,15 @@ class Upstream(http.server.BaseHTTPRequestHandler):
 async def cache(rig, files, realm="", *, layer=LAYER, resumes=True):
     """Cache ``app:1`` by its digest, from a registry in which ``files`` replace the image's own."""
     blobs = image_blobs(layer)
-    reference = ImageReference.parse(f"app:1@{digest_of(blobs[-1])}")
     with http.server.HTTPServer(("127.0.0.1", 0), Upstream) as server:
         server.files = {digest_of(blob): blob for blob in blobs} | {"1": blobs[-1]} | files
         url = f"http://127.0.0.1:{server.server_port}"
+        reference = ImageReference.parse(f"{url[7:]}/app:1@{digest_of(blobs[-1])}")
+        rig.set(cache=url)
         server.realm, server.resumes, server.cut = realm.format(url=url), resumes, set()
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
-            await rig.nodes["m1"].mirror(url, reference, {"amd64"})
+            await rig.nodes["m1"].mirror(Download(reference), {"amd64"})
         finally:
             server.shutdown()
 
@@ -321,6 +323,7 @@ async def test_a_node_can_request_image_caching_only_for_its_own_tasks(rig):
     world.service(a_service(replicas=1, image=name))
     world.run()
     (task,) = world.running()
+    rig.view.put_service(world.found())
     rig.view.put_task(task)
     rig.set(cache=f"http://{registry}")
     rig.view.images.put(replace(IMAGE, id=name.replace(":", "__", 1), cached=True, holders=("m1",)))

@@ -6,7 +6,6 @@ import http.server
 import json
 import shutil
 import threading
-from collections import Counter
 from functools import partial
 from random import Random
 from types import SimpleNamespace
@@ -17,21 +16,21 @@ import pytest
 import structlog.testing
 import trio
 from msgspec.structs import replace
-from swarmlet.errors import FailedPrecondition, NotAllowed, Unavailable
+from swarmlet.agent.tasks.puller import ImagePuller
+from swarmlet.errors import FailedPrecondition, NotAllowed
 from swarmlet.features.images import leader, messages, registry, service, transfer
 from swarmlet.features.images.node import ImageLeaderTask, NodeImages
 from swarmlet.features.images.store import describe_image
 from swarmlet.manager.loops import feed_changes
 from swarmlet.manager.replica import Replica
 from swarmlet.model.images.manifests import Descriptor, digest_of
-from swarmlet.model.images.store import ImageReference
 from swarmlet.model.objects import Node, NodeState, NodeStatus
 from swarmlet.model.specs import Availability, ClusterSpec, NodeSpec, Role
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.state import commands
 from trio.testing import wait_all_tasks_blocked
 
-from tests.fakes.images import attested, image_blobs, index_of
+from tests.fakes.images import attested, image_blobs
 from tests.fakes.nodes import NodeNetwork, feature_context, leader_context
 from tests.fakes.world import a_service
 from tests.waiting import eventually
@@ -58,7 +57,7 @@ class Rig:
 
     def set(self, **settings):
         labels = {f"swarmlet.images.{k.replace('_', '-')}": v for k, v in settings.items()}
-        self.view.cluster = SimpleNamespace(spec=ClusterSpec(labels=labels))
+        self.view.cluster = SimpleNamespace(spec=ClusterSpec(labels=labels), api_clients=())
 
     async def start(self, name):
         role = Role.MANAGER if name == "m1" else Role.WORKER
@@ -74,7 +73,7 @@ class Rig:
         context = feature_context(
             nodes=self.network.add(name),
             engine=AsyncMock(**{"untagged_digests.return_value": []}),
-            agent=SimpleNamespace(listen_port=1),
+            agent=SimpleNamespace(listen_port=1, puller=ImagePuller(None)),
             manager=lambda: self if name == "m1" else None,
             directory=self.root / name,
             parts=[],
@@ -451,52 +450,6 @@ async def test_the_image_store_picks_another_port_if_its_port_is_in_use(rig, mon
     monkeypatch.setattr(service, "STORE_PORTS", (taken,))
     await rig.start("w2")
     assert (await rig.http("w2", "GET", "")).status == 200
-
-
-class TokenRegistry(http.server.BaseHTTPRequestHandler):
-    """A fake public registry, with anonymous tokens and blobs behind a redirect."""
-
-    def do_GET(self):
-        name, token = self.path.rpartition("/")[2], self.headers["Authorization"]
-        if self.path.startswith("/token"):
-            self.answer(200, b'{"token": "anybody"}')
-        elif self.path.startswith("/storage"):
-            self.server.fetched[name] += 1
-            self.answer(400 if token else 200, self.server.blobs[name])
-        elif token != "Bearer anybody" or "/private/" in self.path:
-            self.answer(401, b"", ("WWW-Authenticate", f'Bearer realm="{self.server.url}/token"'))
-        else:
-            self.answer(307, b"", ("Location", f"/storage/{name}"))
-
-    def answer(self, status, body, *headers):
-        self.send_response_only(status)
-        for header in (*headers, ("Content-Length", len(body))):
-            self.send_header(*header)
-        self.end_headers()
-        self.wfile.write(body)
-
-
-async def test_a_public_image_is_downloaded_once_and_only_for_the_platforms_of_the_nodes(rig):
-    amd, arm = image_blobs(LAYER), image_blobs(b"arm", architecture="arm64")
-    index = index_of(amd64=amd[-1], arm64=arm[-1])
-
-    async def mirror(name):
-        reference = ImageReference.parse(f"{name}@{digest_of(index)}")
-        await rig.nodes["m1"].mirror(server.url, reference, {"amd64"})
-
-    with http.server.HTTPServer(("127.0.0.1", 0), TokenRegistry) as server:
-        server.url, server.fetched = f"http://127.0.0.1:{server.server_port}", Counter()
-        server.blobs = {digest_of(blob): blob for blob in (*amd, *arm, index)}
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        try:
-            await mirror("public")
-            with pytest.raises(Unavailable, match="401"):
-                await mirror("private")
-        finally:
-            server.shutdown()
-    assert server.fetched == Counter(map(digest_of, (*amd, index)))
-    assert [image.repository for image in rig.view.images.ordered()] == ["public"]
-    assert (await rig.http("w1", "GET", f"public/manifests/{digest_of(amd[-1])}")).body == amd[-1]
 
 
 async def test_two_failed_hand_overs_of_a_missing_blob_do_not_crash_the_store(rig, monkeypatch):

@@ -1,0 +1,63 @@
+"""The record of the images that the cluster has pulled into this node's engine.
+
+Only these are ever removed without being asked. What a person has loaded or pulled stays.
+"""
+
+from pathlib import Path
+
+import msgspec
+import structlog
+import trio
+
+from swarmlet.runtime import durable
+from swarmlet.runtime.wakeup import Wakeup
+
+log = structlog.get_logger(__name__)
+
+
+class PulledImage(msgspec.Struct, omit_defaults=True):
+    """The ``tags`` that the cluster's pulls gave an image, and its seconds without a use."""
+
+    tags: set[str] = set()
+    unused_for: int = 0
+
+
+class _File(msgspec.Struct):
+    format: int = 1
+    images: dict[str, PulledImage] = {}
+
+
+class PulledImages:
+    """The images by their ID in the engine. Without a ``path``, they are only kept in memory."""
+
+    def __init__(self, path: Path | None = None) -> None:
+        self._path = path
+        self._lock = trio.Lock()
+        self._file = _File()
+        try:
+            if path is not None:
+                self._file = msgspec.json.decode(path.read_bytes(), type=_File)
+        except FileNotFoundError:
+            pass
+        except (OSError, msgspec.DecodeError) as exc:
+            log.warning("pulled-images-not-read", path=str(path), reason=str(exc))
+        self.images = self._file.images
+        #: Is set after each pull.
+        self.grown = Wakeup()
+
+    async def add(self, image_id: str, tags: set[str]) -> None:
+        earlier = self.images.get(image_id, PulledImage())
+        self.images[image_id] = PulledImage(earlier.tags | tags)
+        self.grown.set()
+        await self.save()
+
+    async def save(self) -> None:
+        """Write the file. Errors are only logged: an image that is not recorded merely stays."""
+        if self._path is None:
+            return
+        async with self._lock:
+            data = msgspec.json.encode(self._file)
+            try:
+                await trio.to_thread.run_sync(durable.replace_file, self._path, data)
+            except OSError as exc:
+                log.warning("pulled-images-not-saved", path=str(self._path), reason=str(exc))

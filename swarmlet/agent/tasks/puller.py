@@ -1,0 +1,161 @@
+"""Gets the images of tasks into the engine, from the cluster's store or from their registries.
+
+Each image is pulled once, however many tasks wait for it.
+"""
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final, Protocol
+
+import structlog
+import trio
+
+from swarmlet.agent.tasks.pulled_images import PulledImages
+from swarmlet.engine.client import Engine
+from swarmlet.errors import (
+    EngineError,
+    EngineUnavailable,
+    NotFound,
+    PreparationFailed,
+    SwarmletError,
+)
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import IMAGE_ID, familiar_image_name
+from swarmlet.model.objects import ImageSource
+from swarmlet.model.specs import TaskSpec
+from swarmlet.rpc.core.messages import Assignment
+
+log = structlog.get_logger(__name__)
+
+#: Two parallel pulls usually saturate the network.
+PARALLEL_PULLS: Final = 2
+
+#: Seconds for a registry to begin its answer, if the node has an image of that tag already.
+REFRESH_PATIENCE: Final = 10.0
+
+
+class TaskImages(Protocol):
+    """This node's part of the cluster's image store."""
+
+    address: str
+
+    async def pull(self, source: ImageSource, task_id: str) -> None:
+        """Make the engine pull an image from the image store. Raises SwarmletError."""
+
+
+#: Returns the image store, and starts it if needed. Raises SwarmletError.
+OpenImages = Callable[[], Awaitable[TaskImages]]
+
+
+class ImagePuller:
+    def __init__(
+        self, engine: Engine, images: OpenImages | None = None, pulled: PulledImages | None = None
+    ) -> None:
+        self.pulled = pulled or PulledImages()
+        self._engine = engine
+        self._images = images
+        self._limit = trio.CapacityLimiter(PARALLEL_PULLS)
+        self._locks: dict[str, trio.Lock] = {}
+        #: By service: the last version for which its tag was pulled, or needed no pull.
+        self._refreshed: dict[str, TaskSpec] = {}
+
+    async def fetch(self, task: Assignment, *, refresh: bool = False) -> None:
+        """Pull a task's image unless it is present. Raises EngineError if the pull fails.
+
+        With ``refresh``, an image that :meth:`may_be_outdated` is pulled too.
+        """
+        image = task.spec.container.image
+        async with self._locks.setdefault(image, trio.Lock()), self._limit:
+            if refresh and await self.may_be_outdated(task):
+                await self._pull(image, task)
+            elif await self._inspect(await self.engine_name(task)):
+                return
+            elif not await self._pull_from_store(task):
+                await self._pull(image, task)
+            if "@" not in image:
+                self._refreshed[task.service_id] = task.spec
+
+    async def may_be_outdated(self, task: Assignment) -> bool:
+        """Whether the engine has a task's tag from its registry, but from before this version."""
+        image = task.spec.container.image
+        if "@" in image or task.image_source or IMAGE_ID.fullmatch(image):
+            return False
+        if self._refreshed.get(task.service_id) == task.spec:
+            return False
+        present = await self._inspect(image)
+        # An image that was loaded or built here has no digest of a registry, and must not be
+        # replaced by a stranger's image of the same name.
+        sources = map(_repository, present.get("RepoDigests") or ())
+        if present and _repository(image) not in sources:
+            self._refreshed[task.service_id] = task.spec  # spares its other tasks this call
+            return False
+        return bool(present)
+
+    async def engine_name(self, task: Assignment) -> str:
+        """The name of a task's image in the local engine. Raises PreparationFailed."""
+        image = task.spec.container.image
+        source = task.image_source
+        if not source or not self._images or (source.cached and await self._inspect(image)):
+            return image
+        try:
+            return f"{(await self._images()).address}/{source.id}"
+        except SwarmletError as exc:
+            if source.cached:
+                return image
+            raise PreparationFailed(f"the image store does not start: {exc.message}") from exc
+
+    async def _pull_from_store(self, task: Assignment) -> bool:
+        """Pull from the cluster's image store. Returns False if the registry must be used."""
+        image = task.spec.container.image
+        source = task.image_source
+        if not source or not self._images:
+            return False
+        try:
+            store = await self._images()
+            await store.pull(source, task.task_id)
+        except EngineUnavailable:
+            raise
+        except SwarmletError as exc:
+            log.info("pull-failed", image=image, source="store", reason=exc.message)
+            if source.cached:
+                return False
+            raise PreparationFailed("; ".join(filter(None, (exc.message, exc.advice)))) from exc
+        log.info("image-pulled", image=image, source="store")
+        await self._record(f"{store.address}/{source.id}", {})
+        return True
+
+    async def _pull(self, image: str, task: Assignment) -> None:
+        before = await self._inspect(image)
+        patience = REFRESH_PATIENCE if before else None
+        try:
+            digest = await self._engine.pull(image, auth=task.registry_auth, begin_within=patience)
+        except (EngineError, NotFound) as exc:
+            log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
+            if not await self._inspect(image):
+                # Name the missing image first, then the registry's error.
+                raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc
+        else:
+            log.info("image-pulled", image=image, digest=digest)
+            await self._record(image, before)
+
+    async def _record(self, name: str, before: Json) -> None:
+        """Record a pulled image. ``before`` is the image that had its name until now, if any."""
+        image = await self._inspect(name)
+        if not image or image["Id"] == before.get("Id"):
+            return
+        tag = familiar_image_name(name.partition("@")[0])
+        tags = {own for own in image.get("RepoTags") or () if familiar_image_name(own) == tag}
+        earlier = self.pulled.images.get(before.get("Id", ""))
+        if before and not (earlier and tags <= earlier.tags):
+            tags.clear()  # a person has pulled this tag, and it stays theirs when it moves
+        await self.pulled.add(image["Id"], tags)
+
+    async def _inspect(self, image: str) -> Json:
+        """The engine's description of an image; empty if it has none."""
+        with suppress(NotFound):
+            return await self._engine.image(image)
+        return {}
+
+
+def _repository(image: str) -> str:
+    return familiar_image_name(image.partition("@")[0]).rpartition(":")[0]

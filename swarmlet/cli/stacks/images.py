@@ -1,0 +1,118 @@
+"""Finds out what the images of a stack stand for, before anything is built or changed."""
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.errors import InvalidSpec
+from swarmlet.cli.service import edit, registry
+from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.model.specs import ServiceSpec
+
+
+class StackImages(NamedTuple):
+    """By service: the answer for its image if one was asked for, and its registry login."""
+
+    answers: dict[str, registry.DigestResult]
+    logins: dict[str, Mapping[str, str]]
+
+    @property
+    def unchecked(self) -> list[str]:
+        """The tags of which nobody could say what they stand for."""
+        answers = self.answers.values()
+        return sorted({a.image for a in answers if isinstance(a, registry.UnresolvedImage)} - {""})
+
+
+def resolve_images(
+    app: App,
+    loaded: LoadedStack,
+    stack: str,
+    existing: Mapping[str, EditableService],
+    *,
+    when: str,
+    auth: bool,
+) -> StackImages:
+    """Resolve the images that this deployment does not build. ``when`` is ``--resolve-image``.
+
+    Raises SwarmletError if a release may be missed, a login fails, or an image was never built.
+    """
+    to_build = {
+        registry.full_name(tag) for image, b in loaded.builds.items() for tag in (image, *b.tags)
+    }
+    found = StackImages({}, {})
+    headers: dict[str, Mapping[str, str]] = {}
+    users: dict[str, list[DesiredService]] = {}
+    for spec_json in loaded.stack.services:
+        service = DesiredService(spec_json, existing.get(spec_json["Name"]), None, {})
+        image = _image(service.spec)
+        if image not in headers:
+            headers[image] = edit.registry_headers(image, with_auth=auth)
+        found.logins[service.spec.name] = headers[image]
+        if registry.full_name(image) not in to_build and _needs_answer(service, when, loaded):
+            users.setdefault(image, []).append(service)
+    built_for = {image: stack for image in users if registry.full_name(image) in loaded.unbuilt}
+    answers = registry.resolve_digests(app, {image: headers[image] for image in users}, built_for)
+    for image, answer in answers.items():
+        if registry.full_name(image) in loaded.unnamed and not _is_pushed(answer):
+            _require_earlier_build(users[image])
+            continue  # a registry's image of that name would be a stranger's
+        _accept(app, image, answer, users[image], found)
+    return found
+
+
+def _image(spec: ServiceSpec) -> str:
+    return spec.task_template.container.image
+
+
+def _is_pushed(answer: registry.DigestResult) -> bool:
+    return isinstance(answer, registry.PinnedImage) and answer.is_pushed
+
+
+def _needs_answer(service: DesiredService, when: str, loaded: LoadedStack) -> bool:
+    """Whether to look up a service's image, given ``--resolve-image``."""
+    image = _image(service.spec)
+    if when == "never":
+        return registry.full_name(image) in loaded.unnamed and not service.has_digest
+    if when == "changed" and service.has_same_image:
+        return False
+    if registry.is_pinned(image):
+        # Only its platforms are unknown. Without them, an update could stop running tasks for an
+        # image that no node can run.
+        return service.existing is not None and not service.has_same_image
+    return True
+
+
+def _require_earlier_build(services: Collection[DesiredService]) -> None:
+    for service in services:
+        if not service.has_digest:
+            raise InvalidSpec(
+                f"service {service.spec.name} has build: and no image:, and was never built",
+                why="nothing was deployed",
+                advice="deploy with --build",
+            )
+
+
+def _accept(
+    app: App,
+    image: str,
+    answer: registry.DigestResult,
+    services: Collection[DesiredService],
+    found: StackImages,
+) -> None:
+    """Record the answer for an image's services, and report it. Raises FailedPrecondition."""
+    for service in services:
+        name = service.spec.name
+        found.answers[name] = answer
+        if not isinstance(answer, registry.UnresolvedImage):
+            continue
+        pinned = service.existing.details if service.existing and service.has_digest else None
+        option = "--resolve-image changed" if pinned else "--resolve-image never"
+        registry.require_no_release(app, answer, pinned, option=option)
+        if pinned is None:
+            registry.require_accepted_login(answer, option=option)
+        if answer.is_login_refused:
+            found.logins[name] = {}  # the stored login may still work
+    keeps_digest = all(service.has_digest for service in services)
+    registry.report(app, image, answer, keeps_digest=keeps_digest)

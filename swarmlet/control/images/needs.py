@@ -1,0 +1,103 @@
+"""The one definition of an image that is still needed. The store and the engines go by it."""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from swarmlet.model.images.store import ImageReference
+from swarmlet.model.naming import IMAGE_ID
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.history import spec_changes
+from swarmlet.state.stacks import earlier_specs
+from swarmlet.state.store import StoreView
+
+#: A service's image and those before it, to which a rollback needs no registry.
+RECENT_IMAGES: Final = 5
+
+
+class ImageUse(NamedTuple):
+    """An image that a service runs or can roll back to, as its spec names it."""
+
+    image: str
+    service: str
+    is_recent: bool
+
+    def needs(self, *, has_other_source: bool) -> bool:
+        """Whether a copy must stay. That of an old version may go if it can be fetched again."""
+        return self.is_recent or not has_other_source
+
+
+def image_uses(view: StoreView) -> Iterator[ImageUse | None]:
+    """All uses of images. Yields None between short steps, where the state may change."""
+    versions = defaultdict[str, list[str]](list)  # by service, the newest first
+    for service in list(view.services()):
+        earlier = (change.before for change in spec_changes(view, service))
+        specs = filter(None, (service.spec, service.previous_spec, *earlier))
+        versions[service.spec.name] += map(_image_of, specs)
+        running = set[str]()
+        for task in list(view.active_tasks(service.id)):
+            running.add(task.spec.container.image)
+            yield None
+        if service.fallback:
+            running.add(_image_of(service.fallback.spec))
+        yield from (ImageUse(image, service.spec.name, is_recent=True) for image in running)
+        yield None
+    for stack in list(view.deployments):
+        for spec in reversed(list(earlier_specs(view, stack))):
+            versions[spec.name].append(_image_of(spec))
+        yield None
+    for name, images in versions.items():
+        for age, image in enumerate(dict.fromkeys(images)):
+            yield ImageUse(image, name, is_recent=age < RECENT_IMAGES)
+
+
+def _image_of(spec: ServiceSpec) -> str:
+    return spec.task_template.container.image
+
+
+# --- the images of an engine --------------------------------------------------------------------
+
+
+def needed_in_engine(
+    view: StoreView, uses: Collection[ImageUse], names: Iterable[str], pulled: Collection[str]
+) -> frozenset[str]:
+    """Those of an engine's ``names`` (tags, digests and IDs) whose image must stay there.
+
+    ``pulled`` are the names of the images that the cluster has pulled into this engine.
+    """
+    by_key = defaultdict[str, list[ImageUse]](list)
+    for use in uses:
+        for key in _keys_of_use(view, use):
+            by_key[key].append(use)
+    return frozenset(
+        name
+        for name in names
+        for key in _keys(name)
+        for use in by_key.get(key, ())
+        if use.needs(has_other_source=name in pulled)
+    )
+
+
+def replaced_in_engine(uses: Collection[ImageUse], names: Iterable[str]) -> frozenset[str]:
+    """Those of an engine's names of whose repository a service uses some version."""
+    repositories = {ImageReference.parse(use.image).repository for use in uses}
+    return frozenset(n for n in names if ImageReference.parse(n).repository in repositories)
+
+
+def _keys_of_use(view: StoreView, use: ImageUse) -> Iterator[str]:
+    yield from _keys(use.image)
+    if stored := view.images.resolve(use.image):
+        yield stored.id  # an engine has a pushed tag only by its digest
+
+
+def _keys(image: str) -> Iterator[str]:
+    """Yield what all spellings of an image's name have in common."""
+    if IMAGE_ID.fullmatch(image):
+        yield image.removeprefix("sha256:")
+        return
+    reference = ImageReference.parse(image)
+    if reference.digest:
+        yield reference.image_id
+    if reference.tag:
+        # Podman puts localhost/ before the name of an image that it has built.
+        yield f"{reference.repository.removeprefix('localhost/')}:{reference.tag}"

@@ -1,0 +1,129 @@
+"""The routes that tell a client what an image's name stands for, and whether it has copies."""
+
+import math
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from swarmlet.api.access import policy
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routes.images import ask_registry
+from swarmlet.control.images import mirror, tags
+from swarmlet.control.images import store as decisions
+from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.features.images.messages import CheckMirrored
+from swarmlet.features.images.node import NodeImages
+from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.images.store import ImageReference
+from swarmlet.model.json_types import Json
+from swarmlet.model.objects import StoredImage
+from swarmlet.model.stacks import stack_of
+from swarmlet.state.lookup import find_service
+
+#: Seconds from a request until its answer goes out without platforms. Clients wait five.
+PLATFORM_PATIENCE: Final = 4.5
+
+
+async def inspect_distribution(call: ApiCall) -> ApiResponse:
+    """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
+
+    An image pushed to the cluster takes precedence over a registry. A tag in the pull-through
+    cache may be stale, so it is used only if its registry fails and the client passes ``cached``.
+    With ``builtFor``, that stack gets no other stack's build.
+    """
+    name, deadline = call.params["name"], trio.current_time() + PLATFORM_PATIENCE
+    if stored := await _inspect_stored(call, name):
+        return ApiResponse(stored)
+    if call.caller.is_admin:  # the stock client waits for as long as the engine does
+        answer = await ask_registry(call, name, patience=math.inf)
+    else:
+        answer = await ask_registry(call, name)
+    with trio.move_on_at(deadline):
+        answer = await _with_platform(call, name, answer)
+    return ApiResponse(answer)
+
+
+async def _inspect_stored(call: ApiCall, name: str) -> Json:
+    try:
+        view = await fresh_view(call)
+    except Unavailable:
+        return None
+    policy.require_image(call, name)
+    if (stack := call.query.get("builtFor")) and (kept := tags.kept_image(view, name, stack)):
+        return _describe(kept) | {"Source": "stack"}
+    image = view.images.resolve(name)
+    if image is None or decisions.image_source(view, _pinned(name, image)) is None:
+        return None
+    if not image.cached or "@" in name:
+        return _describe(image) | {"Source": "store"}
+    is_cached = ImageReference.parse(name).registry in decisions.settings(view).cache
+    if not (is_cached and call.flag("cached")):
+        return None
+    try:
+        return await ask_registry(call, name)
+    except SwarmletError as exc:
+        return _describe(image) | {"Source": "cache", "RegistryError": exc.message}
+
+
+def _describe(image: StoredImage) -> Json:
+    size = image.blobs[image.digest]
+    return {
+        "Descriptor": {"mediaType": image.media_type, "digest": image.digest, "size": size},
+        "Platforms": [{"architecture": p.architecture, "os": p.os} for p in image.platforms],
+    }
+
+
+def _pinned(name: str, image: StoredImage) -> str:
+    return f"{name.partition('@')[0]}@{image.digest}"
+
+
+async def _with_platform(call: ApiCall, name: str, answer: Json) -> Json:
+    """Add the platform of a single OCI manifest, which engines leave out.
+
+    Without it, the scheduler would take the image to fit every node.
+    """
+    digest = (answer.get("Descriptor") or {}).get("digest")
+    if answer.get("Platforms") or not digest:
+        return answer
+    reference = ImageReference.parse(name)._replace(digest=digest)
+    login = call.exchange.request.header(b"x-registry-auth")
+    with suppress(SwarmletError):
+        service = await call.backend.part(NodeImages).service()
+        platform = await service.platform_of(reference, login)
+        if platform and platform.architecture and platform.os:
+            return answer | {"Platforms": [platform]}
+    return answer
+
+
+async def inspect_tag(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/services/{id}/image-tag``: whether new releases come under the same tag."""
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    return ApiResponse({"CarriesReleases": tags.carries_releases(view, service)})
+
+
+async def check_mirrored(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/images/mirrored``: the services whose images lack copies in the store.
+
+    ``stack`` or ``service`` (an ID) selects services. ``wait`` makes it a long poll, and ``retry``
+    first repeats the downloads that have failed.
+    """
+    view = await fresh_view(call)
+    stack, service_id = call.query.get("stack"), call.query.get("service")
+    services = {
+        service.id: service.spec
+        for service in view.services()
+        if stack in {None, stack_of(service.spec)} and service_id in {None, service.id}
+        if mirror.is_mirrored(view, service)
+    }
+    if not services:
+        return ApiResponse({"Pending": False, "Problems": []})
+    retries = call.flag("retry") and call.caller.role is not ClientRole.VIEWER
+    request = CheckMirrored(tuple(services), waits=call.flag("wait"), retries=retries)
+    progress = await call.backend.part(NodeImages).check_mirrored(request)
+    problems = [
+        {"Service": services[ident].name, "Reason": reason}
+        for ident, reason in progress.problems.items()
+    ]
+    return ApiResponse({"Pending": progress.pending, "Problems": problems})
