@@ -20,6 +20,7 @@ from typing import Any, Literal
 import msgspec
 from scripts.benchmarks import (
     beginnings,
+    changed_line,
     distribution,
     footprint,
     losses,
@@ -77,6 +78,7 @@ BENCHES = (
     Bench("tui", _late("dashboard", "measure"), 5, "nothing"),
     Bench("form", beginnings.forming, 5, "hosts"),
     Bench("images", distribution.measure, 3, "options"),  # it makes hosts as the options say
+    Bench("changed-line", changed_line.measure, 5, "options"),
     Bench(
         "volumes", _late("volumes", "pauses"), 5, "namespace"
     ),  # it makes hosts on each file system

@@ -26,7 +26,7 @@ STORE = "127.0.0.1:377"
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--image-mib", type=int, default=500, help="images: size (500)")
+    parser.add_argument("--image-mib", type=int, default=500, help="size of the image (500)")
     parser.add_argument("--image-nodes", type=int, default=10, help="images: nodes that pull (10)")
     parser.add_argument("--image-mbit", type=int, help="images: speed of each link (no limit)")
     parser.add_argument(
@@ -82,6 +82,18 @@ def _pieces(*, random: bool) -> Iterator[bytes]:
     files = sorted([*Path("/usr/bin").iterdir(), *Path("/usr/lib").glob("*/*.so*")])
     for path in cycle(path for path in files if path.is_file() and not path.is_symlink()):
         yield path.read_bytes()
+
+
+def write_layers(
+    folder: Path, layers: range, size: int, pieces: Iterator[bytes] | None = None
+) -> None:
+    """Write a new file for each of these layers, named by its number."""
+    pieces = pieces or _pieces(random=False)
+    for layer in layers:
+        with (folder / str(layer)).open("wb") as file:
+            file.write(os.urandom(16))
+            while (room := size - file.tell()) > 0:
+                file.write(next(pieces)[:room])
 
 
 class ImageRace:
@@ -155,11 +167,7 @@ class ImageRace:
         return pulls.result()
 
     def _build(self, name: str, changed: range) -> None:
-        for layer in changed:
-            with (self._context / str(layer)).open("wb") as file:
-                file.write(os.urandom(16))
-                while (room := self._layer_size - file.tell()) > 0:
-                    file.write(next(self._pieces)[:room])
+        write_layers(self._context, changed, self._layer_size, self._pieces)
         self._docker("m1", "build", "-t", name, "-t", f"{self._peer}/{name}", str(self._context))
 
     def _sent(self) -> list[float]:
