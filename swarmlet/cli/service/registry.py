@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService
-from swarmlet.cli.common.polling import POLL, RetryingPoller
+from swarmlet.cli.common.polling import poll
 from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
@@ -269,21 +269,22 @@ _MIRRORED: Final = "/swarmlet/images/mirrored"
 
 
 def wait_for_copies(app: App, selection: Mapping[str, str], timeout: float | None) -> None:
-    """Wait until the images of a ``stack`` or a ``service`` need no registry; warn if they do."""
-    start = app.monotonic()
+    """Wait until the images of a ``stack`` or a ``service`` need no registry; warn if they do.
+
+    The services run already, so nothing here makes their deployment fail.
+    """
     query = {**selection, "wait": "1", "retry": "1"}
-    poller = RetryingPoller(app, app.note)
-    with app.note_if_slow("copying the images into the cluster's store"):
-        while True:
-            progress = poller.poll(lambda: _ask_for_copies(app, query))
-            query.pop("retry", None)
-            if progress is not None and not progress["Pending"]:
-                break
-            if timeout is not None and app.monotonic() - start > timeout:
-                app.warn("the images are still being copied; until then, recovery needs a registry")
-                return
-            app.sleep(POLL)
-    _warn_of_copies(app, progress["Problems"])
+    reason = "they are still being made"
+    try:
+        with app.note_if_slow("copying the images into the cluster's store"):
+            for progress in poll(app, lambda: _ask_for_copies(app, query), timeout):
+                query.pop("retry", None)
+                if not progress["Pending"]:
+                    _warn_of_copies(app, progress["Problems"])
+                    return
+    except SwarmletError as error:
+        reason = error.message
+    app.warn(f"the cluster's copies of the images are not confirmed: {reason}; swarmlet image ls")
 
 
 def warn_of_missing_copies(app: App) -> None:

@@ -31,9 +31,11 @@ class EngineImage(NamedTuple):
     @classmethod
     def of(cls, entry: Json) -> "EngineImage":
         """Read an entry of the engine's list of images."""
-        tags = (name for name in entry.get("RepoTags") or () if not name.startswith("<none>"))
-        digests = (name for name in entry.get("RepoDigests") or () if not name.startswith("<none>"))
-        return cls(entry["Id"], tuple(tags), tuple(digests))
+        listed = (*(entry.get("RepoTags") or ()), *(entry.get("RepoDigests") or ()))
+        names = [name for name in dict.fromkeys(listed) if not name.startswith("<none>")]
+        # The containerd store lists what was pulled as name:tag@digest among the tags.
+        tags = tuple(name for name in names if "@" not in name)
+        return cls(entry["Id"], tags, tuple(name for name in names if "@" in name))
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -103,8 +103,17 @@ class ImageLeader:
                     raise NotAllowed("this leader did not ask for the copy")
                 change = ImageChange(id=request.image_id, add_holders=(node_id,))
                 await self._propose(ChangeImages(changes=(change,)))
+            case messages.GiveUpCopies():
+                await self._give_up_copies(node_id, frozenset(request.digests))
         self._due.set()
         return EmptyResponse()
+
+    async def _give_up_copies(self, node_id: str, lost: frozenset[str]) -> None:
+        """Unlist a node's incomplete copies of registries' images, which would pass for good."""
+        copies = (image for image in self._held_by(node_id) if image.cached)
+        damaged = (image for image in copies if not lost.isdisjoint(image.blobs))
+        if changes := tuple(ImageChange(id=i.id, remove_holders=(node_id,)) for i in damaged):
+            await self._propose(ChangeImages(changes=changes))
 
     async def check_mirrored(self, request: messages.CheckMirrored) -> messages.MirrorProgress:
         if not request.waits:

@@ -98,6 +98,12 @@ class CommitCopy(ImageMessage, frozen=True, tag="CommitCopy"):
     image_id: str
 
 
+class GiveUpCopies(ImageMessage, frozen=True, tag="GiveUpCopies"):
+    """Record that the calling node has lost these blobs, so that registries are asked for them."""
+
+    digests: tuple[str, ...]
+
+
 class AwaitCopies(ImageMessage, frozen=True, tag="AwaitCopies"):
     """Wait until an image has enough copies, or cannot get them."""
 
@@ -184,7 +190,7 @@ class SweepBlobs(ImageMessage, frozen=True, tag="SweepBlobs"):
     """A manager's request that a node free the space of deleted images now."""
 
 
-LeaderRequest = CommitImage | CommitCopy | AwaitCopies | AwaitCached | AwaitHandOver
+LeaderRequest = CommitImage | CommitCopy | GiveUpCopies | AwaitCopies | AwaitCached | AwaitHandOver
 CatalogRequest = LocateImage | ListImages | CheckPush | RemoveImage | ListHeldBlobs | LeaderRequest
 ImageReply = ImageLocation | ImageList | HeldBlobs | ImageProgress | EmptyResponse
 HolderRequest = CopyImage | SweepBlobs

@@ -74,6 +74,9 @@ SWEEP_EVERY: Final = 600.0
 #: Seconds between removing a damaged blob and repairing it, so that the waiting pull goes first.
 REPAIR_DELAY: Final = 2.0
 
+#: The lost blobs that fit into one request.
+MAX_REPORTED: Final = 1000
+
 #: Seconds to keep an idle blob on a node that is not a holder, and to keep an unfinished push.
 CACHE_LIFE: Final = 600.0
 LEASE_LIFE: Final = 3600.0
@@ -225,10 +228,15 @@ class ImageService:
             self._damaged.clear()
             pause = SWEEP_EVERY
             try:
-                held = await self.sweep(cache_life=CACHE_LIFE)
-                await _in_thread(partial(self.store.repair, held.digests))
+                await self.repair(await self.sweep(cache_life=CACHE_LIFE))
             except SwarmletError as exc:
                 log.info("images-not-swept", reason=exc.message)
+
+    async def repair(self, held: messages.HeldBlobs) -> None:
+        """Fetch the blobs that this node has lost, and report those that no other node sends."""
+        await _in_thread(partial(self.store.repair, held.digests))
+        if lost := self.store.unrepaired[:MAX_REPORTED]:
+            await self.call_catalog(messages.GiveUpCopies(lost))
 
     # --- handing images over --------------------------------------------------------------------
 

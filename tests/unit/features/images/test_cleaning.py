@@ -97,6 +97,11 @@ async def test_a_hundred_releases_leave_the_recent_images(node, tmp_path):
     assert len(PulledImages(tmp_path / "pulled.json").images) == 5
 
 
+def test_a_digest_that_the_containerd_store_lists_among_the_tags_is_no_tag():
+    entry = {"Id": "1", "RepoTags": [pinned(1), "mine:1"], "RepoDigests": ["<none>@<none>"]}
+    assert EngineImage.of(entry) == ("1", ("mine:1",), (pinned(1),))
+
+
 async def test_what_a_person_has_pulled_or_tagged_stays(node):
     await node.engine.pull(pinned(1))
     await node.engine.pull(pinned(50))

@@ -250,3 +250,13 @@ async def test_the_store_asks_before_each_way_to_read_a_manifest(cluster, server
         connection.sock, far = socket.socketpair()
         cluster.nursery.start_soon(cluster.nodes["m1"].serve_client, far, require, require)
         assert await trio.to_thread.run_sync(request) == 403
+
+
+async def test_a_copy_whose_files_all_nodes_have_lost_is_downloaded_again(cluster, server):
+    service = a_service(image=name_of(server, "public", AMD[-1]))
+    await copy(cluster, service.spec.template.container.image)
+    await cluster.propose(PutService(service=service, expect=0))
+    layer = cluster.store("m1") / "blobs" / digest_of(LAYER)
+    layer.unlink()
+    await cluster.nodes["m1"].repair(await cluster.nodes["m1"].sweep())
+    await eventually(layer.exists)
