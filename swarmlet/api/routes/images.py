@@ -14,9 +14,15 @@ from swarmlet.control.images import store as images
 from swarmlet.control.platforms import candidate_platforms, check_platform
 from swarmlet.engine.connection import FOREVER
 from swarmlet.engine.core.dialect import EngineRequest
-from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError, Unavailable
+from swarmlet.errors import (
+    EngineError,
+    FailedPrecondition,
+    InvalidInput,
+    SwarmletError,
+    Unavailable,
+)
 from swarmlet.model.defaults import runs_again
-from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
+from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
@@ -68,12 +74,22 @@ async def resolve_image(
     if reference.digest:
         return spec, []
     is_cached = stored is not None and reference.registry in images.settings(view).cache
-    if old and current.digest and tags.has_same_tag(reference, current):
+    is_same_tag = tags.has_same_tag(reference, current)
+    login = stored_login(old, image)
+    if old and current.digest and (is_same_tag or login):
         if not call.flag("unpinned"):
             return await _stay_pinned(call, spec, old, is_cached=is_cached)
     elif stored and is_cached:
         return await _pin_from_cache(call, spec, stored)
-    return spec, _unpinned_warnings(call, spec)
+    return spec, _unpinned_warnings(call, spec, login)
+
+
+def stored_login(service: Service | None, image: str) -> str:
+    """The login of a service, if it is for the registry of this image; else ""."""
+    if service is None:
+        return ""
+    own = ImageReference.parse(service.spec.template.container.image)
+    return service.registry_auth if own.registry == ImageReference.parse(image).registry else ""
 
 
 def _pushed_image_warnings(
@@ -89,8 +105,8 @@ def _pushed_image_warnings(
     return warnings
 
 
-def _unpinned_warnings(call: ApiCall, spec: ServiceSpec) -> list[SpecNotice]:
-    has_login = bool(call.exchange.request.header(b"x-registry-auth"))
+def _unpinned_warnings(call: ApiCall, spec: ServiceSpec, stored: str) -> list[SpecNotice]:
+    has_login = bool(stored or call.exchange.request.header(b"x-registry-auth"))
     if not has_login or not mirror.is_mirroring(call.backend.view()):
         return []
     text = (
@@ -103,22 +119,29 @@ def _unpinned_warnings(call: ApiCall, spec: ServiceSpec) -> list[SpecNotice]:
 async def _stay_pinned(
     call: ApiCall, spec: ServiceSpec, old: Service, *, is_cached: bool
 ) -> tuple[ServiceSpec, list[SpecNotice]]:
-    """Handle a pinned service's tag that comes without a digest.
+    """Handle a tag without a digest, for a service that has one.
 
     Docker's client sends it so if it could not ask the registry, and then reports success.
     """
-    image = spec.template.container.image
+    image, before = spec.template.container.image, old.spec.template.container.image
+    reference = ImageReference.parse(image)
+    login = stored_login(old, image)
+    has_own_login = bool(call.exchange.request.header(b"x-registry-auth"))
     try:
         await ask_registry(call, image)
     except SwarmletError as exc:
         reason = exc.message
+        is_refused = isinstance(exc, EngineError) and refuses_login(reference, exc.status)
     else:
-        return spec, _unpinned_warnings(call, spec)  # the client wants no digest
-    has_own_login = bool(call.exchange.request.header(b"x-registry-auth"))
-    if old.registry_auth and not has_own_login:
+        return spec, _unpinned_warnings(call, spec, login)  # the client wants no digest
+    if has_own_login and is_refused:  # it would replace the login that the service has
+        raise FailedPrecondition(f"{reference.registry} refuses your login for {image}: {reason}")
+    if login and not has_own_login:
         with suppress(SwarmletError):
-            answer = await ask_registry(call, image, login=old.registry_auth)
+            answer = await ask_registry(call, image, login=login)
             return _with_image(spec, f"{image}@{answer['Descriptor']['digest']}", old), []
+    if not tags.has_same_tag(reference, ImageReference.parse(before)):
+        return spec, _unpinned_warnings(call, spec, login)
     if tags.carries_releases(call.backend.view(), old):
         raise FailedPrecondition(  # Docker's client shows no advice
             f"cannot find out which release {image} is now ({reason}); try again later, or keep "
@@ -127,7 +150,7 @@ async def _stay_pinned(
     if not is_cached and spec.labels.get(IMAGE_LABEL) is None:
         return spec, []  # the nodes pull the tag, or have had it loaded
     text = f"image {image} {_NOT_ACCESSED}: the service keeps its old digest ({reason})"
-    return _with_image(spec, old.spec.template.container.image, old), [SpecNotice(text)]
+    return _with_image(spec, before, old), [SpecNotice(text)]
 
 
 async def _pin_from_cache(
@@ -148,7 +171,7 @@ def _with_image(spec: ServiceSpec, image: str, old: Service | None = None) -> Se
     """A spec with another image. The image of ``old`` keeps its spelling and its platforms."""
     template = spec.task_template
     before = old.spec.template if old else None
-    if before and before.container.image.endswith(image.partition("@")[2]):
+    if before and ImageReference.parse(before.container.image) == ImageReference.parse(image):
         image = before.container.image
         if platforms := before.effective_placement.platforms:
             placement = replace(template.effective_placement, platforms=platforms)

@@ -1,7 +1,7 @@
 """``service create``, ``update``, ``scale``, ``promote``, ``rollback``, ``rm``."""
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 
 import click
 
@@ -171,18 +171,24 @@ def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[
     headers = edit.registry_headers(image, with_auth=options.get("with_registry_auth"))
     # An update resolves a pinned image too: its platforms must be checked before a task stops.
     is_skipped = options.get("no_resolve_image") or (is_new and registry.is_pinned(image))
-    answer = registry.resolve_digests(app, {} if is_skipped else {image: headers}).get(image)
-    cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
+
+    @cache
+    def resolve(service_id: str) -> registry.DigestResult | None:
+        queries = {image: {"service": service_id}} if service_id else {}
+        wanted = {} if is_skipped else {image: headers}
+        return registry.resolve_digests(app, wanted, queries).get(image)
 
     def pin(spec: Json, service: Json) -> None:
         """Pin the image in ``spec``. A cached digest never replaces the service's own digest."""
+        answer = resolve(service["ID"] if service else "")
+        cached = answer.cached if isinstance(answer, registry.UnresolvedImage) else None
         before = edit.image_of(service["Spec"]) if service else ""
         has_digest = registry.is_pinned(before) and registry.same_name(before, image)
         if isinstance(answer, registry.UnresolvedImage):
             pinned = decode(service, ApiService) if has_digest else None
             option = "leaving out --image" if has_digest else "--no-resolve-image"
-            registry.require_no_release(app, answer, pinned, option=option)
             registry.require_accepted_login(answer, option="--no-resolve-image")
+            registry.require_no_release(app, answer, pinned, option=option)
         keeps_digest = bool(cached) and has_digest
         if keeps_digest:
             spec["TaskTemplate"]["ContainerSpec"]["Image"] = before

@@ -17,7 +17,7 @@ from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.polling import poll
 from swarmlet.client.api import Client, DaemonTimeout, RemoteError, quote_segment
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference
+from swarmlet.model.images.store import FROM_STORE, HUB, ImageReference, refuses_login
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, familiar_image_name
 from swarmlet.model.notices import NoticeCause, SpecNotice
@@ -52,12 +52,13 @@ class UnresolvedImage(NamedTuple):
     """Why a tag could not be resolved, and its last known digest from the cluster's cache.
 
     ``image`` is the name with its tag; "" if only the platforms of a pinned image were wanted.
+    ``is_in_registry``: a rate limit or a login shows that it was not only loaded into the engines.
     """
 
     image: str
     reason: str
     cached: PinnedImage | None = None
-    is_rate_limited: bool = False
+    is_in_registry: bool = False
     is_login_refused: bool = False
 
 
@@ -81,18 +82,18 @@ def full_name(image: str) -> str:
 
 
 def resolve_digests(
-    app: App, images: Mapping[str, RegistryHeaders], built_for: Mapping[str, str] = {}
+    app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, Mapping[str, str]] = {}
 ) -> dict[str, DigestResult]:
     """Resolve images to digests concurrently. ``images`` maps each to its login headers.
 
-    ``built_for`` names the stack that builds an image. An image's ID is left out, because no
-    registry has it.
+    An image's query may name the stack that it is ``builtFor``, and the ``service`` whose stored
+    login is to be used without another. An image's ID is left out, because no registry has it.
     """
     names = [image for image in images if image and not IMAGE_ID.fullmatch(image)]
     client = app.client_with_timeout(timeout=REGISTRY_TIMEOUT)
 
     def resolve(image: str) -> DigestResult:
-        return _resolve_digest(client, full_name(image), images[image], built_for.get(image, ""))
+        return _resolve_digest(client, full_name(image), images[image], queries.get(image, {}))
 
     if len(names) < 2:
         return {image: resolve(image) for image in names}
@@ -101,24 +102,23 @@ def resolve_digests(
 
 
 def _resolve_digest(
-    client: Client, name: str, headers: RegistryHeaders, stack: str
+    client: Client, name: str, headers: RegistryHeaders, query: Mapping[str, str]
 ) -> DigestResult:
     path = f"/distribution/{quote(name, safe='/:@')}/json"
-    query = {"cached": "1"} | ({"builtFor": stack} if stack else {})
     tag = "" if is_pinned(name) else name
+    reference = ImageReference.parse(name)
+    is_private = bool(headers) and reference.registry != HUB
     try:
-        distribution = client.call("GET", path, query=query, headers=headers)
+        distribution = client.call("GET", path, query={"cached": "1", **query}, headers=headers)
     except RemoteError as error:
-        # Docker Hub also refuses a good login for a name that it lacks, such as a loaded image's.
-        is_refused = error.status in {401, 403} and ImageReference.parse(name).registry != HUB
+        is_refused = bool(headers) and refuses_login(reference, error.status)
+        # Podman answers 404 to every look-up.
+        is_in_registry = error.status == 429 or (is_private and error.status != 404)
         return UnresolvedImage(
-            tag,
-            error.message,
-            is_rate_limited=error.status == 429,
-            is_login_refused=is_refused and bool(headers),
+            tag, error.message, is_in_registry=is_in_registry, is_login_refused=is_refused
         )
     except DaemonTimeout as error:
-        return UnresolvedImage(tag, error.why)
+        return UnresolvedImage(tag, error.why, is_in_registry=is_private)
     try:
         digest = str(distribution["Descriptor"]["digest"])
         platforms = [_spec_platform(platform) for platform in distribution.get("Platforms") or ()]
@@ -151,14 +151,14 @@ def require_no_release(
         tag = app.client.find(f"/swarmlet/services/{quote_segment(pinned.id)}/image-tag")
         is_risky = is_latest if tag is None else tag["CarriesReleases"]
     else:
-        # Any other failure is also that of an image which was only loaded into the engines.
-        is_risky = is_latest and (answer.is_rate_limited or answer.cached is not None)
+        is_risky = is_latest and (answer.is_in_registry or answer.cached is not None)
     if is_risky:
+        effect = "keeps the present images" if pinned else "goes on, perhaps with an old image"
         raise FailedPrecondition(
             f"cannot find out which release {answer.image} is now, so nothing was changed: "
             f"{answer.reason}",
             advice="try again later, or after docker login with --with-registry-auth; "
-            f"{option} keeps the present images",
+            f"{option} {effect}",
         )
 
 

@@ -52,8 +52,8 @@ def resolve_images(
         found.logins[service.spec.name] = headers[image]
         if registry.full_name(image) not in to_build and _needs_answer(service, when, loaded):
             users.setdefault(image, []).append(service)
-    built_for = {image: stack for image in users if registry.full_name(image) in loaded.unbuilt}
-    answers = registry.resolve_digests(app, {image: headers[image] for image in users}, built_for)
+    queries = {image: _query(image, users[image], loaded, stack) for image in users}
+    answers = registry.resolve_digests(app, {image: headers[image] for image in users}, queries)
     for image, answer in answers.items():
         if registry.full_name(image) in loaded.unnamed and not _is_pushed(answer):
             _require_earlier_build(users[image])
@@ -64,6 +64,14 @@ def resolve_images(
 
 def _image(spec: ServiceSpec) -> str:
     return spec.task_template.container.image
+
+
+def _query(
+    image: str, services: Collection[DesiredService], loaded: LoadedStack, stack: str
+) -> dict[str, str]:
+    query = {"builtFor": stack} if registry.full_name(image) in loaded.unbuilt else {}
+    existing = [service.existing.details.id for service in services if service.existing]
+    return query | {"service": existing[0]} if existing else query
 
 
 def _is_pushed(answer: registry.DigestResult) -> bool:
@@ -109,9 +117,9 @@ def _accept(
             continue
         pinned = service.existing.details if service.existing and service.has_digest else None
         option = "--resolve-image changed" if pinned else "--resolve-image never"
-        registry.require_no_release(app, answer, pinned, option=option)
         if pinned is None:
             registry.require_accepted_login(answer, option=option)
+        registry.require_no_release(app, answer, pinned, option=option)
         if answer.is_login_refused:
             found.logins[name] = {}  # the stored login may still work
     keeps_digest = all(service.has_digest for service in services)

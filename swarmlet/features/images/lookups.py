@@ -2,13 +2,12 @@
 
 import math
 from contextlib import suppress
-from typing import Final
 
 import trio
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.api.routes.images import ask_registry
+from swarmlet.api.routes.images import REGISTRY_PATIENCE, ask_registry, stored_login
 from swarmlet.control.images import mirror, tags
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import SwarmletError, Unavailable
@@ -21,27 +20,35 @@ from swarmlet.model.objects import StoredImage
 from swarmlet.model.stacks import stack_of
 from swarmlet.state.lookup import find_service
 
-#: Seconds from a request until its answer goes out without platforms. Clients wait five.
-PLATFORM_PATIENCE: Final = 4.5
-
 
 async def inspect_distribution(call: ApiCall) -> ApiResponse:
     """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
 
     An image pushed to the cluster takes precedence over a registry. A tag in the pull-through
     cache may be stale, so it is used only if its registry fails and the client passes ``cached``.
-    With ``builtFor``, that stack gets no other stack's build.
+    With ``builtFor``, that stack gets no other stack's build. A request without a login can name
+    a ``service``, whose stored login is then used.
     """
-    name, deadline = call.params["name"], trio.current_time() + PLATFORM_PATIENCE
+    name, deadline = call.params["name"], trio.current_time() + REGISTRY_PATIENCE
     if stored := await _inspect_stored(call, name):
         return ApiResponse(stored)
-    if call.caller.is_admin:  # the stock client waits for as long as the engine does
-        answer = await ask_registry(call, name, patience=math.inf)
-    else:
-        answer = await ask_registry(call, name)
+    login = call.exchange.request.header(b"x-registry-auth") or _login_of_service(call, name)
+    # An admin's stock client waits for as long as the engine does.
+    patience = math.inf if call.caller.is_admin else REGISTRY_PATIENCE
+    answer = await ask_registry(call, name, login=login, patience=patience)
     with trio.move_on_at(deadline):
-        answer = await _with_platform(call, name, answer)
+        answer = await _with_platform(call, name, answer, login)
     return ApiResponse(answer)
+
+
+def _login_of_service(call: ApiCall, name: str) -> str:
+    service = (
+        call.backend.view().service(call.query["service"]) if "service" in call.query else None
+    )
+    if service is None:
+        return ""
+    policy.require_changeable(call, service)
+    return stored_login(service, name)
 
 
 async def _inspect_stored(call: ApiCall, name: str) -> Json:
@@ -78,7 +85,7 @@ def _pinned(name: str, image: StoredImage) -> str:
     return f"{name.partition('@')[0]}@{image.digest}"
 
 
-async def _with_platform(call: ApiCall, name: str, answer: Json) -> Json:
+async def _with_platform(call: ApiCall, name: str, answer: Json, login: str) -> Json:
     """Add the platform of a single OCI manifest, which engines leave out.
 
     Without it, the scheduler would take the image to fit every node.
@@ -87,7 +94,6 @@ async def _with_platform(call: ApiCall, name: str, answer: Json) -> Json:
     if answer.get("Platforms") or not digest:
         return answer
     reference = ImageReference.parse(name)._replace(digest=digest)
-    login = call.exchange.request.header(b"x-registry-auth")
     with suppress(SwarmletError):
         service = await call.backend.part(NodeImages).service()
         platform = await service.platform_of(reference, login)

@@ -86,6 +86,12 @@ class ImageReference(NamedTuple):
         )
 
 
+def refuses_login(reference: ImageReference, status: int) -> bool:
+    """Whether the status of a failed look-up says that the login is wrong or has expired."""
+    # Docker Hub also refuses a good login for a name that it lacks, such as a loaded image's.
+    return status in {401, 403} and reference.registry != HUB
+
+
 # --- settings -----------------------------------------------------------------------------------
 
 

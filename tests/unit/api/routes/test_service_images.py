@@ -90,6 +90,8 @@ def registry(monkeypatch):
 
     async def call(_, request):
         logins.append((request.headers or {}).get("X-Registry-Auth"))
+        if logins[-1] == "expired":
+            raise EngineError("denied", status=403)
         if not logins[-1]:
             raise EngineError("too many requests", status=429)
         return {"Descriptor": {"digest": NEW}}
@@ -154,12 +156,28 @@ async def test_a_tag_that_dockers_client_could_not_resolve_is_not_taken_for_unch
     assert service(backend).spec.template.container.image == name
 
 
+@pytest.mark.parametrize("name", [NAME, "reg.example/app:2"])
 async def test_a_tag_is_resolved_with_the_stored_login_if_the_client_has_none(
-    api, backend, registry
+    api, backend, registry, name
 ):
     await create(api, running(f"{NAME}@{OLD}"), X_Registry_Auth="me")
-    await update(api, "web", running())
-    assert service(backend).spec.template.container.image == f"{NAME}@{NEW}"
+    await update(api, "web", running(name))
+    assert service(backend).spec.template.container.image == f"{name}@{NEW}"
+
+
+async def test_a_look_up_sends_a_services_login_only_to_its_own_registry(api, backend, registry):
+    await create(api, running(f"{NAME}@{OLD}"), X_Registry_Auth="me")
+    for name in ("reg.example/app:2", "other.example/app:2"):
+        await ask(api, "GET", f"/distribution/{name}/json?service={service(backend).id}")
+    assert registry == ["me", None]
+
+
+@pytest.mark.parametrize("name", [NAME, "reg.example/app:2"])
+async def test_a_refused_login_of_dockers_client_changes_nothing(api, backend, registry, name):
+    await create(api, running(f"{NAME}@{OLD}"), X_Registry_Auth="me")
+    before = service(backend)
+    reply = await update(api, "web", running(name), X_Registry_Auth="expired")
+    assert ("refuses your login" in reply.message, service(backend)) == (True, before)
 
 
 async def test_a_private_image_without_a_digest_is_warned_of(api, backend):
