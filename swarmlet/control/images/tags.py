@@ -46,11 +46,10 @@ def kept_image(view: StoreView, name: str, stack: str) -> StoredImage | None:
     running = _running_image(view, reference, stack)
     if tagged is None:  # the other stack's build has expired, and the tag with it
         return running if running is not None and stack in running.built_for else None
-    if running is None:
+    if running is None or (running.built_for and stack not in running.built_for):
+        # A stack that has never built goes on taking another's builds, and so promotes them.
         return _last_build(view, reference, stack)
-    # A stack that has taken another's builds by the tag promotes them in this way.
-    promotes = tagged.built_for[-1] in running.built_for and stack not in running.built_for
-    return None if promotes or running.id == tagged.id else running
+    return None if running.id == tagged.id else running
 
 
 def _running_image(view: StoreView, tag: ImageReference, stack: str) -> StoredImage | None:

@@ -238,6 +238,13 @@ def test_a_stack_keeps_its_own_build(world):
     assert (taken_by(world, "prod"), taken_by(world, "staging")) == (3, 1)
 
 
+def test_a_stack_returns_to_its_own_build_after_dockers_client_gave_it_another(world):
+    build(world, 1, "prod")
+    build(world, 2, "staging")
+    deploy(world, pinned(2), "prod")
+    assert taken_by(world, "prod") == 1
+
+
 def test_a_stack_that_was_removed_returns_to_its_last_build(world):
     put(world, 1, "latest", built_for=("prod",))
     build(world, 2, "staging")
