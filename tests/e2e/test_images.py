@@ -159,8 +159,10 @@ def test_a_private_image_starts_anywhere_without_its_registry_but_only_for_its_s
 
     deploy_on(cluster, tmp_path, "w2", image, "--resolve-image=changed")
     assert word_on(cluster, "w2", "shop_app") == "two"
+    deploy_on(cluster, tmp_path, "w1", image, "--resolve-image=changed")
     cluster.swarmlet("m1", "system", "prune", "--yes")
-    cluster.docker("w1", "image", "prune", "--all", "--force", "--filter=until=0s")
+    cluster.docker("w2", "image", "prune", "--all", "--force")
+    assert "/shut " in cluster.engine("w2", "images", "--all", "--digests").stdout
     assert cluster.engine("w1", "images", "--all", "--digests").stdout.count("/shut ") == 2
     cluster.swarmlet("m1", "stack", "rollback", "--to=1", "shop")
     assert word_on(cluster, "w1", "shop_app") == "one"

@@ -3,8 +3,8 @@
 Each image is pulled once, however many tasks wait for it.
 """
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from typing import Final, Protocol
 
 import structlog
@@ -32,6 +32,9 @@ PARALLEL_PULLS: Final = 2
 
 #: Seconds for a registry to begin its answer, if the node has an image of that tag already.
 REFRESH_PATIENCE: Final = 10.0
+
+#: Seconds for which the record of a pull may delay the stop of its task.
+RECORD_WITHIN: Final = 5.0
 
 
 class TaskImages(Protocol):
@@ -112,7 +115,8 @@ class ImagePuller:
             return False
         try:
             store = await self._images()
-            await store.pull(source, task.task_id)
+            async with self._recording(f"{store.address}/{source.id}", {}):
+                await store.pull(source, task.task_id)
         except EngineUnavailable:
             raise
         except SwarmletError as exc:
@@ -121,14 +125,16 @@ class ImagePuller:
                 return False
             raise PreparationFailed("; ".join(filter(None, (exc.message, exc.advice)))) from exc
         log.info("image-pulled", image=image, source="store")
-        await self._record(f"{store.address}/{source.id}", {})
         return True
 
     async def _pull(self, image: str, task: Assignment) -> None:
         before = await self._inspect(image)
         patience = REFRESH_PATIENCE if before else None
         try:
-            digest = await self._engine.pull(image, auth=task.registry_auth, begin_within=patience)
+            async with self._recording(image, before):
+                digest = await self._engine.pull(
+                    image, auth=task.registry_auth, begin_within=patience
+                )
         except (EngineError, NotFound) as exc:
             log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
             if not await self._inspect(image):
@@ -136,7 +142,15 @@ class ImagePuller:
                 raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc
         else:
             log.info("image-pulled", image=image, digest=digest)
-            await self._record(image, before)
+
+    @asynccontextmanager
+    async def _recording(self, name: str, before: Json) -> AsyncIterator[None]:
+        """Record what a pull has left, also if its task was stopped in the last moment."""
+        try:
+            yield
+        finally:
+            with trio.move_on_after(RECORD_WITHIN, shield=True), suppress(SwarmletError):
+                await self._record(name, before)
 
     async def _record(self, name: str, before: Json) -> None:
         """Record a pulled image. ``before`` is the image that had its name until now, if any."""

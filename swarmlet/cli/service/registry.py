@@ -301,7 +301,7 @@ def _warn_of_copies(app: App, problems: Json) -> None:
     for problem in problems:
         app.warn(
             f"service {problem['Service']}: the cluster lacks copies of its image, so a drain or a "
-            f"lost node may need the registry ({problem['Reason']}); renew the login with "
+            f"lost node may need the registry ({problem['Reason']}); deploy it again with "
             "--with-registry-auth, or do without copies: swarmlet update --image-mirror false"
         )
 

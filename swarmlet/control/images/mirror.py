@@ -1,7 +1,7 @@
 """Decides which images the store copies from their registries, so that recovery needs none."""
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.control.images.store import holder_notes, live_holders, settings
 from swarmlet.model.constraints import node_matches, normalize_architecture
@@ -10,6 +10,8 @@ from swarmlet.model.objects import Node, Service, StoredImage
 from swarmlet.model.stacks import stack_of
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
+
+NO_DIGEST: Final = "it was deployed without a digest, so the cluster cannot copy it"
 
 
 class Download(NamedTuple):
@@ -62,10 +64,20 @@ def architectures_to_copy(view: StoreView, download: Download) -> frozenset[str]
     return frozenset({*present, *map(_architecture, view.nodes())} - {""})
 
 
+def lacks_digest(view: StoreView, service: Service) -> bool:
+    """Whether a service depends on its registry login for good, as no copy can be made."""
+    image = service.spec.task_template.container.image
+    if "@" in image or not service.registry_auth or not is_mirroring(view):
+        return False
+    return view.images.resolve(image) is None
+
+
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:
     """The line of ``service why`` that says where the cluster has the service's image."""
     if missing_copy(view, service):
         yield "has no copy in the cluster's store yet; swarmlet image ls says if that fails"
+    elif lacks_digest(view, service):
+        yield NO_DIGEST
     else:
         yield from holder_notes(view, service)
 

@@ -11,7 +11,7 @@ from swarmlet.api.routes.images import REGISTRY_PATIENCE, ask_registry, stored_l
 from swarmlet.control.images import mirror, tags
 from swarmlet.control.images import store as decisions
 from swarmlet.errors import SwarmletError, Unavailable
-from swarmlet.features.images.messages import CheckMirrored
+from swarmlet.features.images.messages import CheckMirrored, MirrorProgress
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.images.store import ImageReference
@@ -117,19 +117,18 @@ async def check_mirrored(call: ApiCall) -> ApiResponse:
     """
     view = await fresh_view(call)
     stack, service_id = call.query.get("stack"), call.query.get("service")
-    services = {
-        service.id: service.spec
+    services = [
+        service
         for service in view.services()
         if stack in {None, stack_of(service.spec)} and service_id in {None, service.id}
-        if mirror.is_mirrored(view, service)
-    }
-    if not services:
-        return ApiResponse({"Pending": False, "Problems": []})
-    retries = call.flag("retry") and call.caller.role is not ClientRole.VIEWER
-    request = CheckMirrored(tuple(services), waits=call.flag("wait"), retries=retries)
-    progress = await call.backend.part(NodeImages).check_mirrored(request)
-    problems = [
-        {"Service": services[ident].name, "Reason": reason}
-        for ident, reason in progress.problems.items()
     ]
+    names = {s.id: s.spec.name for s in services if mirror.is_mirrored(view, s)}
+    reasons = {s.spec.name: mirror.NO_DIGEST for s in services if mirror.lacks_digest(view, s)}
+    progress = MirrorProgress()
+    if names:
+        retries = call.flag("retry") and call.caller.role is not ClientRole.VIEWER
+        request = CheckMirrored(tuple(names), waits=call.flag("wait"), retries=retries)
+        progress = await call.backend.part(NodeImages).check_mirrored(request)
+    reasons |= {names[ident]: reason for ident, reason in progress.problems.items()}
+    problems = [{"Service": name, "Reason": reason} for name, reason in reasons.items()]
     return ApiResponse({"Pending": progress.pending, "Problems": problems})

@@ -39,10 +39,7 @@ async def _needed_without_container(call: ApiCall) -> set[str]:
         cleaner = call.backend.part(NodeImages).cleaner
     except Unavailable:
         return set()  # a locked manager knows of no service
-    containers = await list_engine_objects(call, "/containers/json", all="1")
-    used = {container.get("ImageID") for container in containers}
-    images = map(EngineImage.of, await list_engine_objects(call, "/images/json"))
-    unused = [image for image in images if image.id not in used]
+    unused = list(map(EngineImage.of, await _images_without_container(call)))
     return await cleaner.needed(unused) if unused else set()
 
 
@@ -69,28 +66,46 @@ async def _prune_images_except(call: ApiCall, keep: frozenset[str]) -> ApiRespon
     """Remove every unused image that has none of the names and IDs in ``keep``."""
     pruner = Pruner(call, filters.PRUNE_FILTERS | {"dangling"})
     takes_tagged = not {"false", "0"}.isdisjoint(pruner.filters.get("dangling", ()))
+    own_sizes = await _own_sizes(call)
+    deleted: list[JsonObject] = []
+    reclaimed = 0
+    for entry in await _images_without_container(call):
+        image = EngineImage.of(entry)
+        if not keep.isdisjoint(image.names) or (image.tags and not takes_tagged):
+            continue
+        labels, created = entry.get("Labels"), entry.get("Created", 0) * SECOND
+        outcomes = [
+            await pruner.try_remove(f"/images/{quote(name, safe='/:@')}", labels, created)
+            for name in image.tags or image.digests or (image.id,)
+        ]
+        # Some engines remove all of an image's digests with the first.
+        if all(outcomes) or (any(outcomes) and not image.tags):
+            deleted.append({"Deleted": image.id})
+            reclaimed += own_sizes.get(_bare(image.id), 0)
+    return ApiResponse({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
+
+
+async def _images_without_container(call: ApiCall) -> list[JsonObject]:
+    containers = await list_engine_objects(call, "/containers/json", all="1")
+    used = {_bare(container.get("ImageID", "")) for container in containers}
+    images = await list_engine_objects(call, "/images/json")
+    return [image for image in images if _bare(image["Id"]) not in used]
+
+
+async def _own_sizes(call: ApiCall) -> dict[str, int]:
+    """The bytes that each image shares with no other, by its ID.
+
+    Nothing else is read from this answer: Podman's has neither whole names nor digests.
+    """
     # Newer versions may leave the list of images out.
     listing = replace(call, version=min(call.version, (1, 51)))
     response = await listing.request_engine("GET", "/system/df")
-    deleted: list[JsonObject] = []
-    reclaimed = 0
-    for entry in msgspec.json.decode(response.body, type=JsonObject).get("Images") or ():
-        image = EngineImage.of(entry)
-        if entry.get("Containers", 0) > 0 or not keep.isdisjoint(image.names):
-            continue
-        if image.tags and not takes_tagged:
-            continue
-        created = entry.get("Created", 0) * SECOND
-        outcomes = [
-            await pruner.try_remove(
-                f"/images/{quote(name, safe='/:@')}", entry.get("Labels"), created
-            )
-            for name in image.tags or image.digests or (image.id,)
-        ]
-        if all(outcomes):
-            deleted.append({"Deleted": image.id})
-            reclaimed += entry.get("Size", 0) - max(entry.get("SharedSize", 0), 0)
-    return ApiResponse({"ImagesDeleted": deleted or None, "SpaceReclaimed": reclaimed})
+    images = msgspec.json.decode(response.body, type=JsonObject).get("Images") or ()
+    return {_bare(i["Id"]): i.get("Size", 0) - max(i.get("SharedSize", 0), 0) for i in images}
+
+
+def _bare(image_id: str) -> str:
+    return image_id.removeprefix("sha256:")
 
 
 async def _tags_in_use(call: ApiCall) -> dict[str, str]:

@@ -183,6 +183,8 @@ async def test_a_refused_login_of_dockers_client_changes_nothing(api, backend, r
 async def test_a_private_image_without_a_digest_is_warned_of(api, backend):
     created = await ask(api, "POST", "/services/create", running(), X_Registry_Auth="me")
     assert "the cluster keeps no copy" in created.json["Warnings"][0]
+    (problem,) = (await ask(api, "GET", "/swarmlet/images/mirrored")).json["Problems"]
+    assert "without a digest" in problem["Reason"]
 
 
 async def test_a_pushed_tag_that_shadows_a_registry_is_warned_of(api, backend):

@@ -183,13 +183,22 @@ def self_signed(folder):
     return certificate, key
 
 
-async def test_docker_hub_is_asked_after_the_engines_mirrors_which_get_no_login():
+async def test_docker_hub_is_asked_after_the_engines_mirrors():
     info = {"RegistryConfig": {"Mirrors": ["http://127.0.0.1:5000/"]}}
     endpoints = await find_endpoints("docker.io", info)
     assert [(endpoint.url, endpoint.is_mirror) for endpoint in endpoints] == [
         ("http://127.0.0.1:5000", True),
         ("https://registry-1.docker.io", False),
     ]
+
+
+async def test_a_mirror_is_not_sent_the_login_for_its_registry(server):
+    reference = ImageReference.parse(name_of(server, "basic"))
+    address = remote.RegistryAddress(server.url)
+    assert await remote.RemoteRepository(address, reference, PASSWORD).read(reference.digest)
+    mirror = remote.RemoteRepository(address._replace(is_mirror=True), reference, PASSWORD)
+    with pytest.raises(Unavailable, match="HTTP 401"):
+        await mirror.read(reference.digest)
 
 
 async def test_the_platform_of_a_single_oci_manifest_is_read_from_its_registry(cluster, server):
