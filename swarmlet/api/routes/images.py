@@ -131,7 +131,7 @@ async def _stay_pinned(
         await ask_registry(call, image)
     except SwarmletError as exc:
         reason = exc.message
-        is_refused = isinstance(exc, EngineError) and refuses_login(reference, exc.status)
+        is_refused = isinstance(exc, EngineError) and refuses_login(reference, exc.status, reason)
     else:
         return spec, _unpinned_warnings(call, spec, login)  # the client wants no digest
     if has_own_login and is_refused:  # it would replace the login that the service has

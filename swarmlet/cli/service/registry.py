@@ -111,7 +111,7 @@ def _resolve_digest(
     try:
         distribution = client.call("GET", path, query={"cached": "1", **query}, headers=headers)
     except RemoteError as error:
-        is_refused = bool(headers) and refuses_login(reference, error.status)
+        is_refused = bool(headers) and refuses_login(reference, error.status, error.message)
         # Podman answers 404 to every look-up.
         is_in_registry = error.status == 429 or (is_private and error.status != 404)
         return UnresolvedImage(

@@ -75,7 +75,7 @@ def lacks_digest(view: StoreView, service: Service) -> bool:
 def service_notes(view: StoreView, service: Service) -> Iterator[str]:
     """The line of ``service why`` that says where the cluster has the service's image."""
     if missing_copy(view, service):
-        yield "has no copy in the cluster's store yet; swarmlet image ls says if that fails"
+        yield "no running node has a copy of it yet; swarmlet image ls says if the download fails"
     elif lacks_digest(view, service):
         yield NO_DIGEST
     else:

@@ -1,6 +1,6 @@
 """The one definition of an image that is still needed. The store and the engines go by it."""
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from typing import Final, NamedTuple
 
@@ -47,8 +47,12 @@ def image_uses(view: StoreView) -> Iterator[ImageUse | None]:
             versions[spec.name].append(_image_of(spec))
         yield None
     for name, images in versions.items():
-        for age, image in enumerate(dict.fromkeys(images)):
-            yield ImageUse(image, name, is_recent=age < RECENT_IMAGES)
+        # Counted apart, or wrong tags, which get no digest, would push out releases that ran.
+        later = Counter[bool]()
+        for image in dict.fromkeys(images):
+            is_pinned = "@" in image
+            yield ImageUse(image, name, is_recent=later[is_pinned] < RECENT_IMAGES)
+            later[is_pinned] += 1
 
 
 def _image_of(spec: ServiceSpec) -> str:

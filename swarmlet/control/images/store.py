@@ -28,7 +28,7 @@ def image_source(view: StoreView, image: str, stack: str | None = None) -> Image
         return None
     if stored is not None and not stored.is_open_to(stack):
         return None  # the copy was made with the login of another stack
-    if stored is not None and live_holders(view, stored):
+    if stored is not None:  # also if its holders are down: an engine may have pulled it before
         return ImageSource(stored.id, cached=True)
     if cache := settings(view).cache:
         reference = ImageReference.parse(image)

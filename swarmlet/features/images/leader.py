@@ -173,6 +173,9 @@ class ImageLeader:
         if not source.cached or (image and decisions.live_holders(view, image)):
             return ImageProgress()
         download = mirror.download_for(view, service, name)
+        is_cached = download.reference.registry in decisions.settings(view).cache
+        if not (is_cached or mirror.is_mirroring(view)):
+            return ImageProgress(problem="no node that holds the image is up")
         if problem := self.downloads.failure_of(download):
             return ImageProgress(problem=problem)
         self.downloads.request(download)

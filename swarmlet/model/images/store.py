@@ -31,6 +31,8 @@ TAG: Final = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 _REPOSITORY: Final = re.compile(r"[a-z0-9]+(?:(?:[._/]|__|-+)[a-z0-9]+)*")
 _REGISTRY: Final = re.compile(r"(https?://)?([a-z0-9][a-z0-9.-]*(?::[0-9]{1,5})?)/?")
 
+_REFUSAL: Final = re.compile(r": (denied|unauthorized): ")
+
 HUB: Final = "docker.io"
 
 #: The message for a tag that was pushed to the cluster.
@@ -86,10 +88,12 @@ class ImageReference(NamedTuple):
         )
 
 
-def refuses_login(reference: ImageReference, status: int) -> bool:
-    """Whether the status of a failed look-up says that the login is wrong or has expired."""
+def refuses_login(reference: ImageReference, status: int, message: str) -> bool:
+    """Whether an engine's error in a look-up says that the login is wrong or has expired."""
+    # Engine 20.10 answers 500 if a token service refuses, and has the registry's code in its text.
+    is_refusal = status in {401, 403} or (status == 500 and bool(_REFUSAL.search(message)))
     # Docker Hub also refuses a good login for a name that it lacks, such as a loaded image's.
-    return status in {401, 403} and reference.registry != HUB
+    return is_refusal and reference.registry != HUB
 
 
 # --- settings -----------------------------------------------------------------------------------

@@ -112,7 +112,7 @@ def test_an_image_is_copied_again_if_its_holders_are_down(world):
     put(world, 1, cached=True)
     world.node_state("n1", NodeState.DOWN)
     assert mirror.missing_copy(world.store, service)
-    assert images.image_source(world.store, pinned(1), "shop") is None
+    assert images.image_source(world.store, pinned(1), "shop"), "an engine may have it by that name"
 
 
 def test_an_image_is_copied_again_for_a_new_architecture_that_may_run_it(world):
@@ -151,6 +151,13 @@ def test_the_store_keeps_a_fixed_number_of_releases(world, cached, kept):
     assert numbers(used(world)) == list(range(41 - kept, 41))
     replaced = images.superseded(world.store.images.ordered(), used(world))
     assert numbers(replaced) == list(range(1, 41 - kept))
+
+
+def test_wrong_tags_do_not_push_out_the_releases_that_ran(world):
+    release(world, 2, cached=True)
+    for number in range(needs.RECENT_IMAGES):
+        deploy(world, f"{NAME}:typo{number}")
+    assert numbers(used(world)) == [1, 2]
 
 
 def test_later_releases_do_not_replace_a_pushed_tag_or_the_parts_of_a_kept_index(world):

@@ -100,7 +100,10 @@ async def test_image_prune_spares_the_images_named_in_keep(api, engine):
         image("old", "old:1", "hub:5000/old:2"),
         image("bare", "<none>:<none>"),
     ]
-    engine.scripts["/v1.41/system/df"] = answering({"Images": images})
+    as_podman = [entry | {"RepoTags": ["latest"], "RepoDigests": None} for entry in images]
+    engine.scripts["/v1.41/system/df"] = answering({"Images": as_podman})
+    engine.scripts["/v1.41/images/json"] = answering(images)
+    engine.scripts["/v1.41/containers/json"] = answering([{"ImageID": "sha256:used"}])
     for name in ("old:1", "hub:5000/old:2", "bare"):
         engine.scripts[f"/v1.41/images/{name}"] = answering([])
     keep = {"Keep": ["web:2", "db@sha256:ab"]}

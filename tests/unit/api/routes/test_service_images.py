@@ -91,7 +91,7 @@ def registry(monkeypatch):
     async def call(_, request):
         logins.append((request.headers or {}).get("X-Registry-Auth"))
         if logins[-1] == "expired":
-            raise EngineError("denied", status=403)
+            raise EngineError('Head "https://reg.example/v2/": denied: expired', status=500)
         if not logins[-1]:
             raise EngineError("too many requests", status=429)
         return {"Descriptor": {"digest": NEW}}
