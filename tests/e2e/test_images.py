@@ -184,7 +184,7 @@ def test_a_stack_keeps_its_build_and_sends_only_the_changed_layer_of_a_large_ima
         sent = re.findall(r"([0-9a-f]{12}): sending", deploy(stack, "--build"))
     assert len(sent) == 2, "the word's layer, and the configuration"
     assert max(image["Size"] for image in stored(cluster, "big")) < new_layers.WORTH_FROM / 10
-    assert "127.0.0.1:37700" not in cluster.engine("m1", "images").stdout
+    assert not re.search("127.0.0.1:37700|swarmlet-build", cluster.engine("m1", "images").stdout)
     assert "prod_app  unchanged" in deploy("prod")
     assert "staging_app  unchanged" in deploy("staging", "--build")
     assert cluster.swarmlet("m1", "exec", "prod_app", "cat", "/word").stdout == "prod"

@@ -1,6 +1,7 @@
 """``stack deploy --build``: builds the images of a stack, and pushes them to the cluster."""
 
 import os
+import secrets
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from graphlib import CycleError, TopologicalSorter
@@ -47,12 +48,14 @@ def build_images(
     engine = EngineCli(app)
     users = {image: _services_with(loaded, tags) for image, tags in names.items()}
     builds = _for_the_nodes(app, engine, builds, users)
-    builder = _Builder(app, engine, builds)
-    for image in names:
-        builder.build(image, bases[image])
     pushed: dict[str, registry.PinnedImage | None] = {}
-    for image, tags in names.items():
-        pushed |= _push(app, engine, tags, users[image], stack)
+    with closing(_Builder(app, engine, builds)) as builder:
+        own_names = {image: builder.build(image, bases[image]) for image in names}
+        for image, tags in names.items():
+            uploads = {
+                tag: upload.ImageUpload(app, upload.parse_target(tag), stack) for tag in tags
+            }
+            pushed |= _push(app, engine, own_names[image], uploads, users[image])
     return pushed
 
 
@@ -107,11 +110,14 @@ def _spec_platform(text: str) -> Json:
 
 
 def _push(
-    app: App, engine: EngineCli, tags: Sequence[str], users: Sequence[Json], stack: str
+    app: App,
+    engine: EngineCli,
+    name: str,
+    uploads: Mapping[str, upload.ImageUpload],
+    users: Sequence[Json],
 ) -> dict[str, registry.PinnedImage]:
-    uploads = {tag: upload.ImageUpload(app, upload.parse_target(tag), stack) for tag in tags}
-    first = uploads[tags[0]]
-    with closing(first), _exported(app, engine, tags[0], first) as archive:
+    first = next(iter(uploads.values()))
+    with closing(first), _exported(app, engine, name, first) as archive:
         for spec in users:  # an image that is refused does not get the tag
             unpushed = registry.PinnedImage(image_of(spec), archive.platforms)
             registry.require_platform(app, spec, unpushed, waits=False)
@@ -130,7 +136,7 @@ def _exported(
     with ExitStack() as files:
         blobs = None
         if image is not None and image.size >= new_layers.WORTH_FROM:
-            with app.note_if_slow(f"compressing the new layers of {name}"):
+            with app.note_if_slow(f"compressing the new layers of {push.reference.name}"):
                 blobs = files.enter_context(new_layers.pushed_by_engine(engine, name, image, push))
         yield blobs or files.enter_context(upload.saved_image(app, engine, name))
 
@@ -185,11 +191,17 @@ class _Builder:
         self._engine = engine
         self._app = app
         self._builds = builds
+        self._own_names: list[str] = []
         # Some builders of buildx keep the image to themselves, and the old one would be pushed.
         self._load = ["--load"] if "--load" in self._engine.output("build", "--help") else []
 
-    def build(self, image: str, bases: Sequence[str]) -> None:
-        """Build and tag one image. Raises CliError."""
+    def build(self, image: str, bases: Sequence[str]) -> str:
+        """Build and tag one image, and return a name that only this build has. Raises CliError.
+
+        Another pipeline on the same engine may move the image's tag before it is pushed.
+        """
+        own_name = f"{upload.parse_target(image).name}:swarmlet-build-{secrets.token_hex(4)}"
+        self._own_names.append(own_name)
         self._app.note(f"image {image}  building")
         build = self._builds[image]
         quiet = ["--quiet"] if self._app.quiet else []
@@ -204,9 +216,14 @@ class _Builder:
             if _PULL in arguments:  # it would replace the new base with the registry's
                 arguments.remove(_PULL)
                 self._pull(build, foreign)
-        tags = [f"--tag={tag}" for tag in (image, *build.tags)]
+        tags = [f"--tag={tag}" for tag in (image, *build.tags, own_name)]
         words = ("build", *tags, *quiet, *self._load, *arguments)
         self._engine.run(*words, stdin=build.stdin.encode(), variables=variables)
+        return own_name
+
+    def close(self) -> None:
+        if self._own_names:
+            self._engine.output("rmi", "--no-prune", *self._own_names)
 
     def _pull(self, build: ImageBuild, bases: Sequence[str]) -> None:
         platform = [a for a in build.arguments if a.startswith("--platform=") and "," not in a]

@@ -76,8 +76,8 @@ def needed_in_engine(
     return frozenset(
         name
         for name in names
-        for key in _keys(name)
-        for use in by_key.get(key, ())
+        # Only by its digest if it has one, or name:latest@OLD would pass for the present latest.
+        for use in by_key.get(next(_keys(name), ""), ())
         if use.needs(has_other_source=name in pulled)
     )
 
@@ -95,7 +95,7 @@ def _keys_of_use(view: StoreView, use: ImageUse) -> Iterator[str]:
 
 
 def _keys(image: str) -> Iterator[str]:
-    """Yield what all spellings of an image's name have in common."""
+    """Yield what all spellings of an image's name have in common, the most exact first."""
     if IMAGE_ID.fullmatch(image):
         yield image.removeprefix("sha256:")
         return

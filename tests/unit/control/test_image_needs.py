@@ -197,7 +197,7 @@ def test_an_engine_keeps_an_old_version_only_if_it_may_be_the_last_copy(world):
 def test_a_needed_image_is_known_by_each_name_that_engines_give_it(world, image, name):
     put(world, 2, "pushed")
     deploy(world, image)
-    assert needed(world, [name, f"{NAME}@{digest(9)}"], pulled=[name]) == {name}
+    assert needed(world, [name, f"{NAME}@{digest(9)}", pinned(9)], pulled=[name]) == {name}
 
 
 # --- tags ---------------------------------------------------------------------------------------

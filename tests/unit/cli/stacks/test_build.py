@@ -21,6 +21,9 @@ def engine(api, monkeypatch):
 
     def run(_, *words, stdout=None, stdin=b"", variables=None):
         if words[0] == "save":
+            # Not by the image's own tag, which another pipeline may have moved since.
+            assert ":swarmlet-build-" in words[1]
+            assert any(f"--tag={words[1]}" in earlier for earlier, _ in commands)
             stdout.write(oci_archive(*image_blobs(b"layer")))
             stdout.flush()
         elif "--tag=broken" in words:
