@@ -284,6 +284,12 @@ async def test_a_stored_login_is_not_sent_to_another_registry(shop):
     )
 
 
+async def test_a_deployer_cannot_borrow_the_login_of_a_service_beyond_the_grants(shop):
+    await shop.write(shop_json(container=BIND), as_admin=True, x_registry_auth=LOGIN)
+    path = f"/distribution/hub.test/app:2/json?service={shop.web.id}"
+    assert "exceeds the grants of its stack" in await shop.refused("GET", path)
+
+
 async def test_the_digest_of_another_stacks_image_is_not_shown(shop):
     await shop.ok("GET", "/distribution/shop_app:1/json")
     await shop.refused("GET", "/distribution/blog_app:1/json")
