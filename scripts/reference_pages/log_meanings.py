@@ -51,6 +51,7 @@ MEANINGS: Final = {
     "clients-refused": "The IPv6 relay has refused clients beyond its limit.",
     "clock-not-confirmed": "Other nodes do not confirm this node's time; check the clocks.",
     "cloned-node-refused": "A second machine with the identity of a node was refused.",
+    "closed-connections-not-deleted": "A stopping task's closed connections stay tracked.",
     "cluster-created": "This node has created a cluster, or restored one from a backup.",
     "command-dropped": "The leader dropped a command that Raft rejected.",
     "commit-delayed": "A batch of the leader's commands is not committed yet, and is sent again.",

@@ -55,6 +55,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "clients-refused": Unlisted.REFUSED,
     "clock-not-confirmed": Fault.CERTIFICATE,
     "cloned-node-refused": Unlisted.REFUSED,
+    "closed-connections-not-deleted": Unlisted.ONE_LOSS,
     "command-dropped": Unlisted.ANSWERED,
     "commit-delayed": Unlisted.MENDED,
     "connection-failed": Unlisted.ANSWERED,

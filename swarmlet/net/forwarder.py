@@ -370,6 +370,10 @@ class Forwarder:
         """The TCP connections to tasks of this node, by address. Raises ForwardingFailed."""
         return await conntrack.count_connections(self._commands, addresses)
 
+    async def forget_closed_connections(self, addresses: Collection[str]) -> None:
+        """Stop tracking the closed connections to tasks of this node. Raises ForwardingFailed."""
+        await stale_flows.forget_closed(self._commands, addresses)
+
     async def counters(self) -> dict[str, PacketCounts]:
         """The connection and packet counters by task address. Raises ForwardingFailed."""
         return await traffic.read_counters(self._commands)

@@ -115,6 +115,8 @@ async def answer(forwarder: Forwarder, order: dict[str, Any]) -> Any:  # a table
             return {address: (count.open, count.busy) for address, count in counts.items()}
         case {"half_closed": address}:
             return (await forwarder.connections([address]))[address].half_closed
+        case {"forget_closed": addresses}:
+            await forwarder.forget_closed_connections(addresses)
         case {"counters": _}:
             return await forwarder.counters()
         case {"held": _}:

@@ -280,6 +280,27 @@ def test_connections_to_a_task_are_counted_at_its_node_as_open_and_as_busy(fresh
         sock.close()
 
 
+def test_a_stopping_task_leaves_no_closed_connections_for_the_engine_to_delete(fresh):
+    fresh.change("web1", serving=False)
+    node, port = fresh.hosts[2], ("10.88.0.2", 8080)
+
+    def tracked() -> list[str]:
+        lines = node.space.run("cat", "/proc/net/nf_conntrack").splitlines()
+        return sorted(line.split()[5] for line in lines if "dport=8080" in line)
+
+    with connect(fresh.client, port) as kept:
+        answer = exchange(kept)
+        for _ in range(3):
+            assert tcp(fresh.client, *port) == answer
+            fresh.containers["web2"].server.newest.shutdown(socket.SHUT_WR)
+        eventually(lambda: tracked() == ["ESTABLISHED", *["TIME_WAIT"] * 3])
+        node.order("forget_closed", ["10.10.9.11"])
+        assert len(tracked()) == 4
+        node.order("forget_closed", ["10.10.9.12"])
+        assert tracked() == ["ESTABLISHED"]
+        assert exchange(kept) == answer
+
+
 def test_a_continuously_used_connection_always_counts_as_busy(fresh):
     """Also if its last packet arrived in the current tick of the kernel's clock."""
     stop = threading.Event()

@@ -440,6 +440,11 @@ class NetworkManager:
         await drain.drain_connections(
             task, tables=lambda: self.tables, count=self._forwarder.connections, routed=self._routed
         )
+        addresses = [attachment.address for attachment in task.attachments if attachment.address]
+        try:
+            await self._forwarder.forget_closed_connections(addresses)
+        except ForwardingFailed as exc:
+            log.warning("closed-connections-not-deleted", task=task.name, reason=exc.message)
 
     # --- other nodes ----------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ import errno
 import os
 import socket
 import struct
+import time
 from collections.abc import Callable, Collection, Container, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -256,6 +257,9 @@ _OPEN_STATES: Final = (_ESTABLISHED, _CLOSE_WAIT)
 #: Seconds without a packet after which a connection counts as idle, not just slow.
 IDLE_AFTER: Final = 3
 
+#: Seconds after which the deletion of a task's connections gives up, since its stop waits for it.
+_LONGEST_DELETION: Final = 5.0
+
 #: The kernel's timeouts for TCP connections with and without unacknowledged data.
 _TIMEOUT_FILES: Final = tuple(
     Path("/proc/sys/net/netfilter", f"nf_conntrack_tcp_timeout_{name}")
@@ -336,21 +340,49 @@ async def open_ends(
     return await trio.to_thread.run_sync(lambda: list(read()), limiter=commands.reading)
 
 
-async def delete_attempts(commands: CommandRunner, addresses: Container[str]) -> None:
+async def delete_attempts(commands: CommandRunner, addresses: Collection[str]) -> None:
     """Delete the unanswered TCP connections that were redirected to these addresses.
 
     Their clients repeat the first packet, which gets a backend again. Raises ForwardingFailed.
     """
+    await trio.to_thread.run_sync(
+        _delete_in_states, addresses, (_SYN_SENT,), limiter=commands.limiter
+    )
 
-    def delete() -> None:
-        with conntrack_socket() as sock:
-            entries = dump_flows(sock, [encode_attribute(_STATE, bytes([_SYN_SENT]))])
-            attempts = [_flow(entry) for entry in entries if _tcp_state(entry) == _SYN_SENT]
-            for flow in filter(None, attempts):
-                if flow.reply_address in addresses:
-                    request(sock, _DELETE, flow.key)
 
-    await trio.to_thread.run_sync(delete, limiter=commands.limiter)
+async def delete_closed(commands: CommandRunner, addresses: Collection[str]) -> None:
+    """Delete the closed TCP connections that were redirected to these addresses.
+
+    Raises ForwardingFailed.
+    """
+    await trio.to_thread.run_sync(
+        _delete_in_states, addresses, (_TIME_WAIT, _CLOSE), limiter=commands.reading
+    )
+
+
+def _delete_in_states(addresses: Collection[str], states: Collection[int]) -> None:
+    """Delete the redirected TCP connections to these addresses that are in one of these states."""
+    deadline = time.monotonic() + _LONGEST_DELETION
+    with conntrack_socket() as sock:
+        entries = dump_flows(sock, [socket.inet_aton(address) for address in addresses])
+        flows = [_flow(entry) for entry in entries if _tcp_state(entry) in states]
+        for flow in filter(None, flows):
+            if time.monotonic() > deadline:
+                return
+            # Since the dump, the connection may have been answered, or replaced by a new one from
+            # the same port. The kernel cannot delete on a condition, so look again just before.
+            if flow.reply_address in addresses and _present_state(sock, flow) in states:
+                request(sock, _DELETE, flow.key)
+
+
+def _present_state(sock: socket.socket, flow: Flow) -> int | None:
+    """The TCP state of the connection that has this flow's addresses now, if there is one."""
+    _send_request(sock, _GET, 0, flow.key)
+    (answer,) = parse_messages(sock.recv(MAX_DATAGRAM))
+    if answer.kind == ERROR:
+        _raise_unless_missing(answer)
+        return None
+    return _tcp_state(dict(parse_attributes(answer.body[_GENERAL.size :])))
 
 
 def _awaits_answer(entry: dict[int, bytes]) -> bool:

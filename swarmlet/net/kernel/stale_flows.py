@@ -24,6 +24,7 @@ from swarmlet.net.kernel.conntrack import (
     ConnectionTuple,
     Flow,
     delete_attempts,
+    delete_closed,
     delete_flows,
     open_ends,
     set_members,
@@ -152,6 +153,16 @@ async def redirect_attempts(
     abandoned = await compute(find_abandoned, is_long=is_large(old.tables, new.tables))
     if targets := await set_members(commands, FLOW_TARGETS, abandoned):
         await delete_attempts(commands, targets)
+
+
+async def forget_closed(commands: CommandRunner, addresses: Collection[str]) -> None:
+    """Delete the closed connections of a task that is about to stop. Raises ForwardingFailed.
+
+    Docker lists a stopped container's connections, and then deletes each. If a client has used the
+    port of a closed one again in between, that hits its new connection to another task.
+    """
+    if targets := await set_members(commands, FLOW_TARGETS, addresses):
+        await delete_closed(commands, targets)
 
 
 async def _udp_routes(plan: ForwardingPlan) -> "UdpRoutes":

@@ -362,6 +362,9 @@ class Kernel:
     async def connections(self, _addresses) -> dict:
         return {}
 
+    async def forget_closed_connections(self, _addresses) -> None:
+        pass
+
     async def refusals(self, _service_id) -> list:
         return []
 

@@ -85,6 +85,8 @@ class FakeForwarder:
         #: The busy connections that each count will find, and the number of counts so far.
         self.busy: list[int] = []
         self.count_calls = 0
+        #: The addresses of each call, and the counts that were made before it.
+        self.forgotten: list[tuple[list[str], int]] = []
         self.clients: frozenset[str] = frozenset()
         self.tunnel_error = self.unsupported = ""
         #: Differences from the plan; a repair removes those that end in "!".
@@ -131,6 +133,9 @@ class FakeForwarder:
         self.count_calls += 1
         busy = self.busy.pop(0) if self.busy else 0
         return dict.fromkeys(addresses, ConnectionCounts(open=2, busy=busy, clients=self.clients))
+
+    async def forget_closed_connections(self, addresses: Collection[str]) -> None:
+        self.forgotten.append((list(addresses), self.count_calls))
 
     async def configure_bridge(self, network: NetworkRecord) -> None:
         if self.refusals:
@@ -855,6 +860,12 @@ async def test_a_task_is_not_stopped_while_clients_use_their_connections(node, a
     node.forwarder.busy = [2, 1, 1]
     await node.networking.drain_connections(assignment)
     assert node.forwarder.count_calls == 4
+
+
+async def test_closed_connections_are_forgotten_once_the_clients_have_left(node, autojump_clock):
+    node.forwarder.busy = [1]
+    await node.networking.drain_connections(stopping(node, OTHER))
+    assert node.forwarder.forgotten == [(["10.9.1.5"], 2)]
 
 
 async def test_draining_ends_after_the_drain_period_of_the_service(node, autojump_clock):
