@@ -87,7 +87,7 @@ _OF_DAEMON: Final = {
     ),
     Fault.IMAGE_COPIES: ("the leader {} cannot make all copies of images", "swarmlet image ls"),
     Fault.IMAGE_MIRROR: (
-        "some services can move to another node only while their registry serves them",
+        "the leader {} cannot copy some images, so their services depend on a registry",
         "swarmlet image ls names them, and says what to do",
     ),
     Fault.ROUTE_CERTIFICATES: (
