@@ -119,7 +119,7 @@ def _unpinned_warnings(call: ApiCall, spec: ServiceSpec, stored: str) -> list[Sp
 async def _stay_pinned(
     call: ApiCall, spec: ServiceSpec, old: Service, *, is_cached: bool
 ) -> tuple[ServiceSpec, list[SpecNotice]]:
-    """Handle a tag without a digest, for a service that has one.
+    """Handle an update that names only a tag, for a service whose image has a digest.
 
     Docker's client sends it so if it could not ask the registry, and then reports success.
     """

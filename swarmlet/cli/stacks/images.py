@@ -20,7 +20,7 @@ class StackImages(NamedTuple):
 
     @property
     def unchecked(self) -> list[str]:
-        """The tags of which nobody could say what they stand for."""
+        """The tags whose digest could not be looked up."""
         answers = self.answers.values()
         return sorted({a.image for a in answers if isinstance(a, registry.UnresolvedImage)} - {""})
 
@@ -109,7 +109,7 @@ def _accept(
     services: Collection[DesiredService],
     found: StackImages,
 ) -> None:
-    """Record the answer for an image's services, and report it. Raises FailedPrecondition."""
+    """Store an image's look-up for its services, and report it. Raises FailedPrecondition."""
     for service in services:
         name = service.spec.name
         found.answers[name] = answer

@@ -83,7 +83,7 @@ def needed_in_engine(
 
 
 def replaced_in_engine(uses: Collection[ImageUse], names: Iterable[str]) -> frozenset[str]:
-    """Those of an engine's names of whose repository a service uses some version."""
+    """The image names whose repository a service still uses, in any version."""
     repositories = {ImageReference.parse(use.image).repository for use in uses}
     return frozenset(n for n in names if ImageReference.parse(n).repository in repositories)
 
