@@ -89,11 +89,18 @@ def counter(space, protocol, name):
 
 
 def watch_at_first_host(lan):
-    """Start the watch, and wait until it has pinged the last host."""
+    """Start the watch, and wait until it has pinged both other hosts.
+
+    A connection just before its start uses up the kernel's report for that host.
+    """
     host = lan.hosts[1]
     host.order("avoid_stalls")
-    last = lan.hosts[3].space
-    eventually(lambda: ask(host.space, VIP) and counter(last, "Icmp", "InEchos"))
+
+    def are_both_pinged():
+        ask(host.space, VIP)
+        return all(counter(lan.hosts[n].space, "Icmp", "InEchos") for n in (2, 3))
+
+    eventually(are_both_pinged)
 
 
 def socket_to(task, space, kind):
@@ -199,6 +206,6 @@ def test_requests_that_wait_for_stalled_nodes_go_to_the_task_that_is_left(lan):
     # One rule, so that both fall silent at once. A request that is repeated to a node which stalls
     # a moment later has no repetition left.
     with dropping(host, f"ip saddr {{ {lan.hosts[2].address}, {lan.hosts[3].address} }}"):
-        assert at_once(post, lan.client) == {"web1"}
+        assert at_once(post, lan.client) == {"web1"}, host.log()
     # An attempt that HAProxy gives up after its own timeout is not counted.
     assert counter(host.space, "Tcp", "AttemptFails") > failed_before
