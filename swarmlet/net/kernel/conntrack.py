@@ -139,14 +139,26 @@ def _is_in_set(sock: socket.socket, subject: bytes, address: str) -> bool:
 
 
 def dump_flows(
-    sock: socket.socket, containing: Collection[bytes] = (b"",)
+    sock: socket.socket, *, states: Collection[int] = (), addresses: Collection[str] = ()
 ) -> Iterator[dict[int, bytes]]:
-    """The attributes of each IPv4 flow whose message contains one of these. Raises OSError."""
+    """The attributes of the IPv4 flows. Raises OSError.
+
+    Flows that cannot be in one of the TCP ``states``, or have one of the ``addresses``, are left
+    out: to parse a message costs more than to search it. The caller still has to check the rest.
+    """
     with suppress(OSError):
         if int(_FLOW_COUNT.read_bytes()) == 0:  # a dump visits every bucket even then
             return iter(())
-    bodies = (body for body in dump(sock, _GET) if any(part in body for part in containing))
+    bodies = dump(sock, _GET)
+    if states:
+        bodies = _containing(bodies, [encode_attribute(_STATE, bytes([n])) for n in states])
+    if addresses:
+        bodies = _containing(bodies, [socket.inet_aton(address) for address in addresses])
     return (dict(parse_attributes(body)) for body in bodies)
+
+
+def _containing(bodies: Iterator[bytes], parts: Collection[bytes]) -> Iterator[bytes]:
+    return (body for body in bodies if any(part in body for part in parts))
 
 
 def dump(sock: socket.socket, kind: int, subject: bytes = b"") -> Iterator[bytes]:
@@ -296,9 +308,7 @@ def _count(addresses: Collection[str]) -> dict[str, ConnectionCounts]:
         fresh = {
             int(path.read_bytes()) - n for path in _TIMEOUT_FILES for n in range(IDLE_AFTER + 1)
         }
-        # Most flows of a busy host are closed, and to parse one costs more than to search it.
-        states = [encode_attribute(_STATE, bytes([state])) for state in _OPEN_STATES]
-        for entry in dump_flows(sock, states):
+        for entry in dump_flows(sock, states=_OPEN_STATES):
             if int.from_bytes(entry.get(_MARK, b""), "big") & CHECK:
                 continue
             reply = _reply_addresses(entry)
@@ -364,7 +374,7 @@ def _delete_in_states(addresses: Collection[str], states: Collection[int]) -> No
     """Delete the redirected TCP connections to these addresses that are in one of these states."""
     deadline = time.monotonic() + _LONGEST_DELETION
     with conntrack_socket() as sock:
-        entries = dump_flows(sock, [socket.inet_aton(address) for address in addresses])
+        entries = dump_flows(sock, states=states, addresses=addresses)
         flows = [_flow(entry) for entry in entries if _tcp_state(entry) in states]
         for flow in filter(None, flows):
             if time.monotonic() > deadline:
