@@ -1,10 +1,11 @@
 """The page of all commands, from their ``--help`` texts."""
 
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 import click
 from scripts.reference_pages.markdown import Undescribed, code, prose, table
+from swarmlet.cli.headings import command_sections, option_sections
 from swarmlet.cli.main import cli
 from swarmlet.cli.system.man import EXIT_STATUSES, walk_commands
 
@@ -17,12 +18,11 @@ def page() -> Iterator[str]:
         "`swarmlet COMMAND --help` and the man pages have the same texts. "
         "[Command line](../cli.md) explains contexts and output for programs."
     )
+    summaries = {pair[0].command_path: _paragraphs(*pair)[0] for pair in commands}
     for context, command in commands:
-        children = [pair for pair in commands if pair[0].parent is context]
         yield f"## {context.command_path}"
         yield from _description(context, command)
-        if children:
-            yield table(("command", "meaning"), (_index_row(*child) for child in children))
+        yield from _index(context, summaries)
         yield from _options(context, command)
         if examples := (command.epilog or "").replace("\b\n", "").partition("\n")[2]:
             yield f"```sh\n{inspect.cleandoc(examples)}\n```"
@@ -36,9 +36,16 @@ def _paragraphs(context: click.Context, command: click.Command) -> list[str]:
     return inspect.cleandoc(command.help).split("\n\n")
 
 
-def _index_row(context: click.Context, command: click.Command) -> tuple[str, str]:
-    link = f"[{context.info_name}](#{context.command_path.replace(' ', '-')})"
-    return link, prose(_paragraphs(context, command)[0])
+def _index(context: click.Context, summaries: Mapping[str, str]) -> Iterator[str]:
+    sections = command_sections(context)
+    for heading, rows in sections.items():
+        if len(sections) > 1:
+            yield f"**{heading}**"
+        links = []
+        for name, _ in rows:
+            path = f"{context.command_path} {name}"
+            links.append((f"[{name}](#{path.replace(' ', '-')})", prose(summaries[path])))
+        yield table(("command", "meaning"), links)
 
 
 def _description(context: click.Context, command: click.Command) -> Iterator[str]:
@@ -51,10 +58,11 @@ def _description(context: click.Context, command: click.Command) -> Iterator[str
 
 
 def _options(context: click.Context, command: click.Command) -> Iterator[str]:
-    options = (param for param in command.params if isinstance(param, click.Option))
-    records = [record for option in options if (record := option.get_help_record(context))]
-    for option, meaning in records:
-        if not meaning:
-            raise Undescribed(f"{option} of {context.command_path} needs a help text")
-    if records:
-        yield table(("option", "meaning"), ((code(name), prose(text)) for name, text in records))
+    sections = option_sections(context, command.params)
+    for heading, rows in sections.items():
+        for option, meaning in rows:
+            if not meaning:
+                raise Undescribed(f"{option} of {context.command_path} needs a help text")
+        if len(sections) > 1:
+            yield f"**{heading}**"
+        yield table(("option", "meaning"), ((code(name), prose(text)) for name, text in rows))

@@ -31,6 +31,7 @@ from swarmlet.cli.errors import (
     from_click,
     render_error,
 )
+from swarmlet.cli.headings import command_sections, option_sections, write_sections
 from swarmlet.cli.tree import (
     ALIASES,
     COMPLETING,
@@ -50,9 +51,9 @@ GROUP_EXAMPLES: Final = {
     "certificate": ("swarmlet certificate ls", "swarmlet certificate root > root.pem"),
     "volume": ("swarmlet volume ls", "swarmlet volume move shop_data wrk-2"),
     "swarmlet": (
-        "sudo swarmlet init --advertise-addr 10.0.0.11",
-        "swarmlet stack deploy -c stack.yml demo",
-        "swarmlet service ls",
+        "swarmlet setup root@203.0.113.1 root@203.0.113.2 root@203.0.113.3",
+        "swarmlet stack deploy -c compose.yaml shop",
+        "swarmlet service --help",
     ),
     "node": ("swarmlet node ls",),
     "service": ("swarmlet service create --name web --replicas 3 nginx:1.29",),
@@ -133,11 +134,10 @@ class LazyGroup(click.Group):
         ]
         return [*completions, *click.Command.shell_complete(self, ctx, incomplete)]
 
-    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """Write the "Commands" section of the help, without importing the commands."""
-        rows = [(name, entry.help) for name, entry in self.tree.items() if not entry.hidden]
-        with formatter.section("Commands"):
-            formatter.write_dl(rows)
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Write the commands of the help, without importing them, and only then the options."""
+        write_sections(formatter, command_sections(ctx))
+        write_sections(formatter, option_sections(ctx, self.get_params(ctx)))
 
 
 def _load(entry: CommandEntry) -> click.Command:

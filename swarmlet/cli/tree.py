@@ -307,6 +307,37 @@ ROOT: Final[CommandTree] = {
     "swarm": GroupEntry("Docker's names for the commands above", CLUSTER, hidden=True),
 }
 
+#: The sections of ``swarmlet --help``. A command that is in none stands under "Other commands".
+COMMAND_HEADINGS: Final = {
+    "Daily commands": (
+        "stack deploy", "service ls", "status", "top", "logs", "exec", "run", "restart", "cp",
+        "forward",
+    ),
+    "Applications": (
+        "stack", "service", "task", "job", "stop", "start", "route", "certificate",
+    ),
+    "What applications use": ("volume", "secret", "config", "image", "network"),
+    "Watching": ("stats", "events", "audit", "notify", "web", "doctor", "info", "version"),
+    "Cluster and machines": (
+        "setup", "node", "upgrade", "update", "system", "rebalance", "import",
+    ),
+    "Access": ("context", "client", "grant", "ca"),
+    "On a node, by hand": (
+        "install", "init", "join", "join-token", "leave", "unlock", "unlock-key", "daemon",
+        "uninstall",
+    ),
+}  # fmt: skip
+
+
+def entry_at(path: str) -> CommandEntry | GroupEntry | None:
+    """Return the entry of a path such as ``service ls``, if there is one."""
+    noun, _, verb = path.partition(" ")
+    entry = ROOT.get(noun)
+    if not verb:
+        return entry
+    return entry.verbs.get(verb) if isinstance(entry, GroupEntry) else None
+
+
 _ENGINE: Final = (
     "swarmlet manages services, not single containers; "
     "for containers of this node: docker -H unix:///run/swarmlet/swarmlet.sock {}"

@@ -17,6 +17,7 @@ from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.common.removal import remove_object
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
+from swarmlet.cli.headings import CommandWithHeadings
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.service import edit, flags, logins, registry, wait
 from swarmlet.client.api import quote_segment
@@ -41,6 +42,8 @@ def _print_routes(app: App, service_id: str, spec: Json) -> None:
 
 
 @click.command(
+    cls=CommandWithHeadings,
+    headings=flags.HEADINGS,
     params=flags.create_params(),
     epilog=example(
         "swarmlet service create --name web --replicas 3 nginx:1.29",
@@ -74,6 +77,8 @@ def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> Non
 
 
 @click.command(
+    cls=CommandWithHeadings,
+    headings=flags.HEADINGS,
     params=flags.update_params(),
     epilog=example(
         "swarmlet service update --image nginx:1.30 web",

@@ -204,6 +204,39 @@ LABELS: Final = tuple(
     if label.flag and label.places != (Place.CLUSTER,)
 )
 
+#: The sections of both commands' help. An option stands under the first heading that has it.
+HEADINGS: Final = {
+    "Common options": (
+        "--name", "--image", "--replicas", "--env*", "--publish", "--publish-add", "--publish-rm",
+        "--route*", "--network*", "--mount*", "--secret*", "--limit-memory", "--force",
+    ),
+    "Container": (
+        "--entrypoint", "--args", "--user", "--group*", "--workdir", "--hostname", "--config*",
+        "--label*", "--container-label*", "--init", "--tty", "--read-only", "--log-*",
+    ),
+    "Image registry": ("--with-registry-auth", "--no-resolve-image"),
+    "Processor and memory": (
+        "--limit-*", "--reserve-*", "--memory-*", "--oom-*", "--shm-size", "--ulimit*",
+    ),
+    "Health and readiness": ("--health-*", "--no-healthcheck", "--ready-*", "--expose"),
+    "Restarting and stopping": ("--restart-*", "--stop-*", "--shutdown-delay"),
+    "Updates and rollbacks": ("--update-*", "--rollback*", "--min-available", "--budget"),
+    "Placement on nodes": (
+        "--mode", "--constraint*", "--replicas-max-per-node", "--placement-*", "--prefer-nodes",
+        "--*affinity", "--priority", "--rebalance", "--generic-resource*",
+    ),
+    "Volumes and backups": ("--volume-*", "--backup-*"),
+    "HTTP routes": ("--http-*",),
+    "Network and its policy": ("--publish-*", "--policy-*", "--endpoint-mode", "--dns*", "--host*"),
+    "Jobs and schedules": ("--schedule*", "--max-concurrent"),
+    "Autoscaling": ("--scale-*", "--prometheus"),
+    "Sidecars": ("--sidecar-*",),
+    "Privileges and devices": (
+        "--cap-*", "--privileged", "--security-opt", "--sysctl*", "--device", "--gpus",
+        "--runtime", "--viewer-socket",
+    ),
+}  # fmt: skip
+
 #: The parameter types of the options whose values shells complete.
 _KINDS: Final = {
     "--network": NETWORK,

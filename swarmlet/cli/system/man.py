@@ -11,6 +11,7 @@ from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FOLDER
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.headings import command_sections, option_sections
 
 #: The exit statuses, which scripts may rely on.
 EXIT_STATUSES: Final = (
@@ -56,9 +57,6 @@ def walk_commands(context: click.Context, command: click.Command) -> Iterator[Co
 def render_page(context: click.Context, command: click.Command) -> str:
     name = _file(context)
     summary, *paragraphs = inspect.cleandoc(command.help or "").split("\n\n")
-    options = [
-        record for p in command.get_params(context) if (record := p.get_help_record(context))
-    ]
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     epilog = (command.epilog or "").replace("\b\n", "").partition("\n")[2]
     lines = [
@@ -66,16 +64,13 @@ def render_page(context: click.Context, command: click.Command) -> str:
         *_section("NAME", f"{_text(name)} \\- {_text(' '.join(summary.split()).rstrip('.'))}"),
         *_section("SYNOPSIS", f".B {_text(usage)}"),
         *(_section("DESCRIPTION", "\n.PP\n".join(map(_text, paragraphs))) if paragraphs else ()),
-        *_terms("OPTIONS", options),
-        *_section("EXAMPLES", f".EX\n{_text(inspect.cleandoc(epilog))}\n.EE"),
     ]
-    if isinstance(command, click.Group):
-        subcommands = [
-            (item.value, f"{item.help} (see {name}-{item.value}(1))")
-            for item in command.shell_complete(context, "")
-            if not item.value.startswith("-")
-        ]
-        lines += _terms("COMMANDS", subcommands)
+    for heading, rows in command_sections(context).items():
+        linked = [(path, f"{text} (see {name}-{path.replace(' ', '-')}(1))") for path, text in rows]
+        lines += _terms(heading.upper(), linked)
+    for heading, rows in option_sections(context, command.get_params(context)).items():
+        lines += _terms(heading.upper(), rows)
+    lines += _section("EXAMPLES", f".EX\n{_text(inspect.cleandoc(epilog))}\n.EE")
     if context.parent is None:
         lines += _terms("EXIT STATUS", EXIT_STATUSES) + _terms("ENVIRONMENT", ENVIRONMENT)
     else:

@@ -1,0 +1,68 @@
+"""The help sorts commands and options under headings, and so do man pages and the reference."""
+
+import re
+from fnmatch import filter as matching
+
+import click
+import pytest
+from scripts.reference_pages import commands as reference
+from swarmlet.cli.service.flags import HEADINGS
+from swarmlet.cli.tree import COMMAND_HEADINGS, ROOT
+
+from tests.unit.cli.test_conventions import command
+
+
+def sections(help_text: str) -> dict[str, list[str]]:
+    """The first column of each section of a help text."""
+    found = re.findall(r"^(\w.*):\n((?:  .*\n)+)", help_text, re.MULTILINE)
+    return {
+        heading: re.findall(r"^  (\S+(?: \S+)*)", body, re.MULTILINE) for heading, body in found
+    }
+
+
+def flags_of(path: str) -> list[str]:
+    options = [param for param in command(path).params if isinstance(param, click.Option)]
+    return [max(option.opts, key=len) for option in options]
+
+
+def test_the_help_begins_with_the_daily_commands_and_ends_with_the_options(cli):
+    shown = sections(cli("--help").out)
+    assert list(shown) == [*COMMAND_HEADINGS, "Other commands", "Options"]
+    assert shown["Daily commands"][:3] == ["stack deploy", "service ls", "status"]
+    assert max(map(len, shown.values())) <= 12
+
+
+def test_the_help_lists_each_command_once(cli):
+    shown = sections(cli("--help").out)
+    del shown["Options"]
+    listed = [name for names in shown.values() for name in names if " " not in name]
+    assert sorted(listed) == sorted(name for name, entry in ROOT.items() if not entry.hidden)
+    assert shown["Other commands"] == ["completion", "man", "playground"]
+
+
+@pytest.mark.parametrize("path", ["service create", "service update"])
+def test_each_option_of_a_service_stands_under_one_heading(cli, path):
+    shown = sections(cli(*path.split(), "--help").out)
+    assert list(shown) == [*HEADINGS, "Other options"]
+    listed = [re.findall(r"--[\w-]+", row)[0] for rows in shown.values() for row in rows]
+    assert sorted(listed) == sorted([*flags_of(path), "--help"])
+    assert shown["Other options"] == ["-d, --detach", "-q, --quiet", "--timeout TIME", "-h, --help"]
+
+
+def test_each_name_below_a_heading_is_an_option():
+    flags = [*flags_of("service create"), *flags_of("service update")]
+    assert [
+        name for names in HEADINGS.values() for name in names if not matching(flags, name)
+    ] == []
+
+
+def test_man_pages_and_the_reference_have_the_headings_of_the_help(cli, tmp_path):
+    cli("man", str(tmp_path))
+    text = "\n".join(reference.page())
+    for page, headings in (("swarmlet", COMMAND_HEADINGS), ("swarmlet-service-update", HEADINGS)):
+        titles = re.findall(r"^\.SH (.*)", (tmp_path / f"{page}.1").read_text(), re.MULTILINE)
+        assert titles[2 : 2 + len(headings)] == [heading.upper() for heading in headings]
+        part = text.partition(f"## {page.replace('-', ' ')}\n")[2].partition("\n## ")[0]
+        assert re.findall(r"^\*\*(.*)\*\*$", part, re.MULTILINE)[: len(headings)] == list(headings)
+    assert "(see swarmlet\\-stack\\-deploy(1))" in (tmp_path / "swarmlet.1").read_text()
+    assert "| [stack deploy](#swarmlet-stack-deploy) | Create or update" in text
