@@ -56,6 +56,8 @@ NODE_HEADER: Final = "Swarmlet-Node"
 #: The User-Agent, which the cluster records in the history of changes.
 _PROGRAM: Final = f"swarmlet/{__version__}"
 
+_TAR: Final = "application/x-tar"
+
 
 class RemoteError(SwarmletError):
     """An error response of the daemon, with its HTTP status, error code and exit status."""
@@ -234,6 +236,31 @@ class Client:
     def stream_json(self, path: str, query: Mapping[str, str] | None = None) -> Iterator[Json]:
         """GET a stream of JSON lines, and decode each one. Raises as :meth:`get`."""
         return map(json.loads, split_lines(self.stream(path, query)))
+
+    def head(self, path: str, query: Mapping[str, str], header: str) -> str:
+        """HEAD; returns the value of one header. Raises as :meth:`get`, but without a reason."""
+        connection = self._connect_any(dial)
+        try:
+            with self.connection_errors():
+                connection.sock.settimeout(self.timeout)
+                connection.request("HEAD", f"{path}?{urlencode(query)}")
+                return self._check_response(connection.getresponse()).getheader(header, "")
+        finally:
+            close_connection(connection)
+
+    def upload(self, path: str, query: Mapping[str, str], archive: Iterable[bytes]) -> None:
+        """PUT a tar archive of any size. Raises as :meth:`get`."""
+        target = f"{path}?{urlencode(query)}"
+        connection = self._connect_any(dial)
+        try:
+            with self.connection_errors():
+                connection.sock.settimeout(None)  # the other end waits for its disk
+                # A refusal does not wait for the body, and says more than the broken pipe.
+                with suppress(BrokenPipeError, ConnectionResetError):
+                    connection.request("PUT", target, archive, {"Content-Type": _TAR})
+                self._check_response(connection.getresponse())
+        finally:
+            close_connection(connection)
 
     @contextmanager
     def upgrade(self, path: str, body: Json) -> Generator[DuplexStream]:
