@@ -112,6 +112,7 @@ ROOT: Final[CommandTree] = {
             "ps": _entry("service.show:ps", "List the tasks of services"),
             "create": _entry("service.change:create", "Create a service"),
             "update": _entry("service.change:update", "Change a service"),
+            "edit": _entry("service.change:edit_by_hand", "Change a service in your editor"),
             "scale": _entry("service.change:scale", "Set the number of replicas"),
             "promote": _entry("service.change:promote", "Take a release to its next step"),
             "rollback": _entry(

@@ -19,7 +19,7 @@ from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.headings import CommandWithHeadings
 from swarmlet.cli.https.route import print_urls
-from swarmlet.cli.service import edit, flags, logins, registry, wait
+from swarmlet.cli.service import edit, editor, flags, logins, registry, wait
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import labels_by_route
@@ -106,6 +106,32 @@ def update(app: App, /, service: str, **given: Json) -> None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     app.out(service)
     _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
+
+
+@click.command("edit", epilog=example("swarmlet service edit web"))
+@click.argument("name", metavar="SERVICE", type=SERVICE)
+@DETACH
+@TIMEOUT
+@pass_app
+def edit_by_hand(app: App, name: str, timeout: str, *, detach: bool) -> None:
+    """Change SERVICE in your editor ($EDITOR), and wait until the change is complete."""
+    limit = parse_timeout(timeout)
+    service = services.get_service(app, name)
+
+    def write(spec: Json) -> None:
+        require_support(app, spec, service["Spec"].get("Labels") or {})
+        secret.resolve_references(app, spec)
+        if (image := edit.image_of(spec)) != edit.image_of(service["Spec"]):
+            pin = _image_pinner(app, {"image": image})
+            pin(spec, service)
+        # A conflict is not retried: the whole spec would undo what another user has changed.
+        print_warnings(app, services.write_service(app, service, spec, registryAuthFrom="spec"))
+
+    if not editor.edit_spec(service["Spec"], write):
+        app.note("Nothing was changed.")
+        return
+    app.out(name)
+    _wait_for_service(app, name, detach=detach, timeout=limit)
 
 
 def _renew_login(app: App, name: str) -> None:
