@@ -164,7 +164,8 @@ async def _write(call: ApiCall, version: int, spec: ClusterSpec) -> None:
     https.require_usable_settings(view, cluster.spec, spec)
     if view.format < formats.V0_5 and _turns_on_volume_default(cluster.spec, spec):
         raise formats.older_manager("has no default volume policy")
-    named_spec = replace(spec, name=spec.name or "default")
+    # Some clients send a spec without a name, which would make production look like any cluster.
+    named_spec = replace(spec, name=spec.name or cluster.spec.name)
     rotate = call.checked_flag("rotateManagerUnlockKey")
     changed = replace(
         ca_rotation.apply_ca_config(cluster, named_spec, call.backend.now()),

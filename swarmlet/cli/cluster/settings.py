@@ -17,6 +17,7 @@ from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
 from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
+from swarmlet.model.cluster_name import parse_name
 from swarmlet.model.https.acme_settings import DNS
 from swarmlet.model.https.settings import PROXY_PROTOCOL
 from swarmlet.model.json_types import Json
@@ -45,6 +46,9 @@ CERT_EXPIRY: Final = click.option(
         "swarmlet update --placement-strategy pack --rebalance-after 1m",
     )
 )
+@click.option(
+    "--name", metavar="NAME", help="Name of the cluster in the dashboard, web page and messages."
+)
 @HISTORY
 @HEARTBEAT
 @CERT_EXPIRY
@@ -72,6 +76,7 @@ def update(
     app: App,
     /,
     *,
+    name: str | None,
     autolock: bool | None,
     no_autolock: bool,
     encrypt: bool | None,
@@ -79,6 +84,7 @@ def update(
 ) -> None:
     """Change settings of the cluster."""
     autolock = False if no_autolock else autolock
+    new_name = "" if name is None else parse_option("--name", parse_name, name)
     labels = _label_values(given)
     switches = {port: given[port.name.replace("-", "_")] for port in daemon_ports.PORTS}
     sections = spec_sections(given)
@@ -86,24 +92,26 @@ def update(
         sections["EncryptionConfig"] = {"AutoLockManagers": autolock}
     port_labels = with_switches(app, daemon_ports.select_labels(labels), switches)
     labels = {name: text for name, text in labels.items() if name not in port_labels}
-    if not (sections or labels or port_labels) and encrypt is None:
+    if not (sections or labels or port_labels or new_name) and encrypt is None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     require_0_4(app, [label.flag for label in (DNS, PROXY_PROTOCOL) if labels.get(label.name)])
     if labels.get(default_policy.SETTING.name):
         require_default_policy(app)
     if encrypt is not None:
         set_encryption(app, enabled=encrypt)
-    if sections or labels:
-        _update_spec(app, sections, labels)
+    if sections or labels or new_name:
+        _update_spec(app, sections, labels, new_name)
     if autolock:
         app.out(print_unlock_key(app))
     if port_labels:  # last, because it may close the port that this command uses
         set_ports(app, port_labels)
 
 
-def _update_spec(app: App, sections: Json, labels: dict[str, str]) -> None:
+def _update_spec(app: App, sections: Json, labels: dict[str, str], new_name: str) -> None:
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
+    if new_name:
+        spec["Name"] = new_name
     for name, fields in sections.items():
         spec[name] = (spec.get(name) or {}) | fields
     if labels:

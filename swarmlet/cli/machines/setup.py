@@ -62,7 +62,10 @@ ClusterReader = Callable[[str], Json]
     )
 )
 @click.option(
-    "--name", default="", metavar="NAME", help="Name of the context (default: the first host name)."
+    "--name",
+    default="",
+    metavar="NAME",
+    help="Name of cluster and context (default: first host name).",
 )
 @click.option(
     "--managers",
@@ -128,7 +131,7 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
         new_managers = run.new[:managers]
         run.install()
         if not nodes:
-            _init(first, addresses[first.name], run.ports, encrypt=encrypt)
+            _init(first, addresses[first.name], run.ports, name=name, encrypt=encrypt)
         run.join(read, new_managers, addresses)
         run.verify(read)
         saved_context.save_and_use(app, name, machines)
@@ -289,13 +292,15 @@ def _check_version(app: App, read: ClusterReader) -> None:
         app.warn(f"the cluster runs swarmlet {version}; swarmlet upgrade installs {__version__}")
 
 
-def _init(machine: Machine, address: str, ports: plan.ClusterPorts, *, encrypt: bool) -> None:
+def _init(
+    machine: Machine, address: str, ports: plan.ClusterPorts, *, name: str, encrypt: bool
+) -> None:
     labels = {encryption.LABEL.name: encryption.Encryption.ON.text} if encrypt else {}
     body = {
         "ListenAddr": f"0.0.0.0:{ports.control}",
         "AdvertiseAddr": address,
         "DataPathPort": ports.data,
-        "Spec": {"Labels": labels},
+        "Spec": {"Name": name, "Labels": labels},
     }
     machine.call_api("POST", "/swarm/init", body)
     machine.check()

@@ -12,7 +12,7 @@ from swarmlet.control.notifications import heartbeat
 from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.notifications.node import ReceiverTester
-from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.cluster_name import name_in_messages, parse_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.model.notifications.records import (
@@ -29,8 +29,6 @@ from swarmlet.state.commands import AddReceiver, DeleteReceiver, PutSilence
 from swarmlet.state.lookup import find_node, find_service, node_name
 from swarmlet.state.notifications import waiting_messages
 from swarmlet.state.store import StoreView
-
-_MAX_CLUSTER_NAME: Final = 60
 
 
 class _ReceiverBody(msgspec.Struct, rename="pascal"):
@@ -72,11 +70,12 @@ async def show_notifications(call: ApiCall) -> ApiResponse:
 
 
 def _receiver_to_json(view: StoreView, receiver: NotificationReceiver) -> Json:
+    chosen = receiver.cluster_name
     return {
         "Name": receiver.name,
         "Form": receiver.form,
         "Address": parse_receiver_url(receiver.url).shown,
-        "ClusterName": receiver.cluster_name,
+        "ClusterName": name_in_messages(view.cluster, chosen) if view.cluster else chosen,
         "Waiting": len(waiting_messages(view, receiver)),
         "Dropped": receiver.dropped,
         "Error": receiver.error,
@@ -94,16 +93,14 @@ async def create_receiver(call: ApiCall) -> ApiResponse:
     body = await call.body(_ReceiverBody)
     try:
         url = parse_receiver_url(body.url)
+        if body.cluster_name:
+            parse_name(body.cluster_name)
     except ValueError as error:
         raise InvalidInput(str(error)) from None
     if body.form not in {"", *ReceiverForm}:
         raise InvalidInput(f"the form must be one of {', '.join(ReceiverForm)}")
     if body.name and not RECEIVER_NAME.fullmatch(body.name):
         raise InvalidInput("the name of a receiver has 1 to 40 letters, digits, - and _")
-    if len(body.cluster_name) > _MAX_CLUSTER_NAME or not body.cluster_name.isprintable():
-        raise InvalidInput(
-            f"the cluster's name is one line of up to {_MAX_CLUSTER_NAME} characters"
-        )
     view = await _writable_view(call)
     form = ReceiverForm(body.form or url.certain_form or ReceiverForm.JSON)
     names = (f"{form}-{number}".removesuffix("-1") for number in count(1))
@@ -122,9 +119,7 @@ def _cluster_name(call: ApiCall) -> str:
     """The name that the newest receiver uses; else one from the cluster's spec or ID."""
     if receivers := call.backend.view().receivers.values():
         return max(receivers, key=lambda receiver: receiver.version).cluster_name
-    cluster = require_cluster(call.backend)
-    is_named = cluster.spec.name not in {"", "default"}
-    return cluster.spec.name if is_named else f"swarmlet {cluster.id[:SHORT_ID]}"
+    return name_in_messages(require_cluster(call.backend))
 
 
 async def _existing_name(call: ApiCall) -> str:

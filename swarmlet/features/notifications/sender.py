@@ -6,12 +6,14 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from swarmlet.control.notifications.redaction import shorten
 from swarmlet.errors import SwarmletError
 from swarmlet.features import http_client
 from swarmlet.features.notifications.forms import ReceiverRequest, build_request
 from swarmlet.manager.leader_task import LeaderContext
+from swarmlet.model.cluster_name import name_in_messages
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import (
     DeliveryResult,
@@ -44,6 +46,9 @@ HEARTBEAT_RETRY: Final = 10.0
 async def send_message(
     view: StoreView, receiver: NotificationReceiver, message: Notification
 ) -> DeliveryResult:
+    if view.cluster:
+        name = name_in_messages(view.cluster, receiver.cluster_name)
+        receiver = replace(receiver, cluster_name=name)
     request = build_request(receiver, message, view.cluster.id if view.cluster else "")
     return await send_request(receiver.url, request)
 

@@ -120,6 +120,12 @@ def test_token_rotation_sends_the_version_that_was_read(cli, api):
     assert sent.body == SWARM["Spec"]
 
 
+def test_cluster_update_names_the_cluster(cli, api):
+    assert [cli("update", "--name", name).status for name in ("", "a\nb", "prod")] == [2, 2, 0]
+    [sent] = api.sent("POST /swarm/update")
+    assert sent.body == SWARM["Spec"] | {"Name": "prod"}
+
+
 def test_cluster_update_keeps_the_other_settings(cli, api):
     times = ("--suspect-after", "3s", "--down-after", "1500ms")
     result = cli("update", *times, "--task-history-limit", "2")

@@ -37,6 +37,15 @@ async def test_a_bad_receiver_is_refused(api, backend, body):
     )
 
 
+async def test_a_receiver_uses_a_name_that_the_cluster_gets_later_and_keeps(api):
+    assert (await ask(api, "POST", ADD, {"URL": URL})).json["ClusterName"].startswith("swarmlet ")
+    for name in ("prod", ""):  # docker-py sends no name
+        swarm = (await ask(api, "GET", "/swarm")).json
+        path = f"/swarm/update?version={swarm['Version']['Index']}"
+        assert (await ask(api, "POST", path, swarm["Spec"] | {"Name": name})).status == 200
+        assert (await ask(api, "GET", STATUS)).json["Receivers"][0]["ClusterName"] == "prod"
+
+
 async def test_receivers_need_the_new_format(api, backend):
     backend.store.format = formats.V0_2
     assert "all managers" in (await ask(api, "POST", ADD, {"URL": URL})).json["message"]
