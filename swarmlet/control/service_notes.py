@@ -15,13 +15,13 @@ from swarmlet.control import (
     stalls,
 )
 from swarmlet.control.access import confinement
-from swarmlet.control.autoscaling.autoscaler import scaling_notes
+from swarmlet.control.autoscaling.autoscaler import scaling_notes, scaling_times
 from swarmlet.control.https import certificate_status, route_notes
 from swarmlet.control.images import mirror as image_mirror
 from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.placement import notes as placement_notes
 from swarmlet.control.releases import status as release
-from swarmlet.control.schedules.timing import schedule_notes
+from swarmlet.control.schedules.timing import schedule_notes, schedule_times
 from swarmlet.control.sidecars import status as sidecar_status
 from swarmlet.control.stacks import rollback
 from swarmlet.control.volumes import notes as volume_notes
@@ -78,3 +78,14 @@ def timed_notes(view: StoreView, service: Service, now: Instant) -> list[tuple[s
     """The notes that change with time alone."""
     sources = {"volume": volume_notes.service_risks, "budget": planned_work.notes}
     return [(topic, line) for topic in sources for line in sources[topic](view, service, now)]
+
+
+def named_times(view: StoreView, service: Service) -> dict[str, Instant]:
+    """The instants that the notes and the problems of a service may name, by their spelling."""
+    times = (
+        *volume_notes.service_times(view, service),
+        *certificate_status.service_times(view, service),
+        *schedule_times(view, service),
+        *scaling_times(service),
+    )
+    return {text: instant for text, instant in times if instant}

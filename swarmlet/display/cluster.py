@@ -137,7 +137,8 @@ class UsagePeriod(msgspec.Struct, frozen=True):
 class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster as the dashboard shows it: its objects by ID, their usage, and events.
 
-    ``stale_reason`` is set without a quorum or on a lagging manager. ``zone`` is the time zone.
+    ``stale_reason`` is set without a quorum or on a lagging manager. ``zone`` is the reader's time
+    zone; None for that of this machine, with its summer time.
     """
 
     at: Instant = Instant(0)
@@ -161,7 +162,9 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     has_list: bool = False
     #: The problems by what they mark, the worst first; see :func:`problems_of`.
     marks: Mapping[tuple[str, str], Sequence[ClusterProblem]] = {}
-    zone: dt.tzinfo = dt.UTC
+    #: The instants that the manager's sentences name, by their spelling there.
+    times: Mapping[str, Instant] = {}
+    zone: dt.tzinfo | None = dt.UTC
 
     @property
     def used(self) -> ResourceUsage:
@@ -191,6 +194,9 @@ def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
         periods=reduce(_add_sample, board.samples, old.periods)[-PERIODS:],
         events=(old.events + board.events)[-EVENTS:],
     )
+    if after.services is not old.services:
+        named = (pair for row in after.services.values() for pair in row.times.items())
+        after = replace(after, times=dict(named))
     if tasks is not old.tasks:
         touched = {row.service for row in board.rows.tasks}
         touched |= {old.tasks[ident].service for ident in board.gone.tasks if ident in old.tasks}

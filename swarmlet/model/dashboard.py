@@ -107,6 +107,11 @@ class ServiceRow(BoardRow, frozen=True):
     notes: tuple[tuple[str, str], ...] = ()
     #: For a sidecar, the name of its main service.
     main: str = ""
+    #: The IDs of its secrets and configs; managers up to version 0.4 do not send them.
+    files: tuple[str, ...] = ()
+    #: The instants that sentences about the service may name, each by its spelling there. With
+    #: them, a client shows these times in its reader's zone (:mod:`swarmlet.display.times`).
+    times: dict[str, Instant] = {}
 
 
 class TaskRow(BoardRow, frozen=True):

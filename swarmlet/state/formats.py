@@ -130,7 +130,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stands_by": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
-    volumes.OperationResult: {"output": V0_4},
+    volumes.OperationResult: {"output": V0_4, "data_at": V0_5},
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
     volumes.VolumeGroup: dict.fromkeys(

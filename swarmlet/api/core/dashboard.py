@@ -17,7 +17,7 @@ from swarmlet.control import lost_nodes
 from swarmlet.control.decision import short_reason
 from swarmlet.control.health import ServiceHealth, evaluate_health, total_completions
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
-from swarmlet.control.service_notes import service_notes
+from swarmlet.control.service_notes import named_times, service_notes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.display.cells import mode_of, short_image
 from swarmlet.display.ports import format_ports
@@ -240,7 +240,8 @@ def _services(view: StoreView, change: ChangeSet) -> Iterator[BoardRow | str | N
     for ident in dirty:
         if service := view.service(ident):
             health = yield from evaluate_health(view, service)
-            yield service_row(service, health, service_notes(view, service))
+            row = service_row(service, health, service_notes(view, service))
+            yield msgspec.structs.replace(row, times=named_times(view, service))
         else:
             yield ident
 
@@ -291,6 +292,7 @@ def service_row(
 ) -> ServiceRow:
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason, ports = health.counts, health.main_reason, service.ports or spec.ports
+    container = spec.task_template.container
     return ServiceRow(
         id=service.id,
         name=spec.name,
@@ -320,6 +322,10 @@ def service_row(
         networks=tuple(attachment.network_id for attachment in service.attachments),
         notes=notes,
         main=main_name(spec),
+        files=(
+            *(secret.secret_id for secret in container.secrets),
+            *(config.config_id for config in container.configs),
+        ),
     )
 
 

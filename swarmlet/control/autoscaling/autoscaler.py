@@ -555,3 +555,10 @@ def _is_overloaded(
         return False
     capacity = replicas * (1 + policy.tolerance)
     return any((totals[t.metric] or 0) > t.value * capacity for t in policy.targets)
+
+
+def scaling_times(service: Service) -> Iterator[tuple[str, Instant]]:
+    """The instants that :func:`scaling_notes` may name, each with its spelling."""
+    if status := service.scaling:
+        for instant in (status.manual_at, status.at):
+            yield format_time(instant), instant

@@ -79,15 +79,23 @@ def _describe_failure(view: StoreView, row: HostCertificate) -> str:
     failure = row.failure
     if failure is None or failure.directory != row.source:
         return ""
-    issuers = view.certificate_issuers.get(THE_ISSUERS)
-    limit = certificate_orders.limited_until(row, issuers) if issuers else failure.limited_until
-    retry_at = format_time(max(failure.retry_at, limit))
+    retry_at = format_time(_next_attempt(view, row))
     if failure.misdirected:
         return (
             f"{failure.message}; {failure.misdirected}; next attempt when the name reaches the "
             f"cluster, at the latest at {retry_at}"
         )
     return f"{failure.message}; next attempt at {retry_at}"
+
+
+def _next_attempt(view: StoreView, row: HostCertificate) -> Instant:
+    """When a failed order is repeated; 0 if none has failed."""
+    failure = row.failure
+    if failure is None:
+        return Instant(0)
+    issuers = view.certificate_issuers.get(THE_ISSUERS)
+    limit = certificate_orders.limited_until(row, issuers) if issuers else failure.limited_until
+    return max(failure.retry_at, limit)
 
 
 def _describe_progress(view: StoreView, row: HostCertificate) -> str:
@@ -108,3 +116,16 @@ def service_lines(view: StoreView, service: Service) -> Iterator[str]:
     for host in hosts:
         if (status := certificate_status(view, host)).state is not CertificateState.READY:
             yield f"{host}: {status.message}"
+
+
+def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
+    """The instants that the status of a service's certificates may name, with their spelling."""
+    hosts = (host for route in view.routes.of(service.id) for host in route.names)
+    issuers = view.certificate_issuers.get(THE_ISSUERS)
+    for row in filter(None, map(view.certificates.get, hosts)):
+        instants = [_next_attempt(view, row)]
+        if row.served:
+            instants.append(row.served.not_after)
+        if issuers:
+            instants.append(issuers.paused_until)
+        yield from ((format_time(instant), instant) for instant in instants)

@@ -324,6 +324,17 @@ def schedule_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"a task waits: {reason}"
 
 
+def schedule_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
+    """The instants that :func:`schedule_notes` may name, each with its spelling."""
+    policy = schedule_policy(service.spec)
+    if policy is None or inactive_reason(view, policy):
+        return
+    status = view.schedule(service.id) or ScheduleStatus()
+    for instant in (next_run(policy, status), *(run.started_at for run in status.runs)):
+        if instant:
+            yield policy.times.format_time(instant), instant
+
+
 def _next_run_notes(
     service: Service, policy: SchedulePolicy, status: ScheduleStatus
 ) -> Iterator[str]:

@@ -149,6 +149,24 @@ def service_risks(view: StoreView, service: Service, now: Instant) -> Iterator[s
         yield from (f"{' + '.join(group.names)}: {line}" for line in risk_lines(view, group, now))
 
 
+def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Instant]]:
+    """The instants that lines about a service's volumes may name, each with its spelling."""
+    if not service.spec.task_template.container.mounts:
+        return
+    for group in _groups_of(view, service):
+        instants = [copy.data_at for copy in group.copies]
+        for result in group.results:
+            instants += (result.at, result.data_at)
+        if group.awaited_since:
+            instants.append(Instant(group.awaited_since + protection.takeover_wait(view, group)))
+        yield from ((format_time(instant), instant) for instant in instants)
+        schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
+        if schedule and group.scheduled_at:
+            due = schedule.next_after(group.scheduled_at)
+            if due != NEVER:
+                yield schedule.format_time(due), Instant(due)
+
+
 def risk_lines(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[str]:
     """How old the copies and backups of a volume group are."""
     if group.primary:

@@ -470,6 +470,7 @@ def _with_result(
         request_id=op.request_id,
         failures=failures,
         output=output,
+        data_at=op.data_at,
     )
     requested = group.requested
     is_retried = failures and op.kind is Kind.MOVE

@@ -141,8 +141,7 @@ def takeover_note(view: StoreView, group: VolumeGroup) -> str:
     copy = next((copy for copy in copies if _would_take_over(view, group, copy)), None)
     if copy is None:
         return ""
-    group_labels = volumes.group_labels(view, group)
-    wait = labels.FAILOVER_AFTER.get(group_labels, labels.DEFAULT_FAILOVER_AFTER)
+    wait = takeover_wait(view, group)
     if group.awaited_since:
         when = f"at {format_time(group.awaited_since + wait)}"
     else:
@@ -154,6 +153,12 @@ def takeover_note(view: StoreView, group: VolumeGroup) -> str:
     return (
         f"unless you act, the copy on {node_name(view, copy.node_id)} takes over {when}, {effect}"
     )
+
+
+def takeover_wait(view: StoreView, group: VolumeGroup) -> int:
+    """How long the leader waits for a lost primary before a copy takes over."""
+    group_labels = volumes.group_labels(view, group)
+    return labels.FAILOVER_AFTER.get(group_labels, labels.DEFAULT_FAILOVER_AFTER)
 
 
 def _would_take_over(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> bool:

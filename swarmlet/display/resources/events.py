@@ -1,25 +1,19 @@
 """The dashboard's table of events, newest first. Pure."""
 
-import datetime as dt
 from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
+from swarmlet.display.times import local_time
 from swarmlet.model.dashboard import BoardEvent, BoardRow
-from swarmlet.runtime.clock import Instant
 
 
 class EventRow(BoardRow, frozen=True):
     """An event as a table row, with an ID derived from its time and text."""
 
     event: BoardEvent
-
-
-def format_time(instant: Instant, zone: dt.tzinfo) -> str:
-    """Format an instant as HH:MM:SS in a time zone."""
-    return dt.datetime.fromtimestamp(instant // 1_000_000_000, zone).strftime("%H:%M:%S")
 
 
 def event_rows(cluster: ClusterModel, _: ListScope) -> Sequence[EventRow]:
@@ -35,8 +29,9 @@ TABLE: Final[TableSpec] = TableSpec(
     columns=(
         ColumnSpec(
             "TIME",
-            lambda c, r: Span(format_time(r.event.at, c.zone), "dim"),
+            lambda c, r: Span(local_time(c, r.event.at), "dim"),
             8,
+            20,
             key=lambda _, r: -r.event.at,
         ),
         ColumnSpec("KIND", lambda _, r: Span(r.event.kind, "dim"), 7, 8, 2),

@@ -123,6 +123,8 @@ class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     failures: int = 0
     #: The end of a failed command's output. It may hold data, so only ``request_id`` finds it.
     output: str = ""
+    #: The time of the data that was copied, saved or installed, which ``message`` may name.
+    data_at: Instant = Instant(0)
 
 
 class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):

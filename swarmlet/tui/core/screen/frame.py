@@ -9,7 +9,8 @@ from swarmlet.display.actions import ACTIONS
 from swarmlet.display.amounts import format_count
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.resources import events, problems
+from swarmlet.display.resources import problems
+from swarmlet.display.times import local_time
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.quantities import format_age
 from swarmlet.runtime.plain_text import one_line
@@ -74,7 +75,7 @@ def _header_facts(cluster: ClusterModel) -> Iterator[Span]:
 
 def freshness(state: DashboardState) -> tuple[Span, ...]:
     """The header's indicator of whether the data is live, old, frozen or disconnected."""
-    time_text = events.format_time(state.displayed_cluster.at, state.displayed_cluster.zone)
+    time_text = local_time(state.displayed_cluster, state.displayed_cluster.at)
     silence = state.clock - state.received_at
     if state.lost:
         remaining = max(0, round(state.lost.retry_at - state.clock))

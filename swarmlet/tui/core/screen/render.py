@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from swarmlet.display import amounts
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.resources import events, services
+from swarmlet.display.resources import services
 from swarmlet.display.resources.nodes import node_severity, node_state
+from swarmlet.display.times import local_time
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.keys import MouseEvent
@@ -210,7 +211,7 @@ def _node_line(cluster: ClusterModel, width: int) -> Line:
 def _ticker_lines(cluster: ClusterModel) -> list[Line]:
     lines: list[Line] = []
     for event in islice(reversed(cluster.events), TICKER):
-        time_text = events.format_time(event.at, cluster.zone)
+        time_text = local_time(cluster, event.at)
         text = one_line(f"{event.name} {event.text}")
         lines.append(
             (Span("! " if event.bad else "  ", "bad"), Span(f"{time_text} ", "dim"), Span(text))

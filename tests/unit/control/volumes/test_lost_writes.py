@@ -1,8 +1,14 @@
 """What the list of problems says before and after a copy takes over from a lost node."""
 
+import re
+from zoneinfo import ZoneInfo
+
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.problems.listing import find_problems
+from swarmlet.control.service_notes import named_times, service_notes
+from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.times import local_text
 from swarmlet.model.objects import NodeState
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.specs import Availability
@@ -99,3 +105,26 @@ def test_beside_an_older_manager_a_failover_is_announced_without_a_time_or_event
     assert "takes over after 5m" in outage(world)
     wait(world, 300)
     assert (world.group().primary, listed(world)) == ("n2", [])
+
+
+def as_read_in_new_york(world):
+    """All sentences about the service and its volume, as the dashboard shows them there."""
+    (service,) = world.store.services()
+    times = named_times(world.store, service)
+    cluster = ClusterModel(at=world.now, times=times, zone=ZoneInfo("America/New_York"))
+    problems = result_of(find_problems(world.store, world.now))
+    sentences = [f"{problem.title}; {problem.reason}" for problem in problems]
+    sentences += (line for _, line in service_notes(world.store, service))
+    return local_text(cluster, "\n".join(sentences))
+
+
+def test_the_dashboard_gets_each_time_of_a_takeover_as_an_instant():
+    world = deployed(volumes_copies="2")
+    wait(world, 100)
+    outage(world)
+    before = as_read_in_new_york(world)
+    assert re.search(r"takes over at [\d:]{8} \(in 4 minutes\), and the writes since", before)
+    wait(world, 300)
+    after = as_read_in_new_york(world)
+    assert re.search(r"has lost the writes since [\d:]{8};", after)
+    assert "UTC" not in before + after
