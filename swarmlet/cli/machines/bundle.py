@@ -23,14 +23,12 @@ from typing import Final, NamedTuple
 
 import swarmlet
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.machines.build_times import TIMES_FILE, package_files, read_times, write_times
 from swarmlet.cli.machines.core.facts import Build, PythonPlatform
 from swarmlet.cli.machines.ssh import last_line
 
 _PACKAGE: Final = Path(swarmlet.__file__).parent
 _LOCK: Final = Path(__file__).with_name("requirements.lock")
-
-#: The file in a package on a machine that has the ``times`` of its build.
-_TIMES: Final = ".times"
 
 #: The minor versions of glibc that the old names of manylinux stand for.
 _LEGACY_PLATFORMS: Final = {"manylinux1": 5, "manylinux2010": 12, "manylinux2014": 17}
@@ -51,38 +49,14 @@ def locked_requirements() -> list[Requirement]:
     return [Requirement(entry[1], entry[2], entry[0]) for entry in entries]
 
 
-def _package_files(package: Path) -> dict[str, Path]:
-    """Return the files of a package, without bytecode and hidden files."""
-    files = {path.relative_to(package.parent): path for path in sorted(package.rglob("*"))}
-    return {
-        name.as_posix(): path
-        for name, path in files.items()
-        if path.is_file() and not any(part.startswith((".", "__pycache__")) for part in name.parts)
-    }
-
-
 @cache
 def read_build(package: Path = _PACKAGE) -> Build:
     """Return the build in the folder of a package, by default the client's own."""
-    files, digest = _package_files(package), hashlib.sha256()
+    files, digest = package_files(package), hashlib.sha256()
     for name, path in files.items():
         digest.update(name.encode() + hashlib.sha256(path.read_bytes()).digest())
     version = re.findall(r'__version__ = "(.*)"', (package / "__init__.py").read_text())
-    if (package / _TIMES).exists():
-        times = (package / _TIMES).read_text().split()
-    else:
-        times = _git(package, "log", "-1", "--no-show-signature", "--format=%ct").split()
-        if times and _git(package, "status", "--porcelain"):
-            times.append(str(max(path.stat().st_mtime_ns for path in files.values())))
-    return Build("".join(version), digest.hexdigest()[:10], tuple(map(int, times)))
-
-
-def _git(folder: Path, *words: str) -> str:
-    """Return what git says about a folder; "" outside a checkout."""
-    command = ["git", "--no-optional-locks", "-C", str(folder), *words, "--", "."]
-    if shutil.which("git") is None:
-        return ""
-    return subprocess.run(command, capture_output=True, text=True, check=False).stdout  # noqa: S603
+    return Build("".join(version), digest.hexdigest()[:10], read_times(package))
 
 
 def pack(platform: PythonPlatform) -> bytes:
@@ -93,7 +67,7 @@ def pack(platform: PythonPlatform) -> bytes:
 
 @cache
 def _pack(platform: PythonPlatform) -> bytes:
-    files = _package_files(_PACKAGE)
+    files = package_files(_PACKAGE)
     missing: list[Requirement] = []
     for requirement in locked_requirements():
         if installed := installed_files(requirement, platform):
@@ -105,8 +79,7 @@ def _pack(platform: PythonPlatform) -> bytes:
         tempfile.TemporaryDirectory() as folder,
         tarfile.open(fileobj=archive, mode="w:gz", compresslevel=3, dereference=True) as tar,
     ):
-        times = files[f"swarmlet/{_TIMES}"] = Path(folder, _TIMES)
-        times.write_text(" ".join(map(str, read_build().times)))
+        files[f"swarmlet/{TIMES_FILE}"] = write_times(read_build().times, Path(folder))
         files |= _download(missing, platform, Path(folder)) if missing else {}
         for name, path in (*files.items(), *_bytecode(files, platform)):
             entry = tarfile.TarInfo(name)

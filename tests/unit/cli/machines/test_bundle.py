@@ -83,7 +83,7 @@ def test_installed_version_knows_its_build_and_is_made_again_after_damage(tmp_pa
     init = bundle._PACKAGE / "__init__.py"
     build = bundle.read_build()._replace(times=(5, 6))
     monkeypatch.setattr(bundle, "read_build", lambda: build)
-    monkeypatch.setattr(bundle, "_package_files", lambda _: {"swarmlet/__init__.py": init})
+    monkeypatch.setattr(bundle, "package_files", lambda _: {"swarmlet/__init__.py": init})
     monkeypatch.setattr(bundle, "locked_requirements", list)
     archive, folder = bundle._pack.__wrapped__(DEBIAN), tmp_path / "version"
     monkeypatch.undo()
