@@ -11,6 +11,13 @@ echo "boot_id=$boot"
 echo "identity=$boot $(readlink /proc/self/ns/net)"
 echo "disk=$boot $(stat -c %d:%i /var/lib/swarmlet 2>/dev/null || stat -c %d:%i /var/lib)"
 has ip && echo "has_ip=yes"
+if has swarmlet || [ -e /var/lib/swarmlet ] || [ -e /etc/swarmlet ]; then echo "has_swarmlet=yes"; fi
+program=$(readlink -f "$(command -v swarmlet)")
+case $program in /opt/swarmlet-versions/*/bin/swarmlet)
+  folder=${program%/bin/swarmlet}
+  echo "build_folder=${folder##*/}"
+  echo "build_times=$(cat "$folder"/lib/python*/site-packages/swarmlet/.times 2>/dev/null)"
+esac
 ip -o -4 address show up scope global 2>/dev/null | while read -r _ device _ address _; do
   echo "address=$device $address"
 done

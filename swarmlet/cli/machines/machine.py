@@ -205,8 +205,17 @@ class Machine:
 
     def refuse_downgrade(self, *, allow_older: bool = False) -> None:
         """Raise CliError if the client's code is older than the machine's, or may be on a node."""
-        own, build = bundle.read_build(), self.node.build
-        version = self.node.version or build.version
+        self._refuse_downgrade(self.node, allow_older=allow_older)
+
+    def refuse_evident_downgrade(self, *, allow_older: bool) -> None:
+        """Refuse a node's downgrade before ``upload``, if its build is known without that."""
+        if self.system.build.digest:
+            facts = NodeFacts(build=self.system.build, has_state=True)
+            self._refuse_downgrade(facts, allow_older=allow_older)
+
+    def _refuse_downgrade(self, facts: NodeFacts, *, allow_older: bool) -> None:
+        own, build = bundle.read_build(), facts.build
+        version = facts.version or build.version
         if is_newer(version, own.version):
             raise CliError(
                 f"{self.name} has swarmlet {version}, and this client's {own.version} would be a "
@@ -217,12 +226,12 @@ class Machine:
         if allow_older or build.digest == own.digest or version not in {own.version, ""}:
             return
         is_known = own.times and build.times
-        if own.times < build.times if is_known else self.node.has_state:
+        if own.times < build.times if is_known else facts.has_state:
             way = "; to replace it anyway: swarmlet upgrade --allow-older"
             raise CliError(
                 f"this client's build of swarmlet {own.version} {'is' if is_known else 'may be'} "
                 f"older than the one on {self.name}",
-                advice=f"use the client that installed it{way if self.node.has_state else ''}",
+                advice=f"use the client that installed it{way if facts.has_state else ''}",
             )
 
     def repair(self, *, allow_older: bool = False) -> None:

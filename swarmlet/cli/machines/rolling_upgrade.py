@@ -19,7 +19,7 @@ from swarmlet.cli.common.options import FILE, NODE
 from swarmlet.cli.common.output import count_of, write_private_file
 from swarmlet.cli.common.volume_default import risk_note
 from swarmlet.cli.errors import CliError, DidNotConverge
-from swarmlet.cli.machines import saved_context
+from swarmlet.cli.machines import bundle, saved_context
 from swarmlet.cli.machines.core import plan
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
@@ -92,6 +92,7 @@ def upgrade(
     with closing_all(finder.opened):
         try:
             machines = finder.find(wanted, machine)
+            _check_before_copying(app, machines, nodes, allow_older=allow_older)
             _check(app, machines, allow_older=allow_older)
             pending = [n for n in plan.upgrade_order(wanted) if not machines[n.id].node.is_current]
             for node in pending:
@@ -188,6 +189,25 @@ def require_up(read: Callable[[str], Json], node: ClusterNode) -> None:
             f"the managers do not list {node.hostname} as ready",
             advice="run sudo swarmlet doctor there",
         )
+
+
+def _check_before_copying(
+    app: App, machines: Mapping[str, Machine], nodes: Sequence[ClusterNode], *, allow_older: bool
+) -> None:
+    """Refuse what the logins alone have shown: a downgrade, or a restart that costs the quorum.
+
+    Both are checked again after the copy, which also knows the nodes that were installed by hand.
+    """
+
+    def check(machine: Machine) -> None:
+        machine.refuse_evident_downgrade(allow_older=allow_older)
+
+    run_on_each(app, list(machines.values()), check)
+    own = bundle.read_build().digest
+    for node in plan.upgrade_order([node for node in nodes if node.id in machines]):
+        digest = machines[node.id].system.build.digest
+        if digest and digest != own:
+            plan.check_quorum_without(node, nodes)
 
 
 def _check(app: App, machines: Mapping[str, Machine], *, allow_older: bool = False) -> None:

@@ -17,7 +17,7 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, CliError, DidNotConverge, UsageError
 from swarmlet.cli.machines import removal, saved_context, ssh
 from swarmlet.cli.machines.core import network, plan
-from swarmlet.cli.machines.core.facts import DeviceAddress
+from swarmlet.cli.machines.core.facts import DeviceAddress, NodeFacts
 from swarmlet.cli.machines.machine import (
     Machine,
     closing_all,
@@ -106,6 +106,7 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
     with _enrolling(app, destinations) as run:
         machines = run.machines
         run.ports = plan.BESIDE_SWARM if beside_swarm else plan.ClusterPorts()
+        run.log_in()
         run.inspect()
         name = saved_context.choose_name(options["name"], machines)
         first = _find_manager(machines)
@@ -176,6 +177,8 @@ def add(
     with _enrolling(app, destinations) as run:
         nodes = parse_nodes(read("/nodes"))
         _check_version(app, read)
+        run.log_in()
+        _check_before_copying(app, run.machines, nodes, replaced, force=force)
         run.inspect()
         old = plan.find_replaced(replaced, run.machines[0].node, nodes) if replaced else None
         run.find_removed(nodes)
@@ -201,6 +204,31 @@ def add(
     run.note_unchecked()
     if sum(bool(node.manager_address) for node in nodes) < 3 <= len(nodes):
         app.note("With three managers, one may fail: swarmlet node promote NODE")
+
+
+def _check_before_copying(
+    app: App,
+    machines: Sequence[Machine],
+    nodes: Sequence[plan.ClusterNode],
+    replaced: str | None,
+    *,
+    force: bool,
+) -> None:
+    """Refuse what the cluster and the logins alone show. All of it is checked again later.
+
+    A machine that may be a node is left out, or an interrupted run could not be continued.
+    """
+    new = [machine for machine in machines if not plan.may_be_node(machine.system, nodes)]
+    if not new:
+        return
+    old = plan.find_replaced(replaced, NodeFacts(), nodes) if replaced else None
+    staying = [node for node in nodes if node != old]
+    run_on_each(
+        app, new, lambda m: plan.check_joinable(m.name, m.system.hostname, NodeFacts(), staying)
+    )
+    _check_encrypted_if_public(app.client.get, nodes)
+    if old and not force:
+        removal.check_losses(app, old, force=False)
 
 
 def _log_in_to_manager(app: App, machines: Sequence[Machine]) -> list[Machine]:
@@ -280,6 +308,17 @@ def _is_encrypted(swarm: Json) -> bool:
     return bool(encryption.encryption_of(swarm["Spec"].get("Labels") or {}))
 
 
+def _check_encrypted_if_public(read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
+    managers = [node for node in nodes if node.manager_address and node.is_reachable]
+    public = [n for n in managers if is_public(n.manager_address.rpartition(":")[0])]
+    if public and not _is_encrypted(read("/swarm")):
+        raise CliError(
+            f"{public[0].hostname} has the public address {public[0].manager_address}, and "
+            "traffic between nodes is not encrypted",
+            advice="run swarmlet update --encrypt, then repeat the command",
+        )
+
+
 def _check_version(app: App, read: ClusterReader) -> None:
     """Refuse a client that is older than the cluster, and warn of a newer one."""
     version = next(c["Version"] for c in read("/version")["Components"] if c["Name"] == "swarmlet")
@@ -338,10 +377,12 @@ class Enrolment:
     def _on_each(self, machines: Sequence[Machine], step: Callable[[Machine], object]) -> None:
         run_on_each(self.app, machines, step)
 
-    def inspect(self) -> None:
-        """Log in to all machines, and run doctor's checks there."""
+    def log_in(self) -> None:
         connect_all(self.app, self.machines)
         plan.check_distinct({machine.name: machine.system for machine in self.machines})
+
+    def inspect(self) -> None:
+        """Copy swarmlet to all machines, and run doctor's checks there."""
         self._on_each(self.machines, lambda machine: machine.run_function("check_sources"))
         bare = [machine for machine in self.machines if machine.lacks_basics]
         self._on_each([m for m in self.machines if m not in bare], Machine.upload)
@@ -401,13 +442,8 @@ class Enrolment:
     def check_reach(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
         """Refuse new machines if a manager is unreachable, or public without encryption."""
         managers = [node for node in nodes if node.manager_address and node.is_reachable]
-        public = [n for n in managers if is_public(n.manager_address.rpartition(":")[0])]
-        if self.new and public and not _is_encrypted(read("/swarm")):
-            raise CliError(
-                f"{public[0].hostname} has the public address {public[0].manager_address}, and "
-                "traffic between nodes is not encrypted",
-                advice="run swarmlet update --encrypt, then repeat the command",
-            )
+        if self.new:
+            _check_encrypted_if_public(read, nodes)
 
         def connect(machine: Machine) -> None:
             for node in managers:

@@ -1,5 +1,6 @@
 """What ``setup`` and ``upgrade`` find out about a machine."""
 
+import re
 from collections import defaultdict
 from contextlib import suppress
 from ipaddress import IPv4Interface
@@ -38,7 +39,8 @@ class SystemFacts(NamedTuple):
     """The output of ``inspect.sh``, which needs no Python on the machine.
 
     ``identity`` is equal for two logins to one machine, ``disk`` for machines that would share a
-    state directory. ``python`` is the path of a usable Python, or "".
+    state directory. ``python`` is the path of a usable Python, or "". ``has_swarmlet``: it has the
+    command, or a folder of its state or settings.
     """
 
     hostname: str = ""
@@ -52,11 +54,20 @@ class SystemFacts(NamedTuple):
     has_ip: str = ""
     python: str = ""
     python_version: str = ""
+    has_swarmlet: str = ""
+    build_folder: str = ""
+    build_times: str = ""
     addresses: tuple[DeviceAddress, ...] = ()
 
     @property
     def platform(self) -> PythonPlatform:
         return PythonPlatform(self.python_version, self.architecture, self.libc)
+
+    @property
+    def build(self) -> "Build":
+        """The machine's build if ``setup`` or ``upgrade`` installed it; else an empty one."""
+        times = tuple(int(word) for word in self.build_times.split() if word.isdecimal())
+        return build_of_folder(self.build_folder)._replace(times=times)
 
 
 def parse_system_facts(output: str) -> SystemFacts:
@@ -123,6 +134,12 @@ class Build(NamedTuple):
     version: str = ""
     digest: str = ""
     times: tuple[int, ...] = ()
+
+
+def build_of_folder(name: str) -> Build:
+    """What the name of a version's folder says of its build."""
+    parts = re.fullmatch(r"(.+)-(\w+)-py[\d.]+", name)
+    return Build(parts[1], parts[2]) if parts else Build()
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):

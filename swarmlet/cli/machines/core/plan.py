@@ -90,6 +90,11 @@ def check_own_disks(machines: Mapping[str, SystemFacts]) -> None:
             )
 
 
+def may_be_node(system: SystemFacts, nodes: Sequence[ClusterNode]) -> bool:
+    """Whether a machine may be one of ``nodes``. Only swarmlet itself can tell for sure."""
+    return bool(system.has_swarmlet) and system.hostname in {node.hostname for node in nodes}
+
+
 def was_removed(facts: NodeFacts, nodes: Sequence[ClusterNode]) -> bool:
     """Whether a machine was removed: it is not among ``nodes``, but one of its managers is."""
     ids = {node.id for node in nodes}

@@ -16,7 +16,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.cluster.membership import FORMING
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines.bundle import read_build
-from swarmlet.cli.machines.core.facts import Build, NodeFacts
+from swarmlet.cli.machines.core.facts import Build, NodeFacts, build_of_folder
 from swarmlet.cli.machines.remote import daemon_process
 from swarmlet.cli.machines.ssh import last_line
 from swarmlet.cli.system.doctor import check_this_machine
@@ -125,8 +125,7 @@ def _installed_build(prefix: Path) -> Build:
     for folder in (*prefix.glob("lib/python*/site-packages"), prefix.parent):
         if (folder / "swarmlet/__init__.py").exists():
             return read_build(folder / "swarmlet")
-    name = re.fullmatch(r"(.+)-(\w+)-py[\d.]+", prefix.name)  # its files were deleted
-    return Build(name[1], name[2]) if name else Build()
+    return build_of_folder(prefix.name)  # its files were deleted
 
 
 def _uses_systemd(daemon: daemon_process.DaemonProcess | None) -> bool:

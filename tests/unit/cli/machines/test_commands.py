@@ -5,6 +5,7 @@ import shlex
 import shutil
 import subprocess
 from contextlib import suppress
+from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -13,14 +14,20 @@ from swarmlet.cli import contexts
 from swarmlet.cli.common import current_context
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines import bundle, rolling_upgrade
-from swarmlet.cli.machines.core.facts import RESULT_MARK, Build, NodeFacts, parse_script_result
+from swarmlet.cli.machines.core.facts import (
+    RESULT_MARK,
+    Build,
+    NodeFacts,
+    parse_script_result,
+    parse_system_facts,
+)
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, _script
 from swarmlet.cli.machines.remote import node as remote_node
 from swarmlet.cli.machines.remote.node import find_start_error
 from swarmlet.cli.machines.ssh import LoginFailed
-from swarmlet.cli.system.install import DAEMON_START
+from swarmlet.cli.system.install import DAEMON_START, VERSIONS
 from swarmlet.client.dial import DaemonUnreachable, SshAddress
 from swarmlet.client.error_record import recording_errors
 from swarmlet.config import DaemonConfig
@@ -118,6 +125,47 @@ def test_installing_an_older_build_needs_allow_older(cli, monkeypatch, own, ther
         assert "--allow-older" in raised.value.advice
     else:
         rolling_upgrade._check(cli.app(), machines)
+
+
+@pytest.mark.parametrize(
+    ("folder", "times", "options", "message"),
+    [
+        ("99.0.0-other-py3.11", "1", ["--allow-older"], "would be a downgrade"),
+        (f"{__version__}-other-py3.11", "3", [], "is older than the one on"),
+        (f"{__version__}-other-py3.11", "", [], "may be older"),
+        (f"{__version__}-other-py3.11", "3", ["--allow-older"], "would lose its quorum"),
+        (f"{__version__}-other-py3.11", "1", [], "would lose its quorum"),
+        (f"{__version__}-own-py3.11", "3", [], "the copy begins"),
+        ("", "", [], "the copy begins"),
+    ],
+)
+def test_upgrade_refuses_what_the_login_shows_before_it_copies(
+    cli, api, monkeypatch, *, folder, times, options, message
+):
+    nodes = [swarm.node(f"mgr-{number}") for number in (1, 2, 3)]
+    nodes[2]["ManagerStatus"]["Reachability"] = "unreachable"
+    api.on("GET /nodes", nodes)
+    api.on("GET /nodes/mgr-3", nodes[2])
+    machine = _machine(cli, "mgr-1", NodeFacts())
+    machine.system = machine.system._replace(build_folder=folder, build_times=times)
+    machine.upload = Mock(side_effect=CliError("the copy begins"))
+    monkeypatch.setattr(NodeFinder, "find", lambda *_: {nodes[0]["ID"]: machine})
+    monkeypatch.setattr(bundle, "read_build", lambda: Build(__version__, "own", (2,)))
+    assert message in cli("upgrade", "--skip", "mgr-3", *options).err
+
+
+def test_the_login_shows_the_build_that_setup_installed(tmp_path):
+    folder = tmp_path / "versions/0.5.0-abc123-py3.11"
+    files = {"bin/swarmlet": "", "lib/python3.11/site-packages/swarmlet/.times": "5 6"}
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True)
+        (folder / name).write_text(text)
+        (folder / name).chmod(0o755)
+    (tmp_path / "swarmlet").symlink_to(folder / "bin/swarmlet")
+    script = Path(bundle.__file__).with_name("inspect.sh").read_text()
+    script = script.replace(str(VERSIONS), str(folder.parent))
+    facts = parse_system_facts(_bash(_script(f"PATH={tmp_path}:$PATH\n{script}"))[1])
+    assert (facts.build, facts.has_swarmlet) == (Build("0.5.0", "abc123", (5, 6)), "yes")
 
 
 def test_repair_does_not_downgrade_a_broken_node_of_a_later_version(cli):

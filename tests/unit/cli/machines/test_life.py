@@ -27,7 +27,7 @@ class World:
 
     def __init__(self, api):
         self.api, self.nodes, self.steps, self.failing = api, {}, [], ""
-        self.facts, self.hostnames = {}, {}
+        self.facts, self.hostnames, self.copies = {}, {}, []
         for name in ("mgr-1", "mgr-2", "mgr-3", "wrk-1"):
             self.add(name)
         api.on("GET /nodes", lambda _: list(self.nodes.values()))
@@ -36,6 +36,7 @@ class World:
 
     def add(self, name):
         self.nodes[name] = swarm.node(name, leader=name == "mgr-1")
+        self.nodes[name]["Description"]["Hostname"] = self.hostnames.get(name, name)
         self.facts[name] = NodeFacts(
             node_id=ident(name), is_member=True, has_state=True, managers=[ident("mgr-2")]
         )
@@ -85,7 +86,14 @@ class World:
         if name not in {*self.facts, "new"}:
             raise LoginFailed("no route")
         machine._session = Mock(uses_sudo=False, run_bash=Mock(return_value=(0, "")))
-        machine.system = machine.system._replace(hostname=self.hostnames.get(name, name))
+        machine.system = machine.system._replace(
+            hostname=self.hostnames.get(name, name),
+            has_swarmlet="yes" if name in self.facts else "",
+        )
+
+    def upload(self, machine):
+        self.copies.append(machine.name)
+        self.check(machine)
 
     def check(self, machine):
         machine.node = self.facts.get(machine.name.removeprefix("root@"), NodeFacts())
@@ -114,7 +122,7 @@ def _as_method(function):
 def world(api, monkeypatch):
     world = World(api)
     fakes = {"connect": world.connect, "request": world.request}
-    for name, fake in (fakes | {"check": world.check, "upload": world.check}).items():
+    for name, fake in (fakes | {"check": world.check, "upload": world.upload}).items():
         monkeypatch.setattr(Machine, name, _as_method(fake))
     monkeypatch.setattr(Machine, "install_packages", Mock(return_value=""))
     monkeypatch.setattr(Machine, "lacks_basics", False)
@@ -180,7 +188,27 @@ def test_a_replacement_node_inherits_role_and_labels_even_after_an_interruption(
 )
 def test_wrong_replacement_changes_nothing(cli, world, words, message):
     assert message in cli("node", "add", *words).err
-    assert world.steps == []
+    assert (world.steps, world.copies) == ([], [])
+
+
+def test_data_at_stake_is_named_before_anything_is_copied(cli, world):
+    world.kill("mgr-3")
+    world.hostnames["new"] = "mgr-3"
+    world.report("mgr-3", "volume-losses", LOSS)
+    assert ("only it has the data" in cli(*REPLACE).err, world.copies) == (True, [])
+
+
+def test_a_taken_host_name_is_refused_before_anything_is_copied(cli, world):
+    world.hostnames["new"] = "wrk-1"
+    assert "has the host name wrk-1, like the node" in cli("node", "add", "root@new").err
+    assert world.copies == []
+
+
+def test_a_public_cluster_without_encryption_is_refused_before_anything_is_copied(cli, api, world):
+    world.nodes["mgr-1"]["ManagerStatus"]["Addr"] = "1.2.3.4:2377"
+    api.on("GET /swarm", {"Spec": {}})
+    assert "swarmlet update --encrypt" in cli("node", "add", "root@new").err
+    assert world.copies == []
 
 
 @pytest.mark.parametrize("known", ["mgr-2", "stranger"])
