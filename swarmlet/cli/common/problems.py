@@ -12,12 +12,14 @@ from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.objects import NodeCause
-from swarmlet.model.problems import ProblemKind
+from swarmlet.model.problems import ProblemKind, Severity
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
 
 #: Timeout in seconds. The leader waits some seconds for a silent node.
 _TIMEOUT: Final = 20.0
+
+_RANKS: Final = {severity.name.lower(): severity.value for severity in Severity}
 
 
 class ApiProblem(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -91,6 +93,8 @@ def fetch_problems(app: App, *, is_older: bool = False) -> ProblemReport:
         found = msgspec.convert(client.get("/swarmlet/problems"), list[ApiProblem])
         if is_older:
             client.get("/nodes")
+    # The daemon lists effects beside their cause, where a warning can precede another outage.
+    found.sort(key=lambda problem: _RANKS.get(problem.severity, 0), reverse=True)
     return ProblemReport(found, "; ".join(doubts), client.saw_no_leader)
 
 

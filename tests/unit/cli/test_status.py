@@ -56,6 +56,18 @@ def test_status_prints_one_line_if_there_is_no_problem(api, cli):
     assert cli("status", "--format", "json") == (0, "", "")
 
 
+def test_a_second_outage_is_listed_before_the_warnings_of_the_first(api, cli):
+    slow = entry("route-failing", "api", "api is slow", Severity="degraded")
+    listing(api, WEB, NODE, entry("job-failed", "dump", "dump fails", Severity="outage"), slow)
+    titles = [line for line in cli("status").out.splitlines()[1:] if not line.startswith(" ")]
+    assert titles == [
+        "outage: web is down",
+        "outage: dump fails",
+        "degraded: api is slow",
+        "warning: node w1 is down",
+    ]
+
+
 def test_status_names_the_services_at_risk_and_the_command_without_an_alarm(api, cli):
     listing(api)
     api.on("GET /swarmlet/services-at-risk", ["app_db", "app_files"])
