@@ -41,6 +41,7 @@ from swarmlet.cli.tree import (
     CommandTree,
     GroupEntry,
 )
+from swarmlet.client.dial import ASKPASS
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 
@@ -268,6 +269,7 @@ cli: Final = _Root(
 
 def main(argv: Sequence[str] | None = None) -> None:
     if COMPLETING in os.environ:
+        os.environ[ASKPASS] = "never"  # or a tab could open a window that asks for a password
         shells.print_completions(cli, os.environ[COMPLETING])
         sys.exit(0)
     args = list(sys.argv[1:] if argv is None else argv)

@@ -2,6 +2,7 @@
 
 import errno
 import http.client
+import os
 import shlex
 import ssl
 from collections.abc import Generator, Sequence
@@ -17,6 +18,9 @@ DEFAULT_SOCKET: Final = Path("/run/swarmlet/swarmlet.sock")
 
 #: The command that ssh runs on the remote host to relay the daemon's socket.
 REMOTE_COMMAND: Final = "dial-stdio"
+
+#: ssh's variable that says whether it may ask for a password in a window.
+ASKPASS: Final = "SSH_ASKPASS_REQUIRE"
 
 
 class TlsAddress(NamedTuple):
@@ -70,6 +74,9 @@ class SshAddress(NamedTuple):
         """Return the ``ssh`` command line that relays the daemon's socket."""
         host = [] if self.path == DEFAULT_SOCKET else ["-H", f"unix://{self.path}"]
         sudo = ["sudo", "-n"] if self.sudo else []
+        if os.environ.get(ASKPASS) == "never":
+            # With nobody to ask, ssh tries empty passwords, for which servers ban an address.
+            options = [*options, "-o", "BatchMode=yes"]
         return self.ssh_command(shlex.join([*sudo, "swarmlet", *host, REMOTE_COMMAND]), options)
 
 

@@ -6,8 +6,7 @@ The user is waiting, so slow answers are left out and errors are not shown.
 import os
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
-from functools import partial
+from contextlib import closing, suppress
 from typing import Final
 
 import click
@@ -20,8 +19,8 @@ from swarmlet.cli.common.api_objects import ApiNode, decode
 from swarmlet.cli.common.output import count_of
 from swarmlet.display.cells import short_image
 
-#: Timeout in seconds for fetching the candidates of one kind.
-TIMEOUT: Final = 0.3
+#: Seconds for fetching the candidates. They include a first login by ssh, from far away.
+TIMEOUT: Final = 3.0
 
 #: The completion type of a word that continues, such as ``name=``: the shell adds no space.
 OPEN: Final = "open"
@@ -42,8 +41,7 @@ def complete_names(
 ) -> list[CompletionItem]:
     if kinds[0] in ("file", "dir"):  # the shell completes paths itself
         return [CompletionItem(incomplete, type=kinds[0])]
-    app = _app(ctx)
-    candidates = [c for kind in kinds for c in _read_with_timeout(partial(_KINDS[kind], app))]
+    candidates = _read_with_timeout(_app(ctx), kinds)
     return [
         CompletionItem(text, type=OPEN if text.endswith("=") else "plain", help=description or None)
         for text, description in candidates
@@ -90,22 +88,27 @@ def _app(ctx: click.Context) -> App:
     flags = (params.get(name) or "" for name in ("host", "certs", "context_name"))
     app = _QuietApp()
     app.configure(flags=contexts.ConnectionFlags(*flags), color="never", style="", quiet=True)
-    app.timeout = TIMEOUT
     return app
 
 
-def _read_with_timeout(read: Callable[[], Iterable[Completion]]) -> list[Completion]:
-    """Run ``read`` in a daemon thread; return nothing if it fails or times out."""
+def _read_with_timeout(app: App, kinds: Sequence[str]) -> list[Completion]:
+    """Fetch candidates in a daemon thread; leave out the kinds that fail or come too late.
+
+    A login that takes longer is not ended, so that ssh has it ready for the next completion.
+    """
     candidates: list[Completion] = []
 
     def run() -> None:
-        with suppress(Exception):
-            candidates.extend(read())
+        with closing(app):
+            for kind in kinds:
+                with suppress(Exception):
+                    found = list(_KINDS[kind](app))
+                    candidates.extend(found)
 
     reader = threading.Thread(target=run, daemon=True)
     reader.start()
     reader.join(TIMEOUT)
-    return [] if reader.is_alive() else candidates
+    return list(candidates)
 
 
 def _services(app: App) -> Iterable[Completion]:

@@ -1,6 +1,7 @@
 """Shell completion: the candidates, their descriptions, and the timeout."""
 
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,10 +11,11 @@ from pathlib import Path
 
 import click
 import pytest
-from swarmlet.cli import shells
+from swarmlet.cli import contexts, shells
 from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.main import LazyGroup
 from swarmlet.cli.main import cli as root
+from swarmlet.cli.tree import COMPLETING
 
 from tests.fakes import swarm
 from tests.unit.cli.test_help import paths
@@ -151,6 +153,32 @@ def test_bash_script_completes_names_and_filters(tmp_path, line, words, expected
         printf '%s\\n' "${{COMPREPLY[@]}}"
     """
     assert _shell("bash", script, tmp_path) == expected
+
+
+def test_names_come_through_a_saved_ssh_context_without_a_question(tmp_path, monkeypatch):
+    """The login takes as long as a first one does, and ssh must have no way to ask."""
+    ssh = tmp_path / "far/ssh"
+    ssh.parent.mkdir()
+    ssh.write_text(
+        f'#!/bin/sh\necho "$SSH_ASKPASS_REQUIRE $*" >{tmp_path}/ssh.args; sleep 0.5\n'
+        'unset _SWARMLET_COMPLETE; for far; do :; done; exec sh -c "$far"\n'
+    )
+    ssh.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{ssh.parent}:{os.environ['PATH']}")
+    monkeypatch.setenv("SSH_ASKPASS_REQUIRE", "force")
+    monkeypatch.delenv("SWARMLET_HOST")
+    store = contexts.open_context_store(os.environ)
+    store.create("prod", [f"ssh://root@a{tmp_path}/api.sock"], "", {})
+    store.use("prod")
+    # A busy machine must not decide the test; that the limit suits a login is checked apart.
+    program = (
+        "from swarmlet.cli import main; from swarmlet.cli.common import completion; "
+        "assert completion.TIMEOUT >= 2; completion.TIMEOUT = 60; main.main()"
+    )
+    script = f"COMP_LINE='swarmlet service ps sh' {COMPLETING}=bash_complete {sys.executable} -c "
+    assert _shell("bash", script + shlex.quote(program), tmp_path) == ["plain,shop_web"]
+    arguments = (tmp_path / "ssh.args").read_text().split()
+    assert (arguments[0], "BatchMode=yes" in arguments) == ("never", True)
 
 
 def test_fish_script_completes_names_with_descriptions(tmp_path):
