@@ -46,6 +46,7 @@ from swarmlet.model.template_expansion import TemplateContext, expand_text, is_t
 from swarmlet.model.templates import BadTemplate, TemplateScope
 from swarmlet.state import formats
 from swarmlet.state.access import enforced_attachments
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: The topics that all nodes subscribe to. Every other topic is the identifier of a network.
@@ -268,7 +269,10 @@ def _service_with_policy(view: StoreView, ident: str) -> ServiceRecord | None:
     guarded = policy_record(view, ident)
     service = service and replace(service, attachments=enforced_attachments(view, service))
     record = service_record(service, tuple(_routes_for_nodes(view, ident))) if service else None
-    if record and service and is_in_gap(view, service):
+    if record and service and is_stopped(view, service):
+        # No task will come, so clients are refused at once.
+        record = replace(record, on_demand=False, stopped=bool(record.routes))
+    elif record and service and is_in_gap(view, service):
         record = replace(record, in_gap=True)
     if record and guarded:
         return replace(record, policy=guarded.policy, host_ports=guarded.host_ports)

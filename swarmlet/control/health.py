@@ -32,8 +32,10 @@ from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import Resources
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
-from swarmlet.state.sidecars import main_of
+from swarmlet.state.sidecars import main_of, sidecars_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import SlotKey, StoreView, task_batches
+from swarmlet.state.task_claims import may_run
 
 _T = TypeVar("_T")
 
@@ -115,6 +117,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def count_tasks(view: StoreView, service: Service) -> Steps[TaskCounts]:
+    if is_stopped(view, service):
+        return (yield from _stopped_health(view, service)).counts
     if is_scheduled_job(view, service):
         return _schedule_health(view, service).counts
     if service.job_status is not None:
@@ -158,6 +162,8 @@ def _main_tasks(view: StoreView, sidecar: Service) -> dict[SlotKey, Task]:
 
 def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     """The verdict on a service: its state, its counts, and why tasks are missing."""
+    if is_stopped(view, service):
+        return (yield from _stopped_health(view, service))
     if is_scheduled_job(view, service):
         return _schedule_health(view, service)
     if service.job_status is not None:
@@ -208,6 +214,28 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         unreachable=unreachable,
         failing_checks=failing_checks,
     )
+
+
+def _stopped_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
+    """The health of a stopped service: converged when no task of it or its sidecars is left."""
+    completed = 0
+    if service.job_status is not None:
+        execution, _ = yield from _count_execution(view, service)
+        completed = execution.completed
+    left = _count_unended(view, service)
+    left_in_sidecars = sum(_count_unended(view, sidecar) for sidecar in sidecars_of(view, service))
+    return ServiceHealth(
+        state=ServiceState.STOPPED,
+        converged=not left and not left_in_sidecars,
+        counts=TaskCounts(left, 0, completed),
+        unreachable=(yield from _unreachable_tasks(view, service)),
+    )
+
+
+def _count_unended(view: StoreView, service: Service) -> int:
+    """The tasks that are yet to be told to stop, or that may still run on a live node."""
+    stopping = sum(may_run(view, task) for task in view.stopping_tasks(service.id))
+    return len(view.active_tasks(service.id)) + stopping
 
 
 def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem]]:

@@ -25,14 +25,22 @@ from msgspec.structs import replace
 from swarmlet.control import dirty
 from swarmlet.control.base_reconciler import BaseReconciler
 from swarmlet.control.budgets import Gate
-from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision, earlier
+from swarmlet.control.decision import (
+    ALWAYS_STEADY,
+    Decision,
+    DirtyKey,
+    build_decision,
+    change_commands,
+    earlier,
+    shut_down,
+)
 from swarmlet.control.ranking import preference_rank
 from swarmlet.control.reconciler import ServiceReconciler
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import reconciler as sidecar_reconciler
 from swarmlet.control.slot_index import SlotIndex, SlotPosition
 from swarmlet.control.slot_status import SlotCondition, SlotRank
-from swarmlet.model.objects import TaskState
+from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.placement import placement_policy
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
@@ -40,6 +48,7 @@ from swarmlet.model.volumes.labels import is_managed
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, CreateTasks
 from swarmlet.state.sidecars import sidecars_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import ChangeSet, SlotKey, StoreView
 from swarmlet.state.task_claims import JobSlots
 from swarmlet.state.volumes import is_beside_kept_data
@@ -95,6 +104,11 @@ class Orchestrator:
                 if service_id in self._indexes:  # a large one is dropped in several steps
                     deferred.add(service_id)
                 continue
+            if is_stopped(view, service):
+                self._indexes.pop(service_id, None)
+                commands += self._wind_down(view, service, now)
+                room -= 1 + len(view.active_tasks(service_id))
+                continue
             is_bound = is_sidecar(service.spec)
             decide_sidecar = partial(sidecar_reconciler.decide, gate=gate)
             decide_tasks = decide_sidecar if is_bound else schedules.decide
@@ -126,6 +140,19 @@ class Orchestrator:
             if wake_at is not None:
                 wakeups[service_id] = wake_at
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
+
+    def _wind_down(self, view: StoreView, service: Service, now: Instant) -> list[AnyCommand]:
+        """End the tasks and runs of a stopped service. Its update stands still until the start.
+
+        No budget holds these stops: as when it is removed, the user has asked for all of them.
+        """
+        if is_sidecar(service.spec):
+            return []  # its tasks stop with their main tasks
+        runs = schedules.decide(view, service, now, self._new_id, self._limit)
+        if runs.commands:
+            return list(runs.commands)  # first, or a run would count its stopped tasks as failed
+        tasks = islice(view.active_tasks(service.id), self._limit)
+        return list(change_commands([shut_down(task.id) for task in tasks]))
 
     def _drop_index(self, service_id: str) -> int:
         """Free up to ``limit`` cached slots of a removed service. Returns how many it freed."""

@@ -17,6 +17,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.budgets import serving_slots
 from swarmlet.state.sidecars import as_unplaced, group_spec
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 _GAP_TEXTS: Final = {
@@ -144,6 +145,8 @@ def _unrecovered_services(view: StoreView, node: Node) -> Iterator[tuple[Service
     """The services that have not recovered from the node's drain, each with a description."""
     turn = turn_of(node) or Reboot()
     for service in filter(None, map(view.service, {**turn.serving, **turn.held})):
+        if is_stopped(view, service):
+            continue
         count = len(serving_slots(view, [service.id]))
         # A service that was scaled down meanwhile would never reach its earlier count.
         wanted = min(turn.serving.get(service.id, 0), member_count(view, service))

@@ -38,7 +38,7 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes.labels import has_local_data
+from swarmlet.model.volumes.labels import has_local_data, is_managed
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import TaskChange
 from swarmlet.state.store import SlotKey, StoreView
@@ -498,7 +498,18 @@ class SlotEvaluator:
             return SlotRank.DISPLACED
         if restart.ended_by_itself(last) and key[1] <= self._service.spec.replicas:
             return SlotRank.ENDED
+        was_stopped = last.desired is TaskState.SHUTDOWN and not restart.ended_by_itself(last)
+        if was_stopped and self._needs_same_numbers:
+            # Otherwise a stopped service would start in the lowest slots, with other volumes.
+            return SlotRank.DISPLACED
         return SlotRank.FREE
+
+    @cached_property
+    def _needs_same_numbers(self) -> bool:
+        """Whether slots name their volumes, and may have gaps. Managed volumes allow no gaps."""
+        spec = self._service.spec
+        mounts = spec.task_template.container.mounts
+        return any("Task.Slot" in mount.source for mount in mounts) and not is_managed(spec)
 
     def _filled_slot_conditions(
         self, slot: SlotStatus, task: Task, attempts: list[Task], *, feasible: bool

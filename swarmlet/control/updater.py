@@ -55,6 +55,7 @@ from swarmlet.state import allocator, formats
 from swarmlet.state.commands import AnyCommand, PutService, Refusal, SetUpdateStatus
 from swarmlet.state.https.routes import needs_first_network, resolve_routes
 from swarmlet.state.sidecars import main_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 # --- updater ------------------------------------------------------------------------------------
@@ -158,12 +159,14 @@ def _status_of_update(
 
 
 def _wakes_for_update(view: StoreView, service: Service, spec: ServiceSpec) -> bool:
-    """Whether a sleeping service, or a sidecar of one, gets a new version that must run once.
+    """Whether a sleeping or stopped service, or its sidecar, gets a version that must run once.
 
     It has no task to replace. Without an update, a broken version would be found by its first
     client, and would not be rolled back.
     """
-    if main := main_of(view, service):
+    if is_stopped(view, service):
+        is_woken = True  # by its start, for which the update waits
+    elif main := main_of(view, service):
         is_woken = is_asleep(main.spec)
     else:
         is_woken = is_asleep(service.spec) and spec.replicas > 0

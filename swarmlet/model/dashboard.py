@@ -67,6 +67,7 @@ class HealthSummary(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     converged: bool = False
     asleep: bool = False
+    stopped: bool = False
     running: int = 0
     completed: int = 0
     ended: int = 0

@@ -12,6 +12,8 @@ NOT_UPDATED: Final = "no task runs the new version"
 class ServiceState(enum.StrEnum):
     """The overall state of a service. The first member that applies is reported."""
 
+    #: A user has stopped it. It has converged when its last task has ended.
+    STOPPED = "stopped"
     #: A job with a schedule; no client waits for its tasks.
     SCHEDULED = "scheduled"
     PAUSED = "paused"

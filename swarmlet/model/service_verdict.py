@@ -25,6 +25,8 @@ class Findings(NamedTuple):
 
 
 def verdict_on(findings: Findings, update: UpdateStatus | None) -> ServiceVerdict:
+    if findings.state == ServiceState.STOPPED:
+        return ServiceVerdict()  # its update is judged after its start
     if findings.state == ServiceState.SCHEDULED:
         return ServiceVerdict()  # a failed run is not final: the schedule starts the next one
     if update is None:

@@ -47,6 +47,8 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
 
     waits_for: str = ""
     in_release: bool = False
+    #: It waits only for the start of a stopped service.
+    awaits_start: bool = False
 
 
 class DroppedGuard(_Report, frozen=True):

@@ -136,6 +136,16 @@ class ScaleService(Command, frozen=True, kw_only=True):
     status: ScalingStatus
 
 
+class SetStopped(Command, frozen=True, kw_only=True):
+    """Stop a service, or start it again. Since format 9.
+
+    Like :class:`ScaleService`, this is not an update. A repetition changes nothing.
+    """
+
+    id: str
+    is_stopped: bool
+
+
 class DeleteService(Command, frozen=True, kw_only=True):
     """Remove a service and mark its tasks for removal; the reaper marks them if they are many."""
 

@@ -68,6 +68,7 @@ V0_4: Final = 8
 #: A completed update is on trial, and a deployment that has succeeded can fail after a later one.
 #: The cluster remembers the ports at which only one replica of a service listens.
 #: A stored image names the stacks that built it or may use it, and a copy its architectures.
+#: A service can be stopped.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5

@@ -57,6 +57,7 @@ from swarmlet.state import (
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.https import certificates, routes
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import JobSlots
@@ -394,6 +395,7 @@ def _scale_service(store: Store, command: commands.ScaleService, now: Instant) -
         or not _has_version(old, command.expect)
         or old.spec.is_global
         or old.spec.is_job
+        or is_stopped(store, old)
     ):
         return STALE
     spec = old.spec.with_replicas(command.replicas)
@@ -407,6 +409,39 @@ def _scale_service(store: Store, command: commands.ScaleService, now: Instant) -
         message = f"autoscaler: {status.problem or 'the problem is over'}"
         store.announce(new, "scaling", message, warning=bool(status.problem))
     return None
+
+
+@applies
+def _set_stopped(store: Store, command: commands.SetStopped, now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_5:
+        return STALE
+    old = store.service(command.id)
+    if old is None:
+        return Refusal(NotFound.code, f"service {command.id} not found")
+    if command.is_stopped == (old.id in store.stopped):
+        return None
+    group = (old, *sidecars.sidecars_of(store, old))
+    if command.is_stopped:
+        store.put(store.stopped, old.id, now)
+    else:
+        store.delete(store.stopped, old.id)
+        for service in group:
+            _forget_failures(store, service, now)
+    for service in group:
+        # The new version refuses what the leader has decided before, such as the end of an update.
+        new = replace(service, version=store.index, updated_at=now)
+        store.put_service(new)
+        store.announce(new, "stop", "stopped" if command.is_stopped else "started")
+    return None
+
+
+def _forget_failures(store: Store, service: Service, now: Instant) -> None:
+    """Remove failed tasks, or a slot that has used up its restarts would stay down at a start."""
+    if service.spec.is_job:
+        return  # a failed migration must not run again only because its stack starts
+    for task in _replay_order(store, store.tasks_of_service(service.id)):
+        if task.status.state in {TaskState.FAILED, TaskState.REJECTED}:
+            _update_task(store, task, now, desired=TaskState.REMOVE)
 
 
 @applies
@@ -523,6 +558,8 @@ def _create_tasks(store: Store, command: commands.CreateTasks, now: Instant) -> 
         service = service.fallback or service.stable
     if service is None or service.spec_version != command.spec_version:
         return STALE  # the tasks would get another spec than the one that they were decided for
+    if is_stopped(store, service):
+        return STALE  # its user may be working on its data
     spec = service.spec.template  # one object for all tasks
     slots = JobSlots(store, service) if service.spec.is_job else None
     for new in command.tasks:

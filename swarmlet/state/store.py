@@ -173,6 +173,8 @@ class StoreView:
         self.volume_uses = KeyedTable(tuple[VolumeUse, ...], since=formats.V0_5)
         #: The ports of each service at which one replica listens while others stand by.
         self.exclusive_ports = KeyedTable(tuple[int, ...], since=formats.V0_5, watched=False)
+        #: When a user stopped each service (:mod:`.stopping`). A write changes the service too.
+        self.stopped = KeyedTable(Instant, since=formats.V0_5, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -562,6 +564,7 @@ class Store(StoreView):
         self.delete(self.listened, service_id)
         self.delete(self.exclusive_ports, service_id)
         self.delete(self.confined, service_id)
+        self.delete(self.stopped, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)
         self.service_names.release(old.spec.name)

@@ -103,6 +103,7 @@ from swarmlet.state.commands import (
     encode,
 )
 from swarmlet.state.lookup import find_network
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import ChangeSet, Store
 
 from tests.fakes.nodes import NodeNetwork, feature_context
@@ -544,7 +545,10 @@ class FakeBackend:
     def work(self) -> None:
         """Give every service its tasks, and let them run; remove those of removed services."""
         for service in list(self.store.services()):
-            if service.spec.is_job:
+            if is_stopped(self.store, service):
+                for task in list(self.store.active_tasks(service.id)):
+                    self.end(task, TaskState.SHUTDOWN)
+            elif service.spec.is_job:
                 self._run_job(service)
             else:
                 self._replace_tasks(service)

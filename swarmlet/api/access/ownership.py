@@ -87,7 +87,7 @@ def _changed_objects(
 ) -> Iterable[StackObject | None]:
     """The objects that a command removes, or whose status or tasks it changes; None if gone."""
     match command:
-        case commands.DeleteService() | commands.SetUpdateStatus():
+        case commands.DeleteService() | commands.SetUpdateStatus() | commands.SetStopped():
             return [view.service(command.id)]
         case commands.CreateTasks() | commands.UpdateSchedule():
             return [view.service(command.service_id)]

@@ -153,6 +153,7 @@ class ScopedView(StoreView):
             "tombstones": self._row_of_service,
             "listened": self._row_of_service,
             "exclusive_ports": self._row_of_service,
+            "stopped": self._row_of_service,
             "confined": self._row_of_service,
             "schedules": self._row_of_service,
             "deployments": self._deployments,

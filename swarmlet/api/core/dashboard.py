@@ -42,6 +42,7 @@ from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Network, Node, Service, Task, TaskState, UpdateState
+from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, Role
 from swarmlet.runtime.clock import Instant, format_time
@@ -293,6 +294,7 @@ def service_row(
     spec, before, update = service.spec, service.previous_spec, service.update_status
     counts, reason, ports = health.counts, health.main_reason, service.ports or spec.ports
     container = spec.task_template.container
+    is_stopped = health.state is ServiceState.STOPPED
     return ServiceRow(
         id=service.id,
         name=spec.name,
@@ -300,7 +302,8 @@ def service_row(
         wanted=total_completions(service, counts) if spec.is_job else counts.wanted,
         health=HealthSummary(
             converged=health.converged,
-            asleep=is_asleep(spec),
+            asleep=is_asleep(spec) and not is_stopped,
+            stopped=is_stopped,
             running=counts.running,
             completed=counts.completed,
             ended=health.ended,

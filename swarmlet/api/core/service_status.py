@@ -13,7 +13,14 @@ from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import causes
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.objects import Service, Task
-from swarmlet.model.service_health import Note, ReleaseReport, Remark, SlotProblemCause, SlotReport
+from swarmlet.model.service_health import (
+    Note,
+    ReleaseReport,
+    Remark,
+    ServiceState,
+    SlotProblemCause,
+    SlotReport,
+)
 from swarmlet.model.service_verdict import Findings, verdict_on
 from swarmlet.state.store import StoreView
 
@@ -91,6 +98,9 @@ def _remarks(
     service: Service, status: health.ServiceHealth, view: StoreView, *, detailed: bool
 ) -> Iterator[Remark]:
     """Yield the warnings about a service that the CLI prints after waiting for it to converge."""
+    if status.state is ServiceState.STOPPED:
+        # Older clients do not know that state, and would take the service for deployed.
+        yield Remark("", "it is stopped until somebody starts it")
     for task in status.remarks:
         if task.status.err:
             yield Remark(_host(task, view), task.status.err)

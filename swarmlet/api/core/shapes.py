@@ -48,6 +48,7 @@ from swarmlet.model.validate import secrets
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security.ca import digest, issuer_info
 from swarmlet.state.events import ClusterEvent
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: The defaults of swarmkit's Raft, which are shown because clients print them.
@@ -204,6 +205,11 @@ def service_to_json(
     status = service.update_status
     if status is not None and status.cause is not UpdateCause.OUTDATED:
         document["UpdateStatus"] = _update_status(status)
+    if is_stopped(view, service):
+        document["Stopped"] = True
+        if not service.is_paused:
+            # After a change, Docker's client would wait for ever for the tasks of the spec.
+            document["UpdateStatus"] = {"State": "completed", "Message": "the service is stopped"}
     if service.job_status is not None:
         document["JobStatus"] = {
             "JobIteration": _index_to_json(service.job_status.iteration),

@@ -42,6 +42,7 @@ from swarmlet.model.validate.specs import (
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.state import formats
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 # The API version that added swap limits for services.
@@ -118,8 +119,20 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *volume_warnings(view, spec),
         *map(SpecNotice, serving.warnings(view, spec, before)),
         *map(SpecNotice, planned_work.update_warnings(view, old and view.service(old.id))),
+        *_stays_stopped(call, old),
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
+    ]
+
+
+def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:
+    """A warning that a change does not start a service. ``stack deploy`` starts it afterwards."""
+    view = call.backend.view()
+    if old is None or not is_stopped(view, old) or call.query.get("deployment"):
+        return []
+    name = main_name(old.spec) or old.spec.name
+    return [
+        SpecNotice(f"service {old.spec.name} stays stopped until: swarmlet service start {name}")
     ]
 
 

@@ -1,4 +1,4 @@
-"""``/services``: lists, inspects, creates, updates and removes services."""
+"""``/services``: lists, inspects, creates, updates, stops, starts and removes services."""
 
 from collections.abc import Iterator
 from operator import attrgetter
@@ -25,7 +25,7 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
-from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
@@ -34,8 +34,10 @@ from swarmlet.model.objects import Author, JobStatus, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
-from swarmlet.state.commands import DeleteService, PutService
+from swarmlet.state.commands import DeleteService, PutService, SetStopped
 from swarmlet.state.lookup import find_service, network_by_name
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 # Attempts of an update: the progress of a running update may conflict with the write.
@@ -70,6 +72,8 @@ def _list_entries(
 
 def _list_entry(service: Service, view: StoreView) -> bytes:
     """A service's encoded JSON for ``GET /services``, cached until the service changes."""
+    if is_stopped(view, service):  # that is not part of the service, so the cache would miss it
+        return msgspec.json.encode(shapes.service_to_json(service, view))
     encoded = _LIST_CACHE.get(service)
     if encoded is None:
         encoded = _LIST_CACHE[service] = msgspec.json.encode(shapes.service_to_json(service, view))
@@ -223,6 +227,34 @@ def _unedited_service(view: StoreView, name: str, version: int) -> Service:
     if (service.written or service.version) != version:
         raise OutOfSequence(f"service {service.spec.name}")
     return service
+
+
+async def stop_service(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/{id}/stop``: end a service's tasks until it is started."""
+    return await _set_stopped(call, stops=True)
+
+
+async def start_service(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/{id}/start``: give a stopped service its tasks again."""
+    return await _set_stopped(call, stops=False)
+
+
+async def _set_stopped(call: ApiCall, *, stops: bool) -> ApiResponse:
+    view = await fresh_view(call)
+    service = find_service(view, call.params["id"])
+    policy.require_changeable(call, service)
+    if is_stopped(view, service) == stops:
+        return ApiResponse()
+    if view.format < formats.V0_5:
+        raise formats.older_manager("cannot keep a service stopped")
+    if main := main_of(view, service):
+        verb = "stop" if stops else "start"
+        raise FailedPrecondition(
+            f"{service.spec.name} is a sidecar, which runs whenever {main.spec.name} does",
+            advice=f"swarmlet service {verb} {main.spec.name}",
+        )
+    await call.backend.propose(SetStopped(id=service.id, is_stopped=stops))
+    return ApiResponse()
 
 
 async def remove_service(call: ApiCall) -> ApiResponse:

@@ -34,6 +34,7 @@ from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.sidecars import sidecars_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import related_groups
 
@@ -389,7 +390,8 @@ def affinity_reason(view: StoreView, policies: PolicyIndex, service_id: str) -> 
     """A message that names a service which needs this one beside it, and so keeps it awake."""
     dependents = policies.affinities(view, service_id).required_by - {service_id}
     for other in filter(None, map(view.service, sorted(dependents))):
-        if other.spec.replicas or view.active_tasks(other.id):
+        wants_tasks = other.spec.replicas and not is_stopped(view, other)
+        if wants_tasks or view.active_tasks(other.id):
             return f"service {other.spec.name} has an affinity with it"
     return ""
 
@@ -423,7 +425,7 @@ def wake_command(
 ) -> ScaleService | None:
     """The command that wakes a sleeping service, if needed, even while autoscaling is paused."""
     policy = None if service.spec.replicas else scaling_policy(service.spec)
-    if policy is None or not policy.sleeps:
+    if policy is None or not policy.sleeps or is_stopped(view, service):
         return None
     if client := traffic.waiting_client(service.id):
         reason = f"a client at {client} waits"
@@ -456,6 +458,8 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
     targets = (f"{t.metric} {format_figure(*t)} per task" for t in policy.targets)
     sleep = [f"sleeps after {_format_seconds(policy.idle)} idle"] if policy.sleeps else []
     yield ", ".join((f"{policy.minimum} to {policy.maximum} replicas", *targets, *sleep))
+    if is_stopped(view, service):
+        return
     if view.format < formats.V0_2:
         yield "autoscaling waits until all managers run this release of swarmlet"
     elif not service.spec.replicas and policy.sleeps:

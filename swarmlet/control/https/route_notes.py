@@ -13,6 +13,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_reports import DroppedGuard
 from swarmlet.state import formats
 from swarmlet.state.https.routes import lacks_routes, route_refusal
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 _NOBODY_ENTERS: Final = "nobody can enter"
@@ -57,6 +58,8 @@ def guard_problems(
         start = f"{_NOBODY_ENTERS}: login service {login.service}"
         if asked is None or not view.routes.of(asked.id):
             yield f"{start} {'has no route' if asked else 'does not exist'}"
+        elif is_stopped(view, asked):
+            yield f"{start} is stopped"
         elif is_switched_off(asked.spec):
             yield f"{start} is scaled to 0"
         elif {(t.id, login.port) in closed for t in view.active_tasks(asked.id)} == {True}:

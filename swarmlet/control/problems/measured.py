@@ -31,6 +31,7 @@ from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView, ingress_ports
 
 #: A disk is nearly full below this share of free bytes or inodes, unless AMPLE_SPACE is free.
@@ -227,6 +228,8 @@ def route_problem(
     view: StoreView, service: Service, routes: Sequence[RouteReport]
 ) -> ClusterProblem | None:
     """The problem of a service with a route that lacks nodes, tasks or its certificate."""
+    if is_stopped(view, service):
+        return None
     found = []
     for route in routes:
         has_no_task = not (route.ready_tasks or route.redirect_to or route.asleep)

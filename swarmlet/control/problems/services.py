@@ -79,6 +79,10 @@ def service_problems(
     view: StoreView, service: Service, now: Instant
 ) -> Steps[list[ClusterProblem]]:
     health = yield from evaluate_health(view, service)
+    if health.state is ServiceState.STOPPED:
+        # Nothing of it is missing. But its user relies on the stop, and on a later start.
+        goes_on = _hanging_replica(view, service, health, now)
+        return [*filter(None, [goes_on]), *_lost_image(view, service)]
     problems = [
         *_paused_update(view, service, health),
         *_service_rollbacks(view, service, health, now),

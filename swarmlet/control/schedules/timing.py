@@ -31,6 +31,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: A run that is late by less than this is not missed. That covers an election or a daemon's
@@ -101,6 +102,7 @@ class SchedulePlan:
         self._service = service
         self._policy = policy
         self._now = now
+        self._is_stopped = is_stopped(view, service)
         self._status = view.schedule(service.id) or ScheduleStatus()
         self._cursor = self._status.cursor
         self._runs = {run.number: run for run in self._status.runs}
@@ -121,8 +123,10 @@ class SchedulePlan:
 
     def run_now(self) -> JobRun:
         """Start a run outside the schedule. Raises FailedPrecondition if it may not overlap."""
+        name = self._service.spec.name
+        if self._is_stopped:
+            raise FailedPrecondition(f"{name} is stopped", advice=f"swarmlet service start {name}")
         if self._is_blocked():
-            name = self._service.spec.name
             raise FailedPrecondition(
                 f"{name} is still running, and its overlap policy is {self._policy.overlap}",
                 advice=f"wait for it, or stop it: swarmlet job stop {name}",
@@ -147,7 +151,9 @@ class SchedulePlan:
 
     def reconcile_runs(self, new_id: Callable[[], str], limit: int) -> Instant | None:
         """Advance the open runs. Returns when a failed task is retried."""
-        if self._policy.restarts:
+        if self._is_stopped:
+            self.stop("the service was stopped")
+        elif self._policy.restarts:
             self.stop("the service is no longer a job")
         else:
             self._complete_update()
@@ -197,7 +203,7 @@ class SchedulePlan:
         """If the cron schedule is new, changed or resumed, skip its due times before now."""
         cursor = self._cursor
         policy = self._policy
-        suspended = cursor.suspended or policy.suspended
+        suspended = cursor.suspended or policy.suspended or self._is_stopped
         schedule = "" if suspended else f"{policy.expression} {policy.times.zone}"
         if cursor.handled_until > self._now + CLOCK_CORRECTION:
             cursor = replace(cursor, handled_until=self._now)

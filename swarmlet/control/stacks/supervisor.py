@@ -191,11 +191,12 @@ class _OpenDeployment:
             return self._fail(worst)
 
         # The timeout begins anew while time passes as intended. A release may wait for its
-        # promotion for any time. And nobody has chosen the time limit of a rollback or an inferred
-        # deployment, so a slow update that meets no obstacle must not fail by it.
+        # promotion, and a service for its start, for any time. And nobody has chosen the time limit
+        # of a rollback or an inferred deployment, so a slow update that meets no obstacle must not
+        # fail by it.
         has_default_limit = self._deployment.inferred or self._deployment.returns_to is not None
         is_only_slow = has_default_limit and progress is Readiness.STARTING
-        if progress is Readiness.IN_RELEASE or is_only_slow:
+        if progress in {Readiness.IN_RELEASE, Readiness.STOPPED} or is_only_slow:
             timers.started = now
 
         # A task that crashes seconds after its start runs for a moment. So success needs an

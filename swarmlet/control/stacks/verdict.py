@@ -15,6 +15,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.stacks import is_same_version, stack_services
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: This many exits of one slot's tasks are a crash loop.
@@ -27,6 +28,8 @@ class Readiness(enum.IntEnum):
     """How far a deployed service is from running. The highest value decides for the deployment."""
 
     RUNNING = enum.auto()
+    #: It is stopped, so its new version is untried until somebody starts it.
+    STOPPED = enum.auto()
     #: A step of its release runs, or waits for a promotion: that may take any time.
     IN_RELEASE = enum.auto()
     CRASH_LOOP = enum.auto()
@@ -183,6 +186,15 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
             return Verdict(Readiness.FAILED, "it was changed")
         rollback = revisions[-1]
         return Verdict(Readiness.FAILED, rollback.reason, failure_texts.of_rollback(view, rollback))
+
+    if is_stopped(view, service):
+        # A version that never ran must not succeed: a rollback would take it for one that worked.
+        is_untried = change is not None and is_new_version(change)
+        return (
+            Verdict(Readiness.STOPPED, "it is stopped")
+            if is_untried
+            else Verdict(Readiness.RUNNING)
+        )
 
     health = _run_to_end(evaluate_health(view, service))
     status = service.update_status

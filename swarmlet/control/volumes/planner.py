@@ -32,6 +32,7 @@ from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import AnyCommand, CreateTasks, NewTask, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: The backoff after a failure triples from FIRST_RETRY up to MAX_RETRY: a try may pause tasks.
@@ -93,6 +94,8 @@ def stop_tasks(
         service = view.service(service_id)
         if service is None or not slot:
             continue  # a global service gets a new task on that node anyway
+        if is_stopped(view, service):
+            continue  # the task would be refused for ever, and a restore would wait for it
         if any(task.is_active and task.id not in stopped for task in view.tasks_in_slot(key)):
             continue  # a second task in the slot would be a second writer
         new = NewTask(id=new_id(), slot=slot, desired=TaskState.READY)

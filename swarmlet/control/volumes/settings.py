@@ -21,6 +21,7 @@ from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGrou
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec, main_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import default_keepers, follows, group_labels, tasks_of
 
@@ -117,7 +118,7 @@ def has_room(view: StoreView, group: VolumeGroup, node: Node) -> bool:
         *(
             group_spec(view, s).task_template.reservations
             for s in services_of(view, group)
-            if is_asleep(s.spec)
+            if is_asleep(s.spec) or is_stopped(view, s)
         ),
     ]
     cpus = sum(r.nano_cpus for r in reserved)

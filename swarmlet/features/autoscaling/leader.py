@@ -42,6 +42,7 @@ from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import formats
 from swarmlet.state.commands import ScaleService
 from swarmlet.state.sidecars import main_of
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: Rate limit of Prometheus queries: per second, and in a burst.
@@ -121,7 +122,7 @@ class Autoscaler(LeaderTask):
         service, scaler = view.service(service_id), self._scalers.get(service_id)
         if service and (main := main_of(view, service)):
             self._wake_if_needed(main.id, nursery)
-        policy = scaling_policy(service.spec) if service else None
+        policy = scaling_policy(service.spec) if service and not is_stopped(view, service) else None
         if scaler is not None and scaler.policy != policy:
             self._by_interval[scaler.policy.interval].remove(service_id)
             del self._scalers[service_id]

@@ -15,6 +15,7 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.objects import Service
 from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.obs.metrics import Metric, MetricSample
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: A service ID, and the canary version of its release.
@@ -53,7 +54,7 @@ class ReleaseMonitor(LeaderTask):
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         """Queue an analysis for each release that has none yet."""
         for service in map(view.service, change.services):
-            if (key := _key(service)) and key not in self._monitored:
+            if (key := _key(view, service)) and key not in self._monitored:
                 self._monitored.add(key)
                 self._send.send_nowait(key)
 
@@ -64,7 +65,7 @@ class ReleaseMonitor(LeaderTask):
 
     def _service(self, key: _ReleaseKey) -> Service | None:
         service = self._replica.view.service(key[0])
-        return service if _key(service) == key else None
+        return service if _key(self._replica.view, service) == key else None
 
     async def _analyse(self, key: _ReleaseKey) -> None:
         analysis = release_analysis.ReleaseAnalysis(self._traffic.of_task, self._traffic.requests)
@@ -80,8 +81,12 @@ class ReleaseMonitor(LeaderTask):
         self._monitored.remove(key)
 
 
-def _key(service: Service | None) -> _ReleaseKey | None:
-    return (service.id, service.release.canary_version) if service and service.release else None
+def _key(view: StoreView, service: Service | None) -> _ReleaseKey | None:
+    if service is None or service.release is None:
+        return None
+    if is_stopped(view, service):
+        return None  # its step would pass, or fail, without a canary
+    return service.id, service.release.canary_version
 
 
 async def _query(service: Service, query: str) -> float | str:

@@ -20,6 +20,7 @@ from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.lookup import find_service
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 _T = TypeVar("_T")
@@ -106,6 +107,8 @@ def _job_to_json(view: StoreView, service: Service, policy: SchedulePolicy) -> J
         state = "waiting"
     if schedules.inactive_reason(view, policy):
         state = "inactive"
+    elif is_stopped(view, service):
+        state = "stopped"
     elif policy.suspended or status.cursor.suspended:
         state = "suspended"
     due = schedules.next_run(policy, status)

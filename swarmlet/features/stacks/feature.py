@@ -202,6 +202,7 @@ async def inspect_deployment(call: ApiCall) -> ApiResponse:
         **asdict(_describe(view, deployment)),
         waits_for=verdict.reason,
         in_release=verdict.progress is Readiness.IN_RELEASE,
+        awaits_start=verdict.progress is Readiness.STOPPED,
     )
     return ApiResponse(progress)
 

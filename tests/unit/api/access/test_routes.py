@@ -54,6 +54,7 @@ VERDICTS = {
         POST /networks/create, DELETE /networks/{id},
         GET /distribution/{name}/json, POST /swarmlet/images/connect,
         POST /swarmlet/services/{id}/override,
+        POST /swarmlet/services/{id}/stop, POST /swarmlet/services/{id}/start,
         POST /swarmlet/tasks/{id}/restart, POST /swarmlet/services/check-platform,
         POST /swarmlet/services/{id}/login, POST /swarmlet/services/{id}/autoscale/dry-run,
         POST /swarmlet/jobs/{id}/run, POST /swarmlet/jobs/{id}/stop,

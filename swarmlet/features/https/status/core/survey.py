@@ -26,6 +26,7 @@ from swarmlet.model.https.requests import RouteLoad, RouteLoads, route_name
 from swarmlet.model.https.routes import PREFIX, RouteRecord, is_near_guard
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_first, name_some
+from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 _NO_PROXY: Final = frozenset({ProxyState.FAILED, ProxyState.DOWN, ProxyState.EXCLUDED})
@@ -109,7 +110,7 @@ class RouteSurvey:
                     service_id=service.id,
                     port=route.port,
                     ready_tasks=len(tasks) - deaf,
-                    asleep=is_asleep(service.spec),
+                    asleep=is_asleep(service.spec) and not is_stopped(view, service),
                     serving_nodes=tuple(serving),
                     certificate=None if route.plain else _certificate(view, host),
                     dns=self.name_report(host),

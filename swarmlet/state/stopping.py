@@ -1,0 +1,16 @@
+"""Services that a user has stopped: they have no task until somebody starts them.
+
+The fact lies beside the service, and not in its spec. So a stop changes neither the replicas, nor
+what a rollback returns to, nor any history, and an unfinished update goes on after the start.
+"""
+
+from swarmlet.model.objects import Service
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.store import StoreView
+
+
+def is_stopped(view: StoreView, service: Service) -> bool:
+    """Whether a user has stopped a service, or the main service of a sidecar."""
+    if not view.stopped:
+        return False
+    return (main_of(view, service) or service).id in view.stopped
