@@ -106,6 +106,7 @@ class Rig:
         self.reports: list[tuple[str, TaskStatus]] = []
         #: The engine's API version, once for each time that the engine came back.
         self.engine_lives: list[str] = []
+        self.out_of_memory: list[Assignment] = []
         self.worker = Worker(
             engine,
             TaskStorage(directory),
@@ -117,6 +118,7 @@ class Rig:
             logs=logs,
             awaits_leader=self._awaits_leader,
             engine_back=lambda: self.engine_lives.append(engine.api_version),
+            out_of_memory=self.out_of_memory.append,
             alone_after=Seconds(alone_after),
         )
         #: Whether a leader exists that has not accepted this node yet, and how often the worker

@@ -12,15 +12,17 @@ from scripts.benchmarks.guestbook import Guestbook
 from scripts.benchmarks.lab import HOSTS, MANAGERS, Lab, say, until
 from scripts.practice_hosts import images
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.peaks import PEAK_WINDOW
 from swarmlet.playground import api_calls, cgroups
 from swarmlet.playground.playground import Playground
+from swarmlet.runtime.clock import SECOND
 
 #: The limits of a host with its engine and containers: bytes, and microseconds of each 100 ms.
 MEMORY_LIMIT: Final = 512 << 20
 CPU_QUOTA: Final = 50_000
 
 SETTLE_SECONDS: Final = 15.0
-IDLE_SECONDS: Final = 120.0
+IDLE_SECONDS: Final = PEAK_WINDOW / SECOND
 
 
 def small_hosts(trials: int) -> list[Figure]:
@@ -141,7 +143,10 @@ def _oom_kills(folder: Path) -> int:
 
 
 def idle_disk(lab: Lab, trials: int) -> list[Figure]:
-    """Count what five daemons with 50 tasks write while nothing happens, their logs included."""
+    """Count what five daemons with 50 tasks write while nothing happens, their logs included.
+
+    A trial lasts for one window of peaks, at the end of which each node appends a line.
+    """
     leader = lab.settle()
     service = lab.create_running(leader, 50)
     time.sleep(SETTLE_SECONDS)
@@ -151,7 +156,7 @@ def idle_disk(lab: Lab, trials: int) -> list[Figure]:
         time.sleep(IDLE_SECONDS)
         rates.append((_written_bytes(lab) - before) / 1024 * 60 / IDLE_SECONDS)
     lab.remove(leader, service)
-    return [Figure("five idle nodes, 50 tasks: disk writes", "KiB/min", tuple(rates), at_most(4))]
+    return [Figure("five idle nodes, 50 tasks: disk writes", "KiB/min", tuple(rates), at_most(12))]
 
 
 def _written_bytes(lab: Lab) -> int:

@@ -116,6 +116,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "node-knows-diverged-state": Kind.NODE_DOWN,
     "node-removed": Unlisted.LEFT,
     "notification-failed": Kind.RECEIVER_FAILING,
+    "peaks-not-saved": Kind.DISK_FULL,
     "peers-unreachable": Kind.SERVICE_UNREACHABLE,
     "port-not-opened": Fault.DAEMON_PORT,
     "port-server-failed": Fault.DAEMON_PORT,

@@ -1,14 +1,14 @@
 """Samples the resource usage of this node and its tasks, more often while a client watches.
 
 The last ten minutes are kept, so a new client sees them at once. The sums of each service are kept
-for an hour, for dry runs of the autoscaler.
+for an hour, for dry runs of the autoscaler. Each step also goes to whoever records the peaks.
 """
 
 import functools
 import os
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
@@ -112,11 +112,14 @@ class KernelCounters:
             return None
         received, sent = counters.sum_io(devices.values())
         read, written = self._block_io(group)
+        page_cache = counters.parse_page_cache(parts, unified=group.unified)
         return UsageCounters(
             at=timestamp,
             cpu=counters.parse_cpu_time(cpu, unified=group.unified),
-            memory=max(0, int(memory) - counters.parse_page_cache(parts, unified=group.unified)),
+            memory=max(0, int(memory) - page_cache),
             memory_kills=kills,
+            memory_peak=self._memory_peak(group),
+            page_cache=page_cache,
             received=received,
             sent=sent,
             read=read,
@@ -140,6 +143,13 @@ class KernelCounters:
             return counters.parse_block_io(self._read_cgroup(group.blocks), unified=group.unified)
         except OSError:
             return 0, 0
+
+    def _memory_peak(self, group: CgroupFiles) -> int:
+        """The most memory that a cgroup has had; 0 with version 2 before Linux 5.19."""
+        try:
+            return int(self._read_cgroup(group.memory_peak))
+        except OSError:
+            return 0
 
     def _read_host(self) -> UsageCounters:
         timestamp = Seconds(self._clock())
@@ -220,6 +230,24 @@ class CounterSnapshot(NamedTuple):
     tasks: Mapping[str, UsageCounters]
 
 
+class TaskStep(NamedTuple):
+    """A task's counters at both ends of a step. ``before`` is None at its first sample."""
+
+    task: Assignment
+    started_at: Instant
+    before: UsageCounters | None
+    after: UsageCounters
+
+
+class UsageStep(NamedTuple):
+    """What was counted in the step that ends ``at`` a time."""
+
+    at: Instant
+    host: ResourceUsage
+    tasks: Sequence[TaskStep] = ()
+    ended_out_of_memory: Sequence[Assignment] = ()
+
+
 class UsageCollector:
     """Samples the resource usage of the host and of the tasks that ``running`` returns."""
 
@@ -239,6 +267,10 @@ class UsageCollector:
         self._read = reader or KernelCounters().read_in_thread
         #: When running tasks last lost a process for lack of memory. Podman has no event for it.
         self.memory_kills: dict[str, Instant] = {}
+        #: Gets each step. The feature that records the peaks sets it.
+        self.on_step: Callable[[UsageStep], None] = lambda _: None
+        #: By service, a task that has ended for lack of memory in this step.
+        self._ended_out_of_memory: dict[str, Assignment] = {}
         self._last: CounterSnapshot | None = None
         self._baseline: CounterSnapshot | None = None  # the start of the next history sample
         self._latest: UsageSample | None = None
@@ -284,8 +316,11 @@ class UsageCollector:
             if counted.memory_kills > (before.memory_kills if before else 0):
                 # The first count may be as old as the container.
                 self.memory_kills[ident] = self._clock() if before else running[ident][1].started_at
-        owners = {ident: task.service_id for ident, (task, _) in running.items()}
-        self._record_snapshot(snapshot, owners)
+        self._record_snapshot(snapshot, running)
+
+    def note_out_of_memory(self, task: Assignment) -> None:
+        """Note a task that has ended for lack of memory. Its cgroup is gone before any sample."""
+        self._ended_out_of_memory[task.service_id] = task
 
     async def totals(self) -> dict[str, UsageCounters]:
         """The cumulative counters of the running tasks, by task name without the ID.
@@ -319,7 +354,10 @@ class UsageCollector:
                     by_task[ident] = counters.parse_engine_stats(stats, timestamp)
         return by_task
 
-    def _record_snapshot(self, snapshot: CounterSnapshot, owners: Mapping[str, str]) -> None:
+    def _record_snapshot(
+        self, snapshot: CounterSnapshot, running: Mapping[str, RunningTask]
+    ) -> None:
+        owners = {ident: task.service_id for ident, (task, _) in running.items()}
         timestamp = self._clock()
         self._latest = self._sample(timestamp, self._last, snapshot, owners)
         previous = self._last
@@ -333,6 +371,7 @@ class UsageCollector:
                 past = self._sample(step, self._baseline, snapshot, owners)
             self._history.append(msgspec.structs.replace(past, tasks={}))
             self._record_step(past, self._baseline, owners)
+            self._report_step(past, self._baseline, snapshot, running)
             self._history_count += 1
             self._baseline = snapshot
         self._step = step
@@ -350,6 +389,21 @@ class UsageCollector:
                 tasks[ident] = TaskUsage(usage.cpu, usage.memory, 1)
         sums = {ident: sum(tasks.values(), TaskUsage()) for ident, tasks in self._last_step.items()}
         self._hour.append((sample.at, msgspec.msgpack.encode(sums)))
+
+    def _report_step(
+        self,
+        sample: UsageSample,
+        before: CounterSnapshot,
+        after: CounterSnapshot,
+        running: Mapping[str, RunningTask],
+    ) -> None:
+        steps = []
+        for ident, counted in after.tasks.items():
+            task, container = running[ident]
+            steps.append(TaskStep(task, container.started_at, before.tasks.get(ident), counted))
+        ended = list(self._ended_out_of_memory.values())
+        self._ended_out_of_memory.clear()
+        self.on_step(UsageStep(sample.at, sample.nodes[self._node_id], steps, ended))
 
     def answer(self, request: UsageRequest) -> UsageResponse:
         tasks: dict[str, TaskUsage] = {}

@@ -197,6 +197,12 @@ class Engine:
         query = {"all": "1", "filters": json.dumps(filters)}
         return await self.http.call(EngineRequest("GET", "/containers/json", query=query))
 
+    async def container_sizes(self) -> dict[str, int]:
+        """The bytes that each container has written outside its volumes, by ID. It can be slow."""
+        query = {"all": "1", "size": "1"}
+        listed = await self.http.call(EngineRequest("GET", "/containers/json", query=query))
+        return {entry["Id"]: max(entry.get("SizeRw") or 0, 0) for entry in listed}
+
     async def create(self, name: str, body: Mapping[str, Json]) -> str:
         """Create a container; returns its identifier. Raises PreparationFailed."""
         runtime = body.get("HostConfig", {}).get("Runtime")

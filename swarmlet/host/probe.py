@@ -26,9 +26,9 @@ from swarmlet.host.core.checks import PROGRAMS, VOLUME_PROGRAMS, WIREGUARD
 from swarmlet.host.core.facts import DiskFacts, EngineFacts, HostFacts, PortFacts
 from swarmlet.host.listeners import listening_sockets, socket_owners
 from swarmlet.model.diagnostics import FirewallBlock
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
-from swarmlet.model.problems import DiskSpace
 from swarmlet.net.kernel import firewall
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.host import forwarding_files

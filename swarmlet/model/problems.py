@@ -156,7 +156,7 @@ KINDS_SINCE_0_4: Final = {
 _FIRST_KINDS: Final = {
     ProblemKind.NODE_DOWN: (_DEGRADED, "node {} is down", _DOCTOR),
     ProblemKind.MANAGER_UNREACHABLE: (_DEGRADED, "manager {} is unreachable", _DOCTOR),
-    ProblemKind.DISK_FULL: (_WARNING, "node {} is short of disk space", "on {}: docker system df"),
+    ProblemKind.DISK_FULL: (_WARNING, "node {} is short of disk space", "swarmlet system df {}"),
     ProblemKind.PROXY_FAILED: (_DEGRADED, "node {} serves no routes", _DOCTOR),
     ProblemKind.SERVICE_UNHEALTHY: (_DEGRADED, "service {} does not run as asked", _WHY),
     ProblemKind.ROUTE_UNSERVED: (_OUTAGE, "a route of service {} is not served", _WHY),
@@ -224,17 +224,6 @@ class ClusterProblem(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
 def kind_of(fault: NodeFault) -> ProblemKind:
     return ProblemKind.NETWORK_BROKEN if fault.is_of_network else ProblemKind.DAEMON_FAULT
-
-
-class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
-    """The bytes and inodes of a file system. ``inodes`` is 0 if their number is not fixed."""
-
-    path: str
-    size: int
-    free: int
-    inodes: int = 0
-    free_inodes: int = 0
-    read_only: bool = False
 
 
 class UnlimitedLog(msgspec.Struct, frozen=True, kw_only=True):

@@ -52,6 +52,7 @@ from swarmlet.rpc.calls import (
     RpcResponse,
 )
 from swarmlet.rpc.core.messages import (
+    Assignment,
     Assignments,
     ForwardingUpdate,
     Payloads,
@@ -160,12 +161,16 @@ class Agent:
             awaits_leader=lambda: self.session.awaits_leader or renewer.awaits_leader,
             puller=self.puller,
             engine_back=self.session.refresh_description,  # it may be another version
+            out_of_memory=self._note_out_of_memory,
         )
         transport.is_ready = lambda: self._worker.engine_downtime() < ENGINE_GRACE
         self.usage_collector = UsageCollector(
             node_file.node_id, self._worker.running, engine, clock=now
         )
         transport.obstacle = self._obstacle
+
+    def _note_out_of_memory(self, task: Assignment) -> None:
+        self.usage_collector.note_out_of_memory(task)
 
     def _set_unreachable(self, numbers: frozenset[int]) -> None:
         if self.networking.set_unreachable(numbers):

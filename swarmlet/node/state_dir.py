@@ -11,6 +11,7 @@
     images/       blobs of the image store            (images)
     audit/        the audit log                       (obs.audit_log)
     logs/         the logs of ended tasks             (agent.logs)
+    peaks/        two days of peaks of usage          (features.dashboard)
     node.json     addresses, and the managers that were last known
     sources       the running version's source code   (runtime.lazy)
     unfinished    exists during an init, a join or a leave
@@ -89,6 +90,7 @@ class StateDir:
         self.images = root / "images"
         self.pulled_images = root / "pulled-images.json"
         self.logs = root / "logs"
+        self.peaks = root / "peaks"
         self.proxy = root / "proxy"
         self._node = root / "node.json"
         self.audit_log = AuditLog(root / "audit", self._node.exists)
@@ -271,6 +273,7 @@ class StateDir:
         shutil.rmtree(self.images, ignore_errors=True)
         self.pulled_images.unlink(missing_ok=True)
         shutil.rmtree(self.logs, ignore_errors=True)
+        shutil.rmtree(self.peaks, ignore_errors=True)
         shutil.rmtree(self.proxy, ignore_errors=True)
         shutil.rmtree(fallback.mirror(self.root), ignore_errors=True)
         (self.root / "acme-ca.pem").unlink(missing_ok=True)

@@ -43,9 +43,11 @@ from swarmlet.errors import (
 )
 from swarmlet.features.autoscaling.node import ScalingReports
 from swarmlet.features.dashboard.node import UsageMonitor
+from swarmlet.features.dashboard.peak_recorder import READ_PEAKS, PeakPage
 from swarmlet.features.diagnostics.node import NetworkChecker
 from swarmlet.features.logs.messages import FIND_LOGS
 from swarmlet.features.logs.node import LogServer
+from swarmlet.features.problems.survey import DISK_SPACE
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager.event_log import EventLog
 from swarmlet.manager.proposer import raise_refusal
@@ -163,6 +165,8 @@ class FakeNodeCalls:
             CONNECTIONS: lambda request: ConnectionsResponse(tasks=dict.fromkeys(request.tasks, 3)),
             LAST_USES: lambda _serials: {},
             FIND_LOGS: lambda selectors: [[] for _ in selectors],
+            READ_PEAKS: lambda _query: PeakPage(),
+            DISK_SPACE: lambda _request: [],
         }
 
     async def call(self, node, method, request):

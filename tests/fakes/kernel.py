@@ -68,3 +68,11 @@ class FakeKernel:
         self.write(f"proc/{pid}/ns/net", "")
         line = f"eth0: {traffic} 0 0 0 0 0 0 0 {traffic} 0\n"
         self.write(f"proc/{pid}/net/dev", _DEVICES + line)
+
+    def memory_peak(self, ident: str, memory: int) -> None:
+        """Set the most bytes that a container has had, beside its page cache."""
+        if self.unified:
+            path = f"docker/{ident}/memory.peak"
+        else:
+            path = f"memory/docker/{ident}/memory.max_usage_in_bytes"
+        self.write(f"sys/fs/cgroup/{path}", f"{memory + 5}\n")

@@ -10,7 +10,7 @@ from tests.sim.cluster.disk import Disk
 
 
 class IdleDay(Day):
-    """Deploys, and then counts the syncs and the changed disks of twenty idle minutes."""
+    """Deploys, and then counts the syncs and the changed files of twenty idle minutes."""
 
     async def _work(self):
         await super()._work()
@@ -19,15 +19,18 @@ class IdleDay(Day):
         before, lines = [disk.image() for disk in disks], len(self.story)
         with mock.patch.object(Disk, "sync") as sync:
             await trio.sleep(1200)
-        changed = sum(disk.image() != image for disk, image in zip(disks, before, strict=True))
-        self.writes = {"syncs": sync.call_count, "disks": changed, "log": self.story[lines:]}
+        changed = set()
+        for disk, image in zip(disks, before, strict=True):
+            differences = disk.image().items() ^ image.items()
+            changed |= {name.partition("/")[0] for name, _ in differences}
+        self.writes = {"syncs": sync.call_count, "files": changed, "log": self.story[lines:]}
 
 
-def test_idle_cluster_writes_no_file_and_no_log_line(tmp_path):
+def test_idle_cluster_syncs_nothing_and_writes_only_its_peaks(tmp_path):
     day = IdleDay(tmp_path, 2)
     day.simulate()
     assert day.checks.failure is None
-    assert day.writes == {"syncs": 0, "disks": 0, "log": []}
+    assert day.writes == {"syncs": 0, "files": {"peaks"}, "log": []}
 
 
 def test_repeated_deployments_do_not_grow_memory_or_disk_use(tmp_path):

@@ -28,10 +28,10 @@ SECTOR: Final = 512
 
 
 class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
-    """A sample of cumulative usage counters; only ``memory`` is a current value.
+    """A sample of cumulative usage counters; ``memory`` and ``page_cache`` are current values.
 
     ``at`` is a monotonic time; ``cpu`` is in nanoseconds, ``memory_kills`` in processes, the rest
-    in bytes.
+    in bytes. ``memory_peak`` is the most since the start, with the page cache; 0 if unknown.
     """
 
     at: Seconds
@@ -42,6 +42,8 @@ class UsageCounters(msgspec.Struct, frozen=True, kw_only=True):
     read: int = 0
     written: int = 0
     memory_kills: int = 0
+    memory_peak: int = 0
+    page_cache: int = 0
 
 
 def usage_between(before: UsageCounters | None, after: UsageCounters) -> ResourceUsage:
@@ -63,6 +65,15 @@ def usage_between(before: UsageCounters | None, after: UsageCounters) -> Resourc
     )
 
 
+def most_memory_between(before: UsageCounters, after: UsageCounters) -> int:
+    """The most memory between two samples, as far as the kernel's own peak shows it."""
+    if after.memory_peak <= before.memory_peak:
+        return after.memory  # the peak is from an earlier time
+    # The larger cache, or a task that only reads files would seem to need their size.
+    page_cache = max(before.page_cache, after.page_cache)
+    return max(after.memory, after.memory_peak - page_cache)
+
+
 # --- control groups -----------------------------------------------------------------------------
 
 
@@ -73,6 +84,7 @@ class CgroupFiles(NamedTuple):
     memory: str
     memory_parts: str
     memory_events: str
+    memory_peak: str
     blocks: str
     unified: bool
 
@@ -91,6 +103,7 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
             memory=f"{memory}.usage_in_bytes",
             memory_parts=f"{memory}.stat",
             memory_events=f"{memory}.oom_control",
+            memory_peak=f"{memory}.max_usage_in_bytes",
             blocks=f"blkio{paths['blkio']}/blkio.throttle.io_service_bytes_recursive",
             unified=False,
         )
@@ -102,6 +115,7 @@ def parse_cgroup(text: str, container_id: str) -> CgroupFiles | None:
         memory=f"{folder}/memory.current",
         memory_parts=f"{folder}/memory.stat",
         memory_events=f"{folder}/memory.events",
+        memory_peak=f"{folder}/memory.peak",
         blocks=f"{folder}/io.stat",
         unified=True,
     )

@@ -75,6 +75,7 @@ class Worker:
 
     ``report`` is called on the event loop at each change of a task's status; it must not block.
     ``engine_back`` is called after each resync with the engine, including the first.
+    ``out_of_memory`` is called for a task that has ended for lack of memory.
     """
 
     def __init__(  # noqa: PLR0913 - dependencies and settings
@@ -93,6 +94,7 @@ class Worker:
         viewer_sockets: ViewerSockets | None = None,
         awaits_leader: Callable[[], bool] = lambda: False,
         engine_back: Callable[[], None] = lambda: None,
+        out_of_memory: Callable[[Assignment], None] = lambda _: None,
         puller: ImagePuller | None = None,
         alone_after: Seconds = ALONE_AFTER,
         parallel: int = PARALLEL,
@@ -104,6 +106,7 @@ class Worker:
         self._logs = logs
         self._awaits_leader = awaits_leader
         self._on_engine_recovered = engine_back
+        self._on_out_of_memory = out_of_memory
         self._assignment_timeout = alone_after
         self._assignments_received = trio.Event()  # by the first full assignment
         self._containers_listed = trio.Event()  # by the first resync
@@ -386,6 +389,8 @@ class Worker:
             self._payload_store.release(handle.task.task_id)
             self._viewer_sockets.close(handle.task.task_id)
             self._handles.wake_slot(handle)
+            if status.container and status.container.oom_killed:
+                self._on_out_of_memory(handle.task)
         if not handle.gone:
             self._report(handle.task.task_id, status)
 

@@ -11,6 +11,7 @@ from swarmlet.control.problems.services import CRASH_GAP, absent_nodes, pushed_i
 from swarmlet.control.problems.subjects import fault_id, node_problem, service_problem
 from swarmlet.control.roles import quorum
 from swarmlet.model import causes
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
 from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.https.settings import runs_proxy
@@ -20,7 +21,6 @@ from swarmlet.model.objects import Node, NodeCause, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.problems import (
     ClusterProblem,
-    DiskSpace,
     ProblemKind,
     Severity,
     UnlimitedLog,

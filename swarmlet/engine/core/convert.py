@@ -39,6 +39,7 @@ _SWARM_PREFIX: Final = "com.docker.swarm."
 
 #: The ID of the service that a task's container belongs to.
 SERVICE_LABEL: Final = f"{_SWARM_PREFIX}service.id"
+SERVICE_NAME_LABEL: Final = f"{_SWARM_PREFIX}service.name"
 
 
 #: The shell for commands in shell form, unless the image sets another.
@@ -129,7 +130,7 @@ def container_labels(task: Assignment) -> dict[str, str]:
         f"{_SWARM_PREFIX}task.name": task.name,
         f"{_SWARM_PREFIX}node.id": task.node_id,
         SERVICE_LABEL: task.service_id,
-        f"{_SWARM_PREFIX}service.name": task.service_name,
+        SERVICE_NAME_LABEL: task.service_name,
         TASK_LABEL: task.task_id,
     }
 

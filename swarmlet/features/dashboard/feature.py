@@ -26,10 +26,13 @@ from swarmlet.api.handler import (
     require_cluster,
     stale_reason,
 )
-from swarmlet.api.routing import VIEW, routes
+from swarmlet.api.routing import ADMIN, VIEW, routes
 from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
+from swarmlet.features.dashboard import usage_routes
+from swarmlet.features.dashboard.disk_meter import DiskMeter
 from swarmlet.features.dashboard.node import UsageMonitor, UsageSubscription
+from swarmlet.features.dashboard.peak_recorder import PeakRecorder
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import ProblemFinder
@@ -295,6 +298,9 @@ class ProblemWatch:
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/board", VIEW, stream_board),
+    ("GET", "/swarmlet/peaks", VIEW, usage_routes.get_peaks),
+    ("GET", "/swarmlet/disks", VIEW, usage_routes.get_disks),
+    ("GET", "/swarmlet/disks/owners", ADMIN, usage_routes.get_disk_owners),
 )
 
-DASHBOARD: Final = Feature(routes=ROUTES, parts=(UsageMonitor,))
+DASHBOARD: Final = Feature(routes=ROUTES, parts=(UsageMonitor, PeakRecorder, DiskMeter))

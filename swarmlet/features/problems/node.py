@@ -18,12 +18,12 @@ from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.problems import survey
 from swarmlet.host import probe
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.json_types import Json
 from swarmlet.model.node_faults import Fault, Faults, present_faults
 from swarmlet.model.objects import Service
 from swarmlet.model.problems import (
     ClusterProblem,
-    DiskSpace,
     NodeFindings,
     ProblemKind,
     UnlimitedLog,

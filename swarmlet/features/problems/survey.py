@@ -15,12 +15,13 @@ from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model import older_texts
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.https.options import MAINTENANCE
 from swarmlet.model.https.reports import ProxyState
 from swarmlet.model.https.requests import RouteLoads
 from swarmlet.model.listeners import HostListeners
 from swarmlet.model.objects import Node, Service
-from swarmlet.model.problems import ClusterProblem, DiskSpace, NodeFindings, ProblemKind
+from swarmlet.model.problems import ClusterProblem, NodeFindings, ProblemKind
 from swarmlet.rpc.legacy import LISTENERS
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime.clock import SECOND

@@ -78,7 +78,9 @@ class Day(World):
         for machine in machines:
             machine.engine.calls.clear()
         gc.collect()
-        sizes = [len(data) for m in machines for data in m.disk.image().values() if data]
+        files = [file for machine in machines for file in machine.disk.image().items()]
+        # The ring of peaks fills for two days. Its own tests show that it stops there.
+        sizes = [len(data) for name, data in files if data and not name.startswith("peaks/")]
         return Usage(
             blocks=sys.getallocatedblocks() - 3 * len(self.samples),  # a tuple and two numbers each
             disk_bytes=sum(sizes),

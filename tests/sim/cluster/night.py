@@ -14,8 +14,8 @@ import trio
 import trio._core._run
 from swarmlet.features.notifications import sender
 from swarmlet.host import probe
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.notifications.records import DeliveryResult
-from swarmlet.model.problems import DiskSpace
 
 from tests.sim.cluster.edges import here, replaced, simulated_edges
 from tests.sim.cluster.users import SECOND, service_spec

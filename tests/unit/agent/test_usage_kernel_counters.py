@@ -17,10 +17,13 @@ PROCESSES = {"t1": ContainerProcess(ID, 17)}
 def test_a_container_is_found_by_its_process(tmp_path, unified):
     kernel = FakeKernel(tmp_path, unified=unified)
     kernel.container(ID, 17, cpu=2, memory=300, traffic=40)
+    kernel.memory_peak(ID, 700)
     _, counters = kernel.counters.read(PROCESSES)
     at = Seconds(kernel.now)
     assert counters == {
-        "t1": UsageCounters(at=at, cpu=2 * SECOND, memory=300, received=40, sent=40)
+        "t1": UsageCounters(
+            at=at, cpu=2 * SECOND, memory=300, received=40, sent=40, memory_peak=705, page_cache=5
+        )
     }
 
 

@@ -180,6 +180,16 @@ async def test_a_task_that_cannot_go_on_reports_the_cause_until_it_runs(
     assert not (await rig.until(assignment, TaskState.RUNNING)).err
 
 
+async def test_only_a_task_that_ends_for_lack_of_memory_is_noted_for_the_peaks(rig, fake):
+    killed, failed = task(), task()
+    rig.assign(killed, failed)
+    for assignment in (killed, failed):
+        await rig.until(assignment, TaskState.RUNNING)
+        fake.end(rig.container_id(assignment), 137, oom=assignment is killed)
+        await rig.until(assignment, TaskState.FAILED)
+    assert [noted.task_id for noted in rig.out_of_memory] == [killed.task_id]
+
+
 async def test_an_exit_during_a_gap_in_the_event_stream_is_noticed(rig, fake):
     assignment, other = task(), task()
     rig.assign(assignment, other)

@@ -41,7 +41,7 @@ VERDICTS = {
         GET /swarmlet/jobs, GET /swarmlet/jobs/{id}, GET /swarmlet/images,
         GET /swarmlet/images/mirrored, GET /swarmlet/services/{id}/image-tag,
         GET /swarmlet/volumes, GET /swarmlet/volumes/{name}, GET /swarmlet/volume-protection,
-        GET /swarmlet/services-at-risk,
+        GET /swarmlet/services-at-risk, GET /swarmlet/peaks, GET /swarmlet/disks,
         GET /swarmlet/volumes/{name}/requests/{id},
     """,
     Permission.VIEW_ALL: """

@@ -5,11 +5,11 @@ from swarmlet.control.problems import measured
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.updater import UpdateFailure
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.https.certificates import DAY, HostCertificate
 from swarmlet.model.https.reports import RouteReport
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.model.problems import DiskSpace
 from swarmlet.model.releases import STEPS
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import Availability, Placement, RestartPolicy, Role, UpdateConfig

@@ -12,11 +12,12 @@ from swarmlet.features.https.status.core.proxies import ProxyCheck
 from swarmlet.features.https.status.core.survey import RouteSurvey
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.survey import DISK_SPACE, SURVEY_EVERY, NodeSurvey
+from swarmlet.model.disks import DiskSpace
 from swarmlet.model.https.requests import RequestCounts, RouteLoad, RouteLoads
 from swarmlet.model.listeners import Listener
 from swarmlet.model.node_faults import Fault, present_faults
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem
-from swarmlet.model.problems import DiskSpace, NodeFindings
+from swarmlet.model.problems import NodeFindings
 from swarmlet.model.specs import PortConfig
 from swarmlet.rpc.legacy import LISTENERS
 from swarmlet.state.commands import AddReceiver, DeleteNode, ReportProblems

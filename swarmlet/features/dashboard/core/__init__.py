@@ -1,0 +1,1 @@
+"""The pure parts of the peaks and of the owners of disks."""
