@@ -67,7 +67,7 @@ def _files(noun: str, help_: str) -> GroupEntry:
 
 SYSTEM: Final[CommandTree] = {
     "info": _entry("system.info:info", "Show the state of this node and its cluster"),
-    "df": _entry("system.disk:df", "Show the disk usage of all nodes"),
+    "df": _entry("system.disk:df", "Show the free space of all nodes, and what fills it"),
     "prune": _entry("system.disk:prune", "Remove unused data on all nodes"),
     "backup": _entry("system.backup:backup", "Save the state of the cluster in a file"),
     "restore": _entry(
@@ -287,7 +287,9 @@ ROOT: Final[CommandTree] = {
     "doctor": _entry("system.doctor:doctor", "Check this machine or all nodes, and fix problems"),
     "events": _entry("system.events:events", "Show events as they happen"),
     "audit": _entry("audit:audit", "Show who changed what, and what was refused"),
-    "stats": _entry("task.stats:stats", "Show the resource usage of all tasks"),
+    "stats": _entry(
+        "task.stats:stats", "Show CPU and memory: now, or the peaks of the last two days"
+    ),
     "info": _entry("system.info:info", "Show the state of this node and its cluster"),
     "version": _entry("system.info:version", "Show the versions of command line and daemon"),
     "completion": _entry("system.info:completion", "Print the completion script of a shell"),

@@ -16,7 +16,7 @@ SHARING = (
     ("updates", "mesh", "attachable"),
     ("failures", "ca_rotation"),
     ("stack", "pinning", "sidecars", "dead_backends", "files"),
-    ("events", "logs", "exec", "access/access"),
+    ("events", "logs", "exec", "usage", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
     ("audit", "networks", "releases", "placement", "encrypted", "daemon_ports"),
     ("access/viewer_socket", "traefik", "https/routes", "volumes/volumes"),

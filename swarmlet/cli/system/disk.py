@@ -12,11 +12,12 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import ApiService, decode
-from swarmlet.cli.common.options import FORMAT
+from swarmlet.cli.common.options import FORMAT, NODE
 from swarmlet.cli.common.table import Column, print_table, render_table
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.diagnostics import list_check_targets, query_nodes
 from swarmlet.cli.errors import PartialFailure
+from swarmlet.cli.system.disk_owners import note_largest_owners, print_owners
 from swarmlet.client.api import Client, RemoteError, quote_segment
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
@@ -193,14 +194,28 @@ _RECLAIMED_COLUMNS: Final = (
 )
 
 
-@click.command(epilog=example("swarmlet system df", "swarmlet system df --format json"))
+@click.command(
+    epilog=example(
+        "swarmlet system df", "swarmlet system df -v w1", "swarmlet system df --format json"
+    )
+)
+@click.argument("node", default="", type=NODE)
+@click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="List all that fills the disks, other folders too, and how to free it.",
+)
 @FORMAT
 @pass_app
-def df(app: App) -> None:
-    """Show the disk usage of all nodes, and how much of it is unused.
+def df(app: App, node: str, *, verbose: bool) -> None:
+    """Show the free space of all nodes, what fills their disks, and how much of it is unused.
 
-    A worker shows only its own disk.
+    NODE shows one node, as with --verbose. A worker shows only its own disk.
     """
+    if verbose or node:
+        print_owners(app, node)
+        return
     by_node, missing = _measure(app)
     live, options = _live(app), PruneOptions(all_images=True, volumes=True, keep=_images(app))
     usage = {name: used_space(disk) for name, disk in by_node.items()}
@@ -213,6 +228,8 @@ def df(app: App) -> None:
         size = sum_usage(free.values()).size
         rows.append(_row("all", sum_usage(usage.values())) | {"Unused": format_bytes(size)})
     print_table(app, _with_store(_USAGE_COLUMNS, rows), rows)
+    if app.style == "table":
+        note_largest_owners(app, named=missing)
     _name_missing(app, missing)
 
 

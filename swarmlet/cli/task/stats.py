@@ -1,4 +1,4 @@
-"""``stats``: the resource usage of tasks on all nodes."""
+"""``stats``: the resource usage of tasks on all nodes, now or in the last two days."""
 
 import shutil
 from collections.abc import Sequence
@@ -11,6 +11,7 @@ from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.options import FORMAT, NO_TRUNC, ObjectNameType
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.task.peaks import print_peaks
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.resources.tasks import task_name, task_node, task_usage
 from swarmlet.model.dashboard import Board, TaskRow
@@ -34,17 +35,36 @@ _OTHER_LINES: Final = 3
 
 
 @click.command(
-    epilog=example("swarmlet stats", "swarmlet stats --no-stream web db.1", "swarmlet stats api")
+    epilog=example(
+        "swarmlet stats",
+        "swarmlet stats --no-stream web db.1",
+        "swarmlet stats --since 12h",
+        "swarmlet stats --since 02:00 --until 04:00 db",
+    )
 )
 @click.argument(
     "names", nargs=-1, metavar="[SERVICE|TASK]...", type=ObjectNameType("service", "task")
 )
 @click.option("--no-stream", is_flag=True, help="Show the usage once, and end.")
+@click.option(
+    "--since",
+    default="",
+    metavar="TIME",
+    help="Show the peaks since this time, such as 12h (ago) or 22:00. Two days are kept.",
+)
+@click.option("--until", default="", metavar="TIME", help="Show the peaks until this time.")
 @FORMAT
 @NO_TRUNC
 @pass_app
-def stats(app: App, names: tuple[str, ...], *, no_stream: bool) -> None:
-    """Show the resource usage of tasks: processor, memory, network and disk."""
+def stats(app: App, names: tuple[str, ...], since: str, until: str, *, no_stream: bool) -> None:
+    """Show the resource usage of tasks: processor, memory, network and disk.
+
+    With --since, show the highest processor and memory usage of each node and service, and when
+    that was. Name services, stacks or nodes to see their course over that time.
+    """
+    if since or until:
+        print_peaks(app, names, since, until)
+        return
     cluster = ClusterModel()
     for line in app.client.stream_json("/swarmlet/board"):
         board = decode(line, Board)

@@ -3,6 +3,8 @@
 import pytest
 from swarmlet.cli.system import disk as system_disk
 from swarmlet.cli.system.disk import DiskAmount, DiskUsage, PruneOptions
+from swarmlet.display.disks import how_to_free
+from swarmlet.model.disks import DiskOwner, OwnerKind
 from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
@@ -206,3 +208,77 @@ def test_reclaimable_image_space_never_exceeds_the_size_of_all_layers():
     """The containerd store counts compressed layers in the size of an image only."""
     disk = {"LayersSize": 900, "Images": [image(1300)]}
     assert system_disk.reclaimable_space(disk, (), PruneOptions()).images == DiskAmount(1, 900)
+
+
+# --- what fills the disks ---
+
+MIB = 1 << 20
+
+OWNERS: Json = [
+    {"kind": "other", "size": 900 * MIB},
+    {"kind": "container-log", "services": ["chatty"], "size": 30 * MIB},
+    {"kind": "copy", "name": "data", "services": ["db"], "size": 20 * MIB},
+    {"kind": "set-aside", "name": "data-aside-1", "size": 9 * MIB},
+    {"kind": "of-a-later-release", "size": 8 * MIB},
+    {"kind": "volume", "name": "a" * 64, "size": 7 * MIB},
+    {"kind": "state", "size": 5},
+]
+
+
+def disk_report(owners: Json = OWNERS, missing: Json = (), **space: int) -> Json:
+    disk = {"space": {"path": "/", "size": 1024 * MIB, "free": 50 * MIB} | space, "owners": owners}
+    return {"nodes": [{"name": "wrk-1", "disks": [disk]}], "missing": missing}
+
+
+def test_df_adds_the_free_space_and_the_largest_owners_beside_its_table(cluster, cli):
+    cluster.refuse("GET /swarmlet/disks/owners", 404, "page not found")
+    as_released = cli("system", "df")
+    assert "the daemon runs an older release" in as_released.err
+    older = {"id": M, "name": "mgr-1", "reason": "runs an older version"}
+    cluster.on("GET /swarmlet/disks/owners", disk_report(missing=[older]))
+    done = cli("system", "df")
+    assert (done.status, done.out) == (0, as_released.out)
+    assert done.err.splitlines()[3:] == [
+        "NODE    DISK   FREE            SIZE     USED BY",
+        "wrk-1   /      50MiB of 1GiB   900MiB   everything else",
+        "                               30MiB    log of chatty",
+        "                               20MiB    copy of volume data of db",
+        "                               9MiB     data set aside in data-aside-1",
+        "                               8MiB     of-a-later-release",
+        "",
+        "swarmlet system df -v lists all, and says how to free it",
+        "warning: mgr-1 is not included: runs an older version",
+    ]
+
+
+def test_verbose_df_says_how_to_free_each_kind_and_does_not_wait_for_engines(cluster, cli):
+    cluster.on("GET /swarmlet/disks/owners", disk_report())
+    done = cli("system", "df", "-v", "wrk-1")
+    assert (done.status, done.out.splitlines()[-1].split()) == (0, ["7MiB", "volume", "a" * 12])
+    assert "log of chatty: swarmlet service update --force chatty, then" in done.err
+    assert "swarmlet volume rm --node wrk-1 data-aside-1; it may have writes" in done.err
+    assert [
+        (r.path, r.query) for r in cluster.requests if "/disks" in r.path or "/df" in r.path
+    ] == [("/swarmlet/disks/owners", {"others": "1", "node": "wrk-1"})]
+    rows = cli("system", "df", "-v", "--format", "{{.Node}} {{.Kind}} {{.Bytes}}").out.splitlines()
+    assert rows[-1] == "wrk-1 state 5"
+
+
+def test_verbose_df_says_what_it_does_not_know(cluster, cli):
+    unfinished = [{"kind": "volume", "name": "mail", "size": 4096, "is_partial": True}]
+    silent = [{"id": M, "name": "mgr-1", "reason": "does not answer"}]
+    report = disk_report(unfinished, silent, inodes=1000, free_inodes=3)
+    cluster.on("GET /swarmlet/disks/owners", report)
+    done = cli("system", "df", "-v")
+    assert done.status == 1
+    assert "4KiB+   volume mail" in done.out
+    for text in ("could be counted in time", "room for 3 more files", "mgr-1 did not answer"):
+        assert text in done.err
+
+
+@pytest.mark.parametrize("kind", OwnerKind)
+def test_each_kind_of_owner_has_advice_that_never_removes_a_services_volume(kind):
+    owner = DiskOwner(kind=kind, name="data", services=("db",))
+    advice = how_to_free(owner, "w1")
+    assert bool(advice) == (kind not in {OwnerKind.STATE, OwnerKind.OTHER})
+    assert ("volume rm" in advice) == (kind is OwnerKind.SET_ASIDE)
