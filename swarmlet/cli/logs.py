@@ -1,4 +1,4 @@
-"""``service logs``, ``task logs``, ``stack logs`` and ``route logs``, from all nodes."""
+"""``logs``, and the ``logs`` of services, stacks, tasks and routes, from all nodes."""
 
 import queue
 import re
@@ -26,7 +26,8 @@ from swarmlet.cli.common.log_lines import (
     stream_lines,
     task_log_source,
 )
-from swarmlet.cli.common.options import SERVICE, STACK, TASK, F
+from swarmlet.cli.common.options import SERVICE, STACK, TASK, F, ObjectNameType
+from swarmlet.cli.common.targets import EITHER, find_targets, services_of
 from swarmlet.cli.common.tasks import NameCache
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, NoSuchObject, PartialFailure
@@ -73,6 +74,25 @@ def _options(function: F) -> F:
     return function
 
 
+@click.command(epilog=example("swarmlet logs -f shop_web", "swarmlet logs --last 100 shop"))
+@click.argument(
+    "names", nargs=-1, required=True, metavar="SERVICE|STACK...", type=ObjectNameType(*EITHER)
+)
+@_options
+@pass_app
+def logs(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+    """Show the logs of services or stacks, from all nodes, also of tasks that were removed."""
+    _log_query(how)  # refuses a wrong value before the first request
+    targets = find_targets(app, names, "logs")
+
+    def older_sources() -> list[LogSource]:
+        members = services_of(targets)
+        return [service_log_source(services.get_service(app, member.id)) for member in members]
+
+    by_kind = {kind: ",".join(t.name for t in targets if t.kind == kind) for kind in EITHER}
+    _show(app, by_kind, older_sources, how)
+
+
 @click.command(
     epilog=example(
         "swarmlet service logs -f web",
@@ -92,16 +112,17 @@ def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
 
 
 @click.command(epilog=example("swarmlet stack logs -f --last 100 shop"))
-@click.argument("stack", type=STACK)
+@click.argument("stack", nargs=-1, required=True, type=STACK)
 @_options
 @pass_app
-def stack(app: App, /, stack: str, **how: Json) -> None:
-    """Show the logs of all tasks of a stack, also of tasks that were removed."""
+def stack(app: App, /, stack: tuple[str, ...], **how: Json) -> None:
+    """Show the logs of all tasks of stacks, also of tasks that were removed."""
 
     def older_sources() -> list[LogSource]:
-        return list(map(service_log_source, require_stack_services(app, stack)))
+        members = (member for name in stack for member in require_stack_services(app, name))
+        return list(map(service_log_source, members))
 
-    _show(app, {"stack": stack}, older_sources, how)
+    _show(app, {"stack": ",".join(stack)}, older_sources, how)
 
 
 @click.command(epilog=example("swarmlet task logs web.1", "swarmlet task logs q3x0f8c1a2"))

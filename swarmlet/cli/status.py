@@ -1,5 +1,7 @@
 """``swarmlet status``: the cluster's problems, with an exit status for monitors."""
 
+from typing import Final
+
 import click
 import msgspec
 
@@ -8,9 +10,14 @@ from swarmlet.cli.common.older_managers import is_before_0_4
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
+from swarmlet.cli.common.services import list_services
 from swarmlet.cli.common.volume_default import risk_note
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.errors import NoQuorum, Unavailable
+from swarmlet.model.paths import name_first
+
+#: The most stopped services that are named.
+_NAMED: Final = 10
 
 
 @click.command(epilog=example("swarmlet status", "swarmlet status --format json"))
@@ -27,7 +34,7 @@ def status(app: App) -> None:
     _print(app, report)
     if app.style == "table" and not (app.quiet or is_older or report.doubt):
         # No problem: it was no different before the upgrade, and a monitor must not alarm.
-        for line in risk_note(app):
+        for line in (*_stopped_note(app), *risk_note(app)):
             app.out(line)
     if report.doubt:
         app.warn(f"this list may be old or incomplete: {report.doubt}")
@@ -37,6 +44,14 @@ def status(app: App) -> None:
         raise click.exceptions.Exit(NoQuorum.exit_status)
     if report.found or report.doubt:
         raise click.exceptions.Exit((DidNotConverge if report.found else Unavailable).exit_status)
+
+
+def _stopped_note(app: App) -> list[str]:
+    """A line that names the stopped services, so that none is forgotten."""
+    names = [service.spec.name for service in list_services(app) if service.stopped]
+    if not names:
+        return []
+    return [f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)"]
 
 
 def _print(app: App, report: ProblemReport) -> None:

@@ -114,6 +114,9 @@ ROOT: Final[CommandTree] = {
             "update": _entry("service.change:update", "Change a service"),
             "edit": _entry("service.change:edit_by_hand", "Change a service in your editor"),
             "scale": _entry("service.change:scale", "Set the number of replicas"),
+            "restart": _entry("lifecycle:service_restart", "Replace the tasks of services"),
+            "stop": _entry("lifecycle:service_stop", "Stop services until you start them"),
+            "start": _entry("lifecycle:service_start", "Start stopped services"),
             "promote": _entry("service.change:promote", "Take a release to its next step"),
             "rollback": _entry(
                 "service.change:rollback", "Return to an earlier version of a service"
@@ -196,6 +199,9 @@ ROOT: Final[CommandTree] = {
             "ls": _entry("stacks.commands:ls", "List stacks"),
             "ps": _entry("stacks.commands:ps", "List the tasks of a stack"),
             "logs": _entry("logs:stack", "Show the logs of all tasks of a stack"),
+            "restart": _entry("lifecycle:stack_restart", "Replace the tasks of stacks"),
+            "stop": _entry("lifecycle:stack_stop", "Stop stacks until you start them"),
+            "start": _entry("lifecycle:stack_start", "Start stopped stacks"),
             "services": _entry("stacks.commands:services", "List the services of a stack"),
             "rm": _entry("stacks.commands:rm", "Remove stacks"),
             "validate": _entry("stacks.config:validate", "Check stack files without a cluster"),
@@ -245,6 +251,10 @@ ROOT: Final[CommandTree] = {
     "secret": _files("secret", "Manage secrets: files that only tasks can read"),
     "config": _files("config", "Manage configs: files for tasks"),
     "exec": _EXEC,
+    "logs": _entry("logs:logs", "Show the logs of services or stacks"),
+    "restart": _entry("lifecycle:restart", "Replace the tasks of services or stacks"),
+    "stop": _entry("lifecycle:stop", "Stop services or stacks until you start them"),
+    "start": _entry("lifecycle:start", "Start stopped services or stacks"),
     "client": GroupEntry(
         "Manage access to the API from other machines",
         {
@@ -347,8 +357,8 @@ _ENGINE: Final = (
 )
 
 _ENGINE_COMMANDS: Final = (
-    "run", "attach", "create", "start", "stop", "restart", "kill", "pause",
-    "unpause", "wait", "rename", "rm", "ps", "logs", "cp", "diff", "export", "commit",
+    "run", "attach", "create", "kill", "pause",
+    "unpause", "wait", "rename", "rm", "ps", "cp", "diff", "export", "commit",
     "port", "inspect", "images", "pull", "push", "build", "builder", "tag",
     "rmi", "save", "load", "history", "search", "login", "logout",
     "container", "plugin", "manifest", "trust", "buildx",

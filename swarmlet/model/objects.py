@@ -980,3 +980,5 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     cause: UpdateCause | None = None
     failed_task: str = ""
     plain_reason: str = ""
+    #: A client has changed the service outside a deployment. Since format 9.
+    by_hand: bool = False

@@ -68,7 +68,7 @@ V0_4: Final = 8
 #: A completed update is on trial, and a deployment that has succeeded can fail after a later one.
 #: The cluster remembers the ports at which only one replica of a service listens.
 #: A stored image names the stacks that built it or may use it, and a copy its architectures.
-#: A service can be stopped.
+#: A service can be stopped, and its history says which changes were made by hand.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -81,7 +81,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     Deployment: {"failed_service": V0_5, "plain_message": V0_5},
     JobStatus: {"is_stopped": V0_3},
-    Revision: {"replicas": V0_2} | dict.fromkeys(("cause", "failed_task", "plain_reason"), V0_5),
+    Revision: {"replicas": V0_2}
+    | dict.fromkeys(("cause", "failed_task", "plain_reason", "by_hand"), V0_5),
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4),
     Service: {"scaling": V0_2},
     StoredImage: dict.fromkeys(("architectures", "open_to", "built_for"), V0_5),

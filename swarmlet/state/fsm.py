@@ -16,6 +16,7 @@ from swarmlet.errors import About, AlreadyExists, InvalidInput, NotFound
 from swarmlet.model.defaults import runs_again
 from swarmlet.model.network_policies.labels import needs_address
 from swarmlet.model.objects import (
+    THE_CLUSTER,
     AttachedContainer,
     Config,
     Eviction,
@@ -241,7 +242,8 @@ def _put_service(store: Store, command: commands.PutService, now: Instant) -> Ou
     # Old logs have no authors. Their writes stay out of the history, or a manager that replays
     # them would differ from one that has restored a snapshot of that time.
     if command.author is not None:
-        history.record_revision(store, new, old, command.author, command.reason)
+        by_hand = old is not None and command.author != THE_CLUSTER and not command.deployment
+        history.record_revision(store, new, old, command.author, command.reason, by_hand=by_hand)
     stacks.record_write(store, command, old, new.spec)
     access.record_write(store, command, old, is_confined=is_confined)
     return None

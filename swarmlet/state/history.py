@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmlet.model.objects import Author, Revision, Service, UpdateState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import decode_spec
+from swarmlet.state import formats
 from swarmlet.state.store import Store, StoreView
 
 #: Changes kept of each service, in the memory of all managers: twice the default of Kubernetes.
@@ -22,7 +23,7 @@ _encoder: Final = msgspec.msgpack.Encoder()
 
 
 def record_revision(
-    store: Store, new: Service, old: Service | None, author: Author, reason: str
+    store: Store, new: Service, old: Service | None, author: Author, reason: str, *, by_hand: bool
 ) -> None:
     """Add a write of a service to its history, if the write changed the spec."""
     if old is not None and old.spec == new.spec:
@@ -33,6 +34,7 @@ def record_revision(
         author=author,
         reason=reason,
         before=b"" if old is None else _encoder.encode(old.spec),
+        by_hand=by_hand and store.effective_format >= formats.V0_5,
     )
     status = new.update_status
     if reason and status and status.state is UpdateState.ROLLBACK_STARTED:

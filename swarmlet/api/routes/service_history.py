@@ -45,6 +45,7 @@ def _to_json(change: SpecChange, view: StoreView) -> Json:
         "At": shapes.rfc3339(revision.at),
         "Action": "create" if change.created else "rollback" if revision.reason else "update",
         "Reason": revision.reason,
+        "ByHand": revision.by_hand,
         "Author": author_to_json(revision.author, view),
         "Differences": None
         if differences is None

@@ -96,6 +96,7 @@ class ApiService(_Part, frozen=True):
     job_status: _JobStatus | None = None
     service_status: _TaskCounts = _TaskCounts()
     health: HealthReport = HealthReport()
+    stopped: bool = False
 
     @property
     def ports(self) -> tuple[PortConfig, ...]:

@@ -1,14 +1,14 @@
 """Fetches services and prints their table, for ``service`` and ``stack`` commands."""
 
 import re
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.table import Column, TableRow, print_table
-from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.client.api import encode_filters, if_route_is_unknown, quote_segment
 from swarmlet.display import ports
 from swarmlet.display.cells import format_mode, mode_of, short_image
 from swarmlet.model import autoscaling
@@ -56,6 +56,17 @@ def write_service(
     )
 
 
+def set_stopped(app: App, service_id: str, *, stopped: bool) -> None:
+    """Stop a service or start it, without waiting. Raises RemoteError or UnsupportedCommand."""
+    too_old = UnsupportedCommand(
+        "this manager's release of swarmlet cannot stop and start services",
+        advice="upgrade swarmlet on all managers, or use swarmlet service scale",
+    )
+    verb = "stop" if stopped else "start"
+    with if_route_is_unknown(too_old):
+        app.client.post(f"/swarmlet/services/{quote_segment(service_id)}/{verb}")
+
+
 def _natural_sort_key(name: str) -> list[tuple[int, str]]:
     return [(int(p), "") if p.isdigit() else (-1, p) for p in re.split(r"(\d+)", name) if p]
 
@@ -84,6 +95,8 @@ def format_replicas(service: ApiService) -> str:
     spec = service.spec
     counts = service.service_status
     text = f"{counts.running_tasks}/{counts.desired_tasks}"
+    if service.stopped:
+        return f"{text} (stopped)"
     if spec.is_job:
         done = counts.completed_tasks
         return f"{text} ({done}/{service.completions(counts.desired_tasks + done)} completed)"
@@ -129,6 +142,13 @@ def format_routes(service: ApiService, *, no_trunc: bool = True) -> str:
 
 def count_by_stack(app: App) -> list[tuple[str, int]]:
     """The names of all stacks in order, each with the number of its services."""
-    members = list_services(app, encode_filters(label=[STACK_LABEL]))
-    counts = Counter(service.spec.labels.get(STACK_LABEL) for service in members)
-    return sorted((name, count) for name, count in counts.items() if name is not None)
+    return [(name, len(members)) for name, members in list_stacks(app).items()]
+
+
+def list_stacks(app: App) -> dict[str, list[ApiService]]:
+    """The services of all stacks, in the order of the stacks' names."""
+    stacks: dict[str, list[ApiService]] = {}
+    for service in list_services(app, encode_filters(label=[STACK_LABEL])):
+        if STACK_LABEL in service.spec.labels:
+            stacks.setdefault(service.spec.labels[STACK_LABEL], []).append(service)
+    return dict(sorted(stacks.items()))

@@ -24,7 +24,8 @@ from swarmlet.client.api import quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import labels_by_route
 from swarmlet.model.json_types import Json
-from swarmlet.model.releases import PROMOTE
+from swarmlet.model.releases import PROMOTE, STEPS
+from swarmlet.model.spec_diff import comparable, diff_specs
 
 
 def _wait_and_report(
@@ -191,6 +192,16 @@ def edit_service(app: App, name: str, options: Json) -> None:
     retry_on_conflict(update)
 
 
+def force_update(app: App, name: str) -> None:
+    """Replace the tasks of a service by a rolling update that changes nothing else."""
+    options: Json = {"force": True}
+    labels = services.get_service(app, name)["Spec"].get("Labels") or {}
+    if STEPS.name in labels:
+        # The version is the same, so no canary need prove it, or wait for a promotion.
+        options["f_label_add"] = [f"{PROMOTE.name}=full"]
+    edit_service(app, name, options)
+
+
 def _image_pinner(app: App, options: Json, *, is_new: bool = False) -> Callable[[Json, Json], None]:
     """Resolve the digest of a new image once; return a function that writes it into a spec.
 
@@ -321,10 +332,20 @@ def _roll_back(
     app: App, name: str, revision: int | None = None, *, with_auth: bool = False
 ) -> None:
     service = services.get_service(app, name)
+    if revision is None and _was_only_restarted(service):
+        app.warn(
+            f"the last change of {name} was a restart, so it keeps its version; for an earlier "
+            f"one: swarmlet service history {name}, then service rollback --to VERSION {name}"
+        )
     target = "previous" if revision is None else str(revision)
     spec = service.get("PreviousSpec", service["Spec"]) if with_auth else service["Spec"]
     headers = edit.registry_headers(edit.image_of(spec), with_auth=with_auth)
     print_warnings(app, services.write_service(app, service, spec, headers, rollback=target))
+
+
+def _was_only_restarted(service: Json) -> bool:
+    changes = diff_specs(comparable(service.get("PreviousSpec")), comparable(service["Spec"]))
+    return [change.path for change in changes] == ["TaskTemplate.ForceUpdate"]
 
 
 @click.command(epilog=example("swarmlet service override db"))

@@ -90,6 +90,11 @@ class ServiceProgress(NamedTuple):
         return self.health.state == ServiceState.SCHEDULED
 
     @property
+    def stopped(self) -> bool:
+        """Whether a user has stopped the service. Until it has converged, some tasks are left."""
+        return self.health.state == ServiceState.STOPPED
+
+    @property
     def partial(self) -> bool:
         """Whether some tasks run, and no node has room for the missing ones."""
         return self.health.state == ServiceState.WAITING and self.running > 0
@@ -139,6 +144,8 @@ class ServiceProgress(NamedTuple):
 
     @property
     def _activity(self) -> str:
+        if self.stopped:
+            return self.idle_state
         if self.scheduled:
             return "scheduled"
         if self.updating:
@@ -153,6 +160,8 @@ class ServiceProgress(NamedTuple):
     @property
     def idle_state(self) -> str:
         """Why the service needs no task, in words that can follow "it is"."""
+        if self.stopped:
+            return "stopped" if self.health.converged else "stopping"
         if self.main:
             return f"without tasks, because {self.main} has none"
         return "asleep" if self.asleep else "set to 0 tasks"
@@ -160,6 +169,8 @@ class ServiceProgress(NamedTuple):
     @property
     def summary(self) -> str:
         """The task counts in words: ``2 of 4 tasks run``."""
+        if self.stopped:
+            return "it is still stopping"
         return f"{self.running} of {self.desired} tasks {'have completed' if self.job else 'run'}"
 
 
@@ -193,6 +204,10 @@ def parse_progress(service: ApiService) -> ServiceProgress:
         checks = health.failing_checks
         health = HealthReport(health.state, failing_checks=checks, notes=health.notes)
         return ServiceProgress(spec.name, 0, 0, health, idle=True)
+    if health.state == ServiceState.STOPPED:  # its update or release stands still
+        health = replace(health, release=None, remarks=())
+        main = main_name_in(spec.labels)
+        return ServiceProgress(spec.name, 0, health.running_tasks, health, idle=True, main=main)
     verdict = health.verdict or ServiceVerdict()
     is_scaled_to_zero = spec.labels.get(autoscaling.CURRENT_LABEL) == "0"
     progress = ServiceProgress(

@@ -163,6 +163,8 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
             app.note(f"service {status.name}: {state}")
             for remark in status.remarks:
                 app.warn(str(remark))
+            for node in status.health.unheard_nodes if status.stopped else ():
+                app.warn(f"node {node} is down, and may run {status.name} until it returns")
         else:
             state = "job complete" if status.job else "converged"
             suffix = f", {len(status.endings)} complete" if status.endings else ""
@@ -319,6 +321,8 @@ class _ConvergenceWatcher:
         self._started = app.monotonic()
         self._all_since: float | None = None
         self._rollbacks: dict[str, str] = {}
+        #: The names of the services that were not stopped at some poll.
+        self._started_names: set[str] = set()
         #: The names of unchanged services whose tasks have run for longer than the monitor time.
         self._stable: set[str] = set()
         self._shortages: dict[tuple[str, str], Sequence[str]] = {}
@@ -422,6 +426,10 @@ class _ConvergenceWatcher:
 
     def _failure_of(self, status: ServiceProgress) -> str:
         """Why the wait for a service fails now; "" if it goes on."""
+        if not status.stopped:
+            self._started_names.add(status.name)
+        elif status.name in self._started_names:
+            return "somebody has stopped it"
         if status.rolled_back:
             # Only the first message has the reason: a completed rollback no longer names it.
             self._rollbacks.setdefault(status.name, status.rolled_back)

@@ -77,6 +77,8 @@ def explanation_lines(
     has_problems = has_problems or has_route_fault or bool(status.troubles)
     # After a rollback, or with tasks that have ended, "runs as asked" would hide what happened.
     needs_explanation = has_problems or status.endings or status.rolled_back
+    if status.stopped:
+        return _explain_stop(status, details)
     if status.scheduled:
         name = status.name
         lines = [f"{name} is a scheduled job; for its runs and logs: swarmlet job history {name}"]
@@ -90,6 +92,19 @@ def explanation_lines(
     lines += (f"  {remark}" for remark in status.remarks)
     lines += _explain_unreachable(status)
     return lines
+
+
+def _explain_stop(status: ServiceProgress, details: ApiService) -> list[str]:
+    name = status.name
+    cause = f"with its main service {status.main}" if status.main else "on purpose"
+    lines = [f"{name} is {status.idle_state} {cause}."]
+    for node, count in status.health.unheard_nodes.items():
+        lines.append(
+            f"Node {node} is down, and may run {count_of(count, 'task')} until it returns."
+        )
+    replicas = details.spec.replicas
+    size = f" with {count_of(replicas, 'replica')}" if replicas else ""
+    return [*lines, f"To start it{size}: swarmlet service start {status.main or name}"]
 
 
 def _has_other_explanation(status: ServiceProgress) -> bool:

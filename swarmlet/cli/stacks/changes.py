@@ -8,6 +8,7 @@ from swarmlet.cli.common.api_objects import EditableService, decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.older_managers import require_support
 from swarmlet.cli.service import edit, registry
+from swarmlet.cli.stacks.effects import find_effects
 from swarmlet.display.cells import HALTED
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
@@ -62,6 +63,12 @@ class DesiredService(NamedTuple):
         service = self.existing.details
         is_stopped_job = service.job_status is not None and service.job_status.stopped
         return is_stopped_job or service.update_status.state in HALTED
+
+    @property
+    def needs_start(self) -> bool:
+        """Whether the existing service is stopped. A sidecar starts with its main service."""
+        is_stopped = self.existing is not None and self.existing.details.stopped
+        return is_stopped and not main_name_in(self.spec.labels)
 
     @property
     def has_same_image(self) -> bool:
@@ -161,6 +168,9 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
             app.out(f"service {name}  would {'run again' if change.runs_again else effect}")
             if fields:
                 show_fields(app, diff_specs(before, changed))
+            find_effects(app, change.existing, changed).show(app)
+        if change.needs_start:
+            app.warn(f"service {name} was stopped by hand, and would be started")
 
 
 def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:

@@ -21,6 +21,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.reports import VolumeRemoval
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
+_STATE: Final = Column("STATE", "State")
 
 
 def list_stack_services(app: App, name: str) -> list[Json]:
@@ -46,8 +47,22 @@ def require_stack_services(app: App, name: str) -> list[Json]:
 @pass_app
 def ls(app: App) -> None:
     """List stacks."""
-    rows = [{"Name": name, "Services": str(n)} for name, n in listing.count_by_stack(app)]
-    print_table(app, COLUMNS, rows, key="Name")
+    stacks = listing.list_stacks(app)
+    rows = [{"Name": name, "Services": str(len(members))} for name, members in stacks.items()]
+    states = list(map(_describe_stopped, stacks.values()))
+    columns: tuple[Column, ...] = COLUMNS
+    # Scripts know Docker's two columns, so the third appears only if it has something to say.
+    if any(states):
+        columns += (_STATE,)
+        rows = [row | {"State": state} for row, state in zip(rows, states, strict=True)]
+    print_table(app, columns, rows, key="Name")
+
+
+def _describe_stopped(members: list[ApiService]) -> str:
+    count = sum(service.stopped for service in members)
+    if count == len(members):
+        return "stopped"
+    return f"{count} stopped" if count else ""
 
 
 @click.command(epilog=example("swarmlet stack services shop"))

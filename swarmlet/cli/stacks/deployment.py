@@ -17,6 +17,7 @@ from swarmlet.cli.stacks.history import stack_path
 from swarmlet.cli.stacks.idempotent import Created
 from swarmlet.client.api import RemoteError, encode_filters
 from swarmlet.display.cells import ENDED
+from swarmlet.display.changes import OPEN_STATES
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.objects import UpdateState
@@ -283,6 +284,10 @@ class RecordedDeployment:
             )
             return
         outcome = rollback.follow(app, stack, undo.id, timeout=None)
+        if outcome.state in OPEN_STATES:
+            result = "it is taken back when its stopped services start"
+            _add_outcome(error, result, f"swarmlet stack start {stack}")
+            return
         if outcome.state != DeploymentState.SUCCEEDED:
             failure = outcome.message or "another deployment began"
             _add_outcome(error, f"taking it back failed too: {failure}", self._history_advice)

@@ -72,6 +72,10 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
         app.note(f"{stack} {'would return' if dry else 'returns'} to version {target}; {limits}")
         return
     outcome = follow(app, stack, plan.id, timeout=limit)
+    if outcome.state in OPEN_STATES:
+        app.note(f"{stack} returns to version {target} when its stopped services start; {limits}")
+        app.note(f"to start them: swarmlet stack start {stack}")
+        return
     if outcome.state != DeploymentState.SUCCEEDED:
         raise DidNotConverge(
             f"{stack} did not return to version {target}",
@@ -119,7 +123,10 @@ def _print_steps(app: App, plan: RollbackPlan, *, dry: bool, fields: bool) -> No
 
 
 def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -> DeploymentReport:
-    """Wait until a rollback has ended, and return its record. Raises DidNotConverge."""
+    """Wait until a rollback has ended, and return its record. Raises DidNotConverge.
+
+    The record is still open if the rollback waits only for stopped services.
+    """
     start = app.monotonic()
     shown: set[str] = set()
 
@@ -128,6 +135,8 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
         if record is None:
             return _outcome_without_record(app, stack)
         if record.state not in OPEN_STATES:
+            return record
+        if record.awaits_start and record.state != DeploymentState.APPLYING:
             return record
         line = _progress_line(record)
         if line and line not in shown:

@@ -7,7 +7,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import retry_on_conflict
-from swarmlet.cli.common.services import get_service, write_service
+from swarmlet.cli.common.services import get_service, set_stopped, write_service
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.convergence import ServiceProgress
@@ -16,6 +16,7 @@ from swarmlet.cli.stacks import idempotent
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deployment import RecordedDeployment
+from swarmlet.cli.stacks.effects import find_effects
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.volumes.default_policy import follows_one_of
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
@@ -58,7 +59,7 @@ class Rollout:
         self, ids: list[str], *, follow: str, until: Callable[[ServiceProgress], bool] | None = None
     ) -> list[ServiceProgress]:
         """Wait for services within the remaining time, as :func:`wait_for_convergence` does."""
-        return wait_for_convergence(
+        statuses = wait_for_convergence(
             self._app,
             ids,
             timeout=self.time_left,
@@ -68,6 +69,11 @@ class Rollout:
             is_default_timeout=self._is_default_timeout,
             check=self._record.check,
         )
+        for name in (status.name for status in statuses if status.stopped):
+            # It has converged without any task, and the deployment would pass untried.
+            advice = f"swarmlet service why {name}"
+            raise ServiceDidNotConverge(name, f"{name} is stopped", advice=advice)
+        return statuses
 
     def run(self) -> list[str]:
         """Create or update all services, and return their IDs. Raises DidNotConverge.
@@ -141,6 +147,9 @@ class Rollout:
                 self._update(name, change, EditableService.of(get_service(self._app, service_id)))
 
         retry_on_conflict(update)
+        if change.needs_start:  # after the update, or the old version would run once more
+            set_stopped(self._app, service_id, stopped=False)
+            self._app.warn(f"service {name} was stopped by hand, and is started")
         return service_id
 
     def _create(self, name: str, change: DesiredService) -> idempotent.Created | EditableService:
@@ -164,7 +173,9 @@ class Rollout:
             self._unchanged_ids.add(service.details.id)
             return
         query = {"registryAuthFrom": "spec", **self._record.query}
+        effects = find_effects(app, service, desired)
         print_warnings(app, write_service(app, service.document, desired, change.headers, **query))
         if service.details.job_status is None:
             self._record.updated.append(name)
         app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")
+        effects.show(app)

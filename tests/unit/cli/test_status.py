@@ -269,3 +269,9 @@ def test_why_does_not_repeat_the_reason_of_a_problem_as_a_note(api, cli):
     listing(api, WEB)
     output = cli("service", "why", "web").out
     assert (output.count(WEB["Reason"]), output.count("Network: another")) == (1, 1)
+
+
+def test_status_names_stopped_services_and_counts_them_as_no_problem(api, cli):
+    listing(api)
+    api.on("GET /services", [swarm.service("web") | {"Stopped": True}, swarm.service("db")])
+    assert cli("status")[:2] == (0, "No problems.\nStopped on purpose: web (swarmlet start NAME)\n")

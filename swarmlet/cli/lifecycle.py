@@ -1,0 +1,200 @@
+"""``stop``, ``start`` and ``restart``: for services, for stacks, and for names of either."""
+
+from collections.abc import Callable, Container, Sequence
+from typing import Final, NamedTuple
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import targets
+from swarmlet.cli.common.api_objects import ApiService
+from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT, ObjectNameType
+from swarmlet.cli.common.services import set_stopped
+from swarmlet.cli.common.times import parse_timeout
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.service import wait
+from swarmlet.cli.service.change import force_update
+from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.service_health import ServiceState
+from swarmlet.model.sidecars import main_name_in
+
+_FOLLOW: Final = "swarmlet service ls"
+
+
+class Waiting(NamedTuple):
+    """Whether a command returns at once, and else for how many seconds it waits at most."""
+
+    detach: bool = False
+    timeout: float | None = None
+
+
+def stop_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
+    """Stop services, and wait until their tasks have ended."""
+    _set_all(app, services, stopped=True)
+    if not waiting.detach:
+        _wait(app, services, waiting.timeout)
+
+
+def start_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
+    """Start stopped services together, and wait until all run."""
+    _set_all(app, services, stopped=False)
+    if waiting.detach:
+        return
+    # An update that has waited for the start may fail it. A rollback of last week must not.
+    unchanged = {s.id for s in services if not fetch_progress(app.client, s.id)[1].updating}
+    _wait(app, services, waiting.timeout, unchanged=unchanged)
+
+
+def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
+    """Start the stopped services, and replace the tasks of the others by a rolling update.
+
+    One follows the other, or a new task might crash because its database is restarting too.
+    """
+    began = app.monotonic()
+
+    def time_left() -> float | None:
+        if waiting.timeout is None:
+            return None
+        return max(0.0, waiting.timeout - (app.monotonic() - began))
+
+    stopped = [service for service in services if service.stopped]
+    running = _to_replace(app, [service for service in services if not service.stopped])
+    if not stopped and not running:
+        raise FailedPrecondition(
+            "a job is not restarted",
+            advice="to run it again: swarmlet service update --force JOB, "
+            "or with a schedule: swarmlet job run JOB",
+        )
+    start_services(app, stopped, waiting)
+    for number, service in enumerate(running, start=1):
+        force_update(app, service.id)
+        app.out(service.spec.name)
+        if waiting.detach:
+            continue
+        try:
+            _wait(app, [service], time_left())
+        except (DidNotConverge, KeyboardInterrupt):
+            if rest := [later.spec.name for later in running[number:]]:
+                app.warn(f"not restarted: {', '.join(rest)}")
+            raise
+
+
+def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
+    """The services whose tasks a restart replaces. Raises FailedPrecondition."""
+    names = {service.spec.name for service in services}
+    chosen = []
+    for service in services:
+        if main_name_in(service.spec.labels) in names:
+            continue  # each new main task gets new sidecars
+        _, status = fetch_progress(app.client, service.id)
+        if status.job or status.scheduled:
+            app.note(f"service {status.name}: a job, which does not run again")
+            continue
+        _require_decided(status)
+        chosen.append(service)
+    return chosen
+
+
+def _require_decided(status: ServiceProgress) -> None:
+    """Refuse a restart that would give all tasks a version which has failed, or is on test."""
+    name = status.name
+    if status.step:
+        state = "a release in progress"
+        go_on = f"swarmlet service promote --full {status.main or name}"
+    elif status.health.state == ServiceState.PAUSED:
+        state = "a paused update"
+        go_on = f"swarmlet service update --force {name}"
+    else:
+        return
+    raise FailedPrecondition(
+        f"{name} has {state}, so nothing was restarted",
+        advice=f"to go back: swarmlet service rollback {name}; to go on: {go_on}",
+    )
+
+
+def _set_all(app: App, services: Sequence[ApiService], *, stopped: bool) -> None:
+    names = {service.spec.name for service in services}
+
+    def turn(service: ApiService) -> int:
+        main = main_name_in(service.spec.labels)
+        if not main:
+            return 1
+        # The cluster refuses a sidecar without its main service. That must come before any change.
+        return 2 if main in names else 0
+
+    for service in sorted(services, key=turn):
+        set_stopped(app, service.id, stopped=stopped)
+        app.out(service.spec.name)
+
+
+def _wait(
+    app: App, services: Sequence[ApiService], timeout: float | None, unchanged: Container[str] = ()
+) -> None:
+    ids = [service.id for service in services]
+    statuses = wait.wait_for_convergence(
+        app, ids, timeout=timeout, follow=_FOLLOW, unchanged=unchanged
+    )
+    wait.print_results(app, statuses)
+
+
+# --- commands -------------------------------------------------------------------------------------
+
+_ACTIONS: Final[dict[str, Callable[[App, Sequence[ApiService], Waiting], None]]] = {
+    "stop": stop_services,
+    "start": start_services,
+    "restart": restart_services,
+}
+
+_HELP: Final = {
+    "stop": "Stop {}, and wait until their tasks have ended.\n\n"
+    "They keep their settings, replicas and data, and are no problem. They stay stopped until "
+    "start, restart or stack deploy.",
+    "start": "Start stopped {} with the replicas that they had, and wait until they run.",
+    "restart": "Replace the tasks of {} as an update does, one service after the other.\n\n"
+    "Stopped services are started. Jobs do not run again.",
+}
+
+_EXAMPLE_NAMES: Final = {targets.SERVICE: "shop_web shop_worker", targets.STACK: "shop"}
+
+
+def _command(verb: str, *kinds: str) -> click.Command:
+    """The command for one verb, whose arguments name objects of these kinds."""
+    is_general = len(kinds) > 1
+    path = verb if is_general else f"{kinds[0]} {verb}"
+
+    @click.command(
+        verb,
+        help=_HELP[verb].format(" or ".join(f"{kind}s" for kind in kinds)),
+        epilog=example(*(f"swarmlet {path} {_EXAMPLE_NAMES[kind]}" for kind in kinds)),
+    )
+    @click.argument(
+        "names",
+        nargs=-1,
+        required=True,
+        metavar=f"{'|'.join(kinds).upper()}...",
+        type=ObjectNameType(*kinds),
+    )
+    @DETACH
+    @HUSH
+    @TIMEOUT
+    @pass_app
+    def command(app: App, names: tuple[str, ...], timeout: str, *, detach: bool) -> None:
+        waiting = Waiting(detach, parse_timeout(timeout))
+        services = targets.services_of(targets.find_targets(app, names, verb, kinds))
+        require_allowed(app, Services=[service.id for service in services])
+        _ACTIONS[verb](app, services, waiting)
+
+    return command
+
+
+stop: Final = _command("stop", *targets.EITHER)
+start: Final = _command("start", *targets.EITHER)
+restart: Final = _command("restart", *targets.EITHER)
+service_stop: Final = _command("stop", targets.SERVICE)
+service_start: Final = _command("start", targets.SERVICE)
+service_restart: Final = _command("restart", targets.SERVICE)
+stack_stop: Final = _command("stop", targets.STACK)
+stack_start: Final = _command("start", targets.STACK)
+stack_restart: Final = _command("restart", targets.STACK)

@@ -1,0 +1,111 @@
+"""Says what a deployment changes in a service, and which changes by hand it undoes.
+
+These lines end up in the logs of pipelines. So they name fields and variables, and show no value
+except the image and the number of replicas.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.client.api import quote_segment
+from swarmlet.display.changes import author_cells, parse_fields, summarize_fields
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.spec_diff import FieldDiff, comparable, diff_specs
+from swarmlet.runtime.plain_text import one_line
+
+_VARIABLES: Final = "TaskTemplate.ContainerSpec.Env"
+
+
+class Effects(NamedTuple):
+    """The changed fields of a service in one line, and a line for each change by hand that goes."""
+
+    summary: str = ""
+    losses: Sequence[str] = ()
+
+    def show(self, app: App) -> None:
+        if self.summary:
+            app.note(one_line(f"  {self.summary}"))
+        for loss in self.losses:
+            app.warn(loss)
+
+
+def find_effects(app: App, service: EditableService, desired: Json) -> Effects:
+    """The effects of a new spec. Call this before the write, which enters the history itself."""
+    changes = list(_by_variable(diff_specs(comparable(service.spec_json), desired)))
+    if not changes:
+        return Effects()
+    losses = []
+    open_changes = {change.path: change for change in changes}
+    for revision in _changes_by_hand(app, service.details.id):
+        undone = []
+        for by_hand in _by_variable(parse_fields(revision["Differences"] or ())):
+            change = open_changes.get(by_hand.path)
+            if change is not None and _undoes(change, by_hand):
+                undone.append(by_hand)
+                del open_changes[by_hand.path]
+        if undone:
+            who = author_cells(revision["Author"])["Who"]
+            when = ago.describe_age(revision["At"])
+            losses.append(
+                f"service {service.details.spec.name} loses a change by hand ({who}, {when}): "
+                f"{_summarize(undone)}"
+            )
+    return Effects(_summarize(changes), losses)
+
+
+def _changes_by_hand(app: App, service_id: str) -> Iterator[Json]:
+    """The entries of a service's history since its last deployment, the latest first."""
+    history = app.client.find(f"/swarmlet/services/{quote_segment(service_id)}/history")
+    for revision in history or ():
+        if revision["Author"] is None:
+            continue  # the cluster's own change, such as a scheduled restart
+        paths = {difference["Path"] for difference in revision["Differences"] or ()}
+        # Docker's client announces no deployment, but only a deployment writes this label.
+        is_dockers_deployment = f"Labels.{IMAGE_LABEL}" in paths and not revision["Reason"]
+        if not revision.get("ByHand") or is_dockers_deployment:
+            return
+        yield revision
+
+
+def _undoes(change: FieldDiff, by_hand: FieldDiff) -> bool:
+    """Whether a deployment replaces the very value that a change by hand has left in a field."""
+    if isinstance(by_hand.before or by_hand.after, list):
+        removes_added = any(item in (change.before or ()) for item in by_hand.after or ())
+        adds_removed = any(item in (change.after or ()) for item in by_hand.before or ())
+        return removes_added or adds_removed
+    return bool(change.before == by_hand.after)
+
+
+def _by_variable(differences: Iterable[FieldDiff]) -> Iterator[FieldDiff]:
+    """The differences, with one for each variable in place of that of the whole environment."""
+    for difference in differences:
+        if difference.path == _VARIABLES:
+            before = _values_by_name(difference.before)
+            after = _values_by_name(difference.after)
+            # If only their order differs, the tasks are still replaced.
+            yield from list(diff_specs(before, after, _VARIABLES)) or [difference]
+        else:
+            yield difference
+
+
+def _values_by_name(variables: Sequence[str] | None) -> dict[str, str]:
+    parts = (variable.partition("=") for variable in variables or ())
+    return {name: value for name, _, value in parts}
+
+
+def _summarize(changes: Sequence[FieldDiff]) -> str:
+    """Such as ``changed: replicas 5 → 2, Env.MODE; removed: Env.DEBUG``."""
+    groups: dict[str, list[FieldDiff]] = {"changed": [], "added": [], "removed": []}
+    for change in changes:
+        if change.before is None:
+            groups["added"].append(change)
+        elif change.after is None:
+            groups["removed"].append(change)
+        else:
+            groups["changed"].append(change)
+    summaries = {word: summarize_fields(group) for word, group in groups.items()}
+    return "; ".join(f"{word}: {fields}" for word, fields in summaries.items() if fields)
