@@ -10,6 +10,7 @@ import sys
 
 import pytest
 from swarmlet.api.core import messages
+from swarmlet.client.api import Client
 
 from tests.docker.test_api_with_docker_cli import IMAGE, REPOSITORY, Docker, stop
 
@@ -139,6 +140,15 @@ def test_docker_client_prints_the_same_errors_as_with_swarm(docker, command):
     data = str(docker.socket.parent / "data")
     error = docker.refused(*command.replace("{data}", data).split())
     assert re.search(REFUSED[command], error), error
+
+
+def test_docker_client_changes_a_stopped_service_without_waiting_for_tasks(docker):
+    docker("service", "create", "-d", "--no-resolve-image", "--name", "idle", IMAGE)
+    Client(docker.socket).post("/swarmlet/services/idle/stop")
+    for command in ("update --env-add A=1 idle", "scale idle=2", "rollback idle"):
+        docker("service", *command.split())
+    assert docker("service", "ls", "-f", "name=idle", "--format", "{{.Replicas}}").strip() == "0/0"
+    docker("service", "rm", "idle")
 
 
 def test_docker_client_works_with_every_supported_api_version(docker):

@@ -90,6 +90,30 @@ def test_a_stack_is_deployed_shown_deployed_again_and_removed(cluster, file):
     cluster.wait_no_containers("")
 
 
+def test_a_stack_is_stopped_started_and_restarted(cluster, file):
+    def containers() -> set[str]:
+        return {c["Id"] for name in ("shop_web", "shop_agent") for c in cluster.containers(name)}
+
+    deploy(cluster, file)
+    versions = spec_versions(cluster)
+    cluster.swarmlet("m1", "stop", "shop")
+    assert containers() == set()
+    assert "Stopped on purpose: shop_agent, shop_web" in cluster.swarmlet("m1", "status").stdout
+
+    cluster.swarmlet("m1", "start", "shop")
+    started = containers()
+    assert (len(started), spec_versions(cluster)) == (5, versions)
+    cluster.swarmlet("m1", "logs", "shop")
+
+    cluster.swarmlet("m1", "restart", "shop_web")
+    assert len(containers() - started) == 3
+    actions = cluster.swarmlet("m1", "audit").stdout
+    assert "service.stop" in actions
+    assert "service.start" in actions
+    cluster.swarmlet("m1", "stack", "rm", "--yes", "shop")
+    cluster.wait_no_containers("")
+
+
 def spec_versions(cluster: Cluster) -> dict[str, int]:
     services = cluster.client("m1").get("/services")
     return {service["ID"]: service["Version"]["Index"] for service in services}

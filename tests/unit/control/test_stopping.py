@@ -9,6 +9,7 @@ from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.schedules.timing import SchedulePlan
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.releases import leader as release_monitor
 from swarmlet.model.objects import NodeState, ScalingStatus, TaskState, UpdateState
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.service_health import ServiceState
@@ -279,7 +280,9 @@ def test_a_release_goes_on_in_its_step():
     world = Releasing("50%:manual,100%", replicas=2).deploy()
     stop(world)
     assert world.running() == []
+    assert release_monitor._key(world.store, world.found()) is None  # no step passes meanwhile
     start(world)
+    assert release_monitor._key(world.store, world.found()) is not None
     assert (world.images(), world.found().release.step) == ({OLD: 2, NEW: 1}, 0)
 
 

@@ -208,3 +208,11 @@ async def test_requests_to_a_nodes_own_api_need_an_admin(api, backend, engine, c
         reply = await ask_as(api, caller, method, f"/swarmlet/nodes/{node.id}/{path}")
         assert reply.status == 403
     assert not engine.visits
+
+
+async def test_a_deployer_stops_and_starts_its_own_service(api, ids):
+    for verb, is_stopped in (("stop", True), ("start", False)):
+        reply = await ask_as(api, DEPLOYER, "POST", f"/swarmlet/services/shop_web/{verb}")
+        assert reply.status == 200, reply.body
+        shown = await ask_as(api, VIEWER, "GET", "/services/shop_web")
+        assert ("Stopped" in shown.json) == is_stopped
