@@ -19,7 +19,7 @@ EITHER: Final = (SERVICE, STACK)
 _TASK_VERBS: Final = ("logs", "restart")
 
 
-class Target(NamedTuple):
+class NamedServices(NamedTuple):
     """A service, or a stack with all its services."""
 
     kind: str
@@ -29,7 +29,7 @@ class Target(NamedTuple):
 
 def find_targets(
     app: App, names: Sequence[str], verb: str, kinds: Sequence[str] = EITHER
-) -> list[Target]:
+) -> list[NamedServices]:
     """Resolve all names before any is acted on. Raises NoSuchObject or UsageError."""
     listed = list_services(app)
     targets = []
@@ -48,23 +48,23 @@ def find_targets(
     return targets
 
 
-def services_of(targets: Sequence[Target]) -> list[ApiService]:
+def services_of(targets: Sequence[NamedServices]) -> list[ApiService]:
     """The services of all targets, each once."""
     by_id = {service.id: service for target in targets for service in target.services}
     return list(by_id.values())
 
 
-def _meanings(name: str, listed: Sequence[ApiService]) -> list[Target]:
+def _meanings(name: str, listed: Sequence[ApiService]) -> list[NamedServices]:
     meanings = []
     named = [service for service in listed if service.spec.name == name]
     # A shorter beginning is not enough: "db" may by chance begin the ID of any service.
     if not named and len(name) >= SHORT_ID:
         named = [service for service in listed if service.id.startswith(name)]
     if len(named) == 1:
-        meanings.append(Target(SERVICE, named[0].spec.name, named))
+        meanings.append(NamedServices(SERVICE, named[0].spec.name, named))
     members = [service for service in listed if service.spec.labels.get(STACK_LABEL) == name]
     if members:
-        meanings.append(Target(STACK, name, members))
+        meanings.append(NamedServices(STACK, name, members))
     return meanings
 
 
