@@ -65,6 +65,8 @@ def _load(args: list[str]) -> Callable[[], object]:
     """Import the code for a command line, and return the function that runs it and exits."""
     if args[:1] == ["daemon"] and "_SWARMLET_COMPLETE" not in os.environ:
         return lambda: _run_daemon(args[1:])
+    if args[-1:] == ["dial-stdio"] and "_SWARMLET_COMPLETE" not in os.environ:
+        return lambda: _run_relay(args)
     from swarmlet.cli.main import main as run  # noqa: PLC0415
 
     return run
@@ -75,6 +77,16 @@ def _run_daemon(args: list[str]) -> None:
     from swarmlet.daemon_command import serve_if_valid  # noqa: PLC0415
 
     serve_if_valid(args)
+    from swarmlet.cli.main import main as run  # noqa: PLC0415
+
+    run()
+
+
+def _run_relay(args: list[str]) -> None:
+    """Relay the daemon's socket for ssh, or leave contexts and errors to the command line."""
+    from swarmlet.client.stdio import relay_if_plain  # noqa: PLC0415
+
+    relay_if_plain(args)
     from swarmlet.cli.main import main as run  # noqa: PLC0415
 
     run()

@@ -23,6 +23,7 @@ from swarmlet.cli.errors import (
     rewrite_docker_message,
 )
 from swarmlet.client.api import TIMEOUT, Client, DaemonAddress
+from swarmlet.client.connections import IdleConnections
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
@@ -63,6 +64,7 @@ class App:
         self.monotonic: Callable[[], float] = time.monotonic
         self.sleep: Callable[[float], None] = time.sleep
         self._client: Client | None = None
+        self._idle = IdleConnections()
         self._stale_warned = False
         self._printed_warnings: set[str] = set()
         #: What the user has been told. A daemon's warning that repeats one of these is skipped.
@@ -101,7 +103,12 @@ class App:
         """Create an API client with its own timeout in seconds."""
         first, *others = self.addresses
         client = Client(
-            first, others, timeout=timeout, on_stale=self._warn_stale, on_error=self._warn_once
+            first,
+            others,
+            timeout=timeout,
+            on_stale=self._warn_stale,
+            on_error=self._warn_once,
+            idle=self._idle,
         )
         client.on_switch = self._prefer
         return client
@@ -128,8 +135,7 @@ class App:
         self.client.post("/swarm/update", swarm["Spec"], {"version": version, **query})
 
     def close(self) -> None:
-        if self._client is not None:
-            self._client.close()
+        self._idle.close()
 
     def out(self, text: str) -> None:
         """Print a line of data to stdout."""

@@ -8,13 +8,12 @@ import json
 import socket
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
-from http.client import HTTPConnection, HTTPResponse
-from select import select
+from http.client import HTTPResponse
 from typing import Final, TypeVar
 from urllib.parse import quote, urlencode
 
 from swarmlet import __version__
-from swarmlet.client.connections import close_connection, dial, dial_duplex
+from swarmlet.client.connections import IdleConnections, close_connection, dial, dial_duplex
 from swarmlet.client.dial import (
     DEFAULT_SOCKET,
     DaemonAddress,
@@ -115,7 +114,7 @@ class Client:
     If the daemon at ``path`` does not answer, the ``others`` are tried, and the first that answers
     becomes ``path``; ``on_switch`` is called with it. ``on_stale`` is called with the reason when a
     response may be outdated (no quorum), and ``on_error`` with a problem that the node has or that
-    the request has caused.
+    the request has caused. Clients with the same ``idle`` use each other's ssh connections.
     """
 
     def __init__(
@@ -126,6 +125,7 @@ class Client:
         timeout: float = TIMEOUT,
         on_stale: Callable[[str], None] | None = None,
         on_error: Callable[[str], None] | None = None,
+        idle: IdleConnections | None = None,
     ) -> None:
         self.path = path
         self.others = tuple(others)
@@ -136,11 +136,13 @@ class Client:
         #: Whether an answer was marked as stale because the managers had no leader.
         self.saw_no_leader = False
         self._node_id = ""
-        self._idle: list[HTTPConnection] = []
+        self._idle = idle or IdleConnections()
+        self._owns_idle = idle is None
 
     def close(self) -> None:
-        while self._idle:
-            close_connection(self._idle.pop())
+        """Close the idle connections, unless they are shared: their owner closes those."""
+        if self._owns_idle:
+            self._idle.close()
 
     def node_id(self) -> str:
         """Return the daemon's node ID, "" outside a cluster, from the last response or a ping.
@@ -286,7 +288,7 @@ class Client:
         self, method: str, target: str, data: bytes | None, headers: Mapping[str, str]
     ) -> tuple[int, str, bytes]:
         """Send a request; return the status, the reason why it may be stale, and the body."""
-        connection = self._idle_connection() or self._connect_any(dial)
+        connection = self._idle.take(self.path) or self._connect_any(dial)
         keep = isinstance(self.path, SshAddress)  # a new ssh connection takes 0.3 s
         try:
             with self.connection_errors():
@@ -301,7 +303,7 @@ class Client:
             close_connection(connection)
             raise
         if keep and connection.sock is not None:
-            self._idle.append(connection)
+            self._idle.keep(connection)
         else:
             close_connection(connection)
         self._node_id = response.getheader(NODE_HEADER, self._node_id)
@@ -309,16 +311,6 @@ class Client:
         if self.on_error is not None and (problem := response.getheader(ERROR_HEADER)):
             self.on_error(problem)
         return response.status, response.getheader(STALE_HEADER, ""), body
-
-    def _idle_connection(self) -> HTTPConnection | None:
-        """Take an idle connection that is still open, if there is one."""
-        with suppress(IndexError):  # the list is empty; several threads may share it
-            while True:
-                connection = self._idle.pop()
-                if not select((connection.sock,), (), (), 0)[0]:
-                    return connection
-                close_connection(connection)  # readable while idle: the daemon has closed it
-        return None
 
     def _connect_any(self, connect: Callable[..., T]) -> T:
         """Connect to the first manager that answers, or else to another daemon that does.

@@ -9,7 +9,10 @@ import socket
 import subprocess
 import tempfile
 import zlib
+from collections import defaultdict
+from contextlib import suppress
 from pathlib import Path
+from select import select
 from typing import IO, Final
 
 from swarmlet.client.dial import (
@@ -52,7 +55,7 @@ class _SshConnection(http.client.HTTPConnection):
 
     def __init__(self, address: SshAddress, timeout: float, *, needs_manager: bool) -> None:
         super().__init__("swarmlet", timeout=timeout)
-        self._address = address
+        self.address = address
         self._needs_manager = needs_manager
         self._ssh: subprocess.Popen[bytes] | None = None
         self._stderr: IO[bytes] | None = None
@@ -65,7 +68,7 @@ class _SshConnection(http.client.HTTPConnection):
         self._stderr = tempfile.TemporaryFile()  # noqa: SIM115 - end() closes it
         with child_end:
             self._ssh = subprocess.Popen(  # noqa: S603 - the user's own host, after "--"
-                self._address.command(_sharing_options(self._address)),
+                self.address.command(_sharing_options(self.address)),
                 stdin=child_end.fileno(),
                 stdout=child_end.fileno(),
                 stderr=self._stderr,
@@ -81,13 +84,13 @@ class _SshConnection(http.client.HTTPConnection):
         except http.client.HTTPException as exc:
             if error := self._remote_error():
                 raise error from exc
-            raise DaemonUnreachable(self._address, failure_reason(exc)) from exc
+            raise DaemonUnreachable(self.address, failure_reason(exc)) from exc
         except OSError as exc:
             if error := self._remote_error():
                 raise error from exc
             raise
         if self._needs_manager and response.getheader("Swarm") not in {None, "active/manager"}:
-            raise ManagerGone(self._address)
+            raise ManagerGone(self.address)
 
     def _remote_error(self) -> DaemonUnreachable | None:
         """The error of the remote swarmlet, or else ssh's last line; None without either."""
@@ -104,9 +107,9 @@ class _SshConnection(http.client.HTTPConnection):
             last_line = output.splitlines()[-1].strip()
             reason = older_texts.why_of_printed_error(output) or last_line
             is_denied = older_texts.is_socket_denied(reason)
-        error = DaemonUnreachable(self._address, reason)
+        error = DaemonUnreachable(self.address, reason)
         if is_denied:
-            with_sudo = self._address._replace(sudo=True)
+            with_sudo = self.address._replace(sudo=True)
             error.advice = f"use the host '{with_sudo}', or add the user to the socket's group"
         return error
 
@@ -212,3 +215,32 @@ def close_connection(connection: http.client.HTTPConnection) -> None:
     connection.close()
     if isinstance(connection, _SshConnection):
         connection.end()
+
+
+class IdleConnections:
+    """The ssh connections that no request uses now. Several threads may share them.
+
+    A new one costs three round trips and a process on both ends, even if ssh has kept its login.
+    """
+
+    def __init__(self) -> None:
+        self._by_address = defaultdict[DaemonAddress, list[_SshConnection]](list)
+
+    def keep(self, connection: http.client.HTTPConnection) -> None:
+        assert isinstance(connection, _SshConnection)
+        self._by_address[connection.address].append(connection)
+
+    def take(self, address: DaemonAddress) -> http.client.HTTPConnection | None:
+        """Take a connection to this daemon that is still open, if there is one."""
+        with suppress(IndexError):  # there is none, or another thread has just taken it
+            while True:
+                connection = self._by_address[address].pop()
+                if not select((connection.sock,), (), (), 0)[0]:
+                    return connection
+                close_connection(connection)  # readable while idle: the daemon has closed it
+        return None
+
+    def close(self) -> None:
+        for connections in list(self._by_address.values()):
+            while connections:
+                close_connection(connections.pop())

@@ -1,17 +1,14 @@
 """``dial-stdio``: the daemon's socket as stdin and stdout, for ``ssh://`` on the other side."""
 
 import socket
-import sys
 from pathlib import Path
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import terminal
 from swarmlet.cli.errors import BadValue
-from swarmlet.client.duplex import DuplexStream
+from swarmlet.client import stdio
 from swarmlet.client.error_record import recording_errors
-from swarmlet.runtime import console
 
 
 @click.command(epilog=example("ssh mgr-1 swarmlet dial-stdio"))
@@ -31,7 +28,4 @@ def _relay(app: App) -> None:
     with socket.socket(socket.AF_UNIX) as sock:
         with app.client.connection_errors():
             sock.connect(str(address))
-        connection = DuplexStream(sock)
-        terminal.relay(
-            app.client, connection, console.write_raw, source=sys.stdin.fileno(), watchers={}
-        )
+        stdio.relay(sock)

@@ -32,7 +32,6 @@ WRITERS = re.compile(
 ALLOWED = {
     # They connect the user to another program.
     "cli/task/exec.py": {"swarmlet.runtime.console.write_raw"},
-    "cli/system/dial_stdio.py": {"swarmlet.runtime.console.write_raw"},
     # They move the cursor, or have made each value harmless.
     "cli/common/table.py": {"swarmlet.runtime.console.TrustedText"},
     "cli/common/template.py": {"swarmlet.runtime.console.TrustedText"},

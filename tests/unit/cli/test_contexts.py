@@ -2,21 +2,27 @@
 
 import json
 import os
+import re
 import shlex
 import socket
 import stat
+import subprocess
 import sys
-from http.client import HTTPConnection
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
 import trustme
 from swarmlet.cli import contexts
+from swarmlet.cli.app import App
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
 from swarmlet.cli.errors import BadValue
 from swarmlet.client.api import Client, SshAddress, TlsAddress
-from swarmlet.client.dial import DEFAULT_SOCKET, SocketDenied
+from swarmlet.client.connections import IdleConnections
+from swarmlet.client.dial import DEFAULT_SOCKET, DaemonUnreachable, SocketDenied
+from swarmlet.client.stdio import plain_socket
 
 from tests.fakes import swarm
 from tests.fakes.api_server import FakeApi, Pieces, Upgraded, serve
@@ -245,15 +251,15 @@ def test_client_keeps_using_the_manager_that_answered(lab, tmp_path):
 def test_idle_connection_may_be_taken_by_another_thread():
     """Commands that query all nodes share one client between threads."""
 
-    class Taken(list[HTTPConnection]):
+    class Taken(list[Any]):
         """An empty list that claims to have an item, as if another thread had just taken it."""
 
         def __bool__(self) -> bool:
             return True
 
-    client = Client(SshAddress("lab-1"))
-    client._idle = Taken()
-    assert client._idle_connection() is None
+    idle = IdleConnections()
+    idle._by_address[SshAddress("lab-1")] = Taken()
+    assert idle.take(SshAddress("lab-1")) is None
 
 
 def _over_ssh(cli: Cli, tmp_path: Path, *command: str) -> Result:
@@ -267,6 +273,69 @@ def test_call_over_ssh_runs_dial_stdio_on_the_host(anywhere, lab, ssh, tmp_path)
     [args] = ssh.read_text().splitlines()
     assert args.startswith("-T -o ControlMaster=auto ")
     assert args.endswith(f" -p 2222 -- me@lab-1 swarmlet -H unix://{tmp_path}/lab.sock dial-stdio")
+
+
+def test_the_clients_of_a_command_share_one_ssh_until_the_command_ends(lab, ssh, tmp_path):
+    app = App(SshAddress("lab-1", path=tmp_path / "lab.sock"))
+    app.client.get("/services")
+    with closing(app.client_with_timeout(timeout=30)) as other:
+        other.get("/services")
+    app.client.get("/services")
+    assert len(ssh.read_text().splitlines()) == 1
+    app.close()
+    app.client.get("/services")
+    app.close()
+    assert len(ssh.read_text().splitlines()) == 2
+
+
+def test_an_idle_connection_serves_only_its_own_host(lab, ssh, tmp_path):
+    with closing(IdleConnections()) as idle:
+        Client(SshAddress("lab-1", path=tmp_path / "lab.sock"), idle=idle).get("/services")
+        with pytest.raises(DaemonUnreachable, match="lab-2"):
+            Client(SshAddress("lab-2", path=tmp_path / "none.sock"), idle=idle).get("/services")
+
+
+@pytest.mark.parametrize(
+    ("flag", "env", "is_plain"),
+    [
+        ("", {}, True),
+        ("", {"SWARMLET_HOST": "unix:///b.sock", "SWARMLET_CONTEXT": "lab"}, True),
+        ("unix:///a.sock", {"SWARMLET_HOST": "unix:///b.sock"}, True),
+        ("ssh://lab-1", {}, False),
+        ("unix://a.sock", {}, False),
+        ("", {"SWARMLET_HOST": "tcp://lab-1"}, False),
+        ("", {"SWARMLET_CONTEXT": "lab"}, False),
+        ("", {"SWARMLET_CREDENTIAL": ""}, False),
+    ],
+)
+def test_dial_stdio_finds_the_socket_of_other_commands_or_leaves_it_to_them(
+    tmp_path, flag, env, is_plain
+):
+    env = env | {"XDG_CONFIG_HOME": str(tmp_path)}
+    found = plain_socket(["-H", flag, "dial-stdio"] if flag else ["dial-stdio"], env)
+    expected = str(contexts.resolve_addresses(ConnectionFlags(flag), env)[0]) if is_plain else None
+    assert found == expected
+
+
+def test_dial_stdio_obeys_the_context_that_is_in_use_on_the_host(anywhere, lab, ssh, tmp_path):
+    anywhere("context", "create", "lab", f"unix://{tmp_path}/lab.sock")
+    anywhere("context", "use", "lab")
+    assert plain_socket(["dial-stdio"], os.environ) is None
+    assert anywhere("-H", "ssh://lab-1", "service", "ls", "--format", "{{.Name}}").out == "lab\n"
+
+
+def test_dial_stdio_relays_without_loading_the_command_line(lab, tmp_path):
+    python = [sys.executable, "-X", "importtime", "-m", "swarmlet"]
+    done = subprocess.run(
+        [*python, "-H", f"unix://{tmp_path}/lab.sock", "dial-stdio"],
+        input=b"GET /services HTTP/1.1\r\n\r\n",
+        capture_output=True,
+        check=True,
+        timeout=60,
+    )
+    assert done.stdout.startswith(b"HTTP/1.1 200")
+    loaded = set(re.findall(r"\| +(swarmlet\S*|click|ssl)$", done.stderr.decode(), re.MULTILINE))
+    assert loaded == {"swarmlet", "swarmlet.client", "swarmlet.client.stdio"}
 
 
 def test_streams_and_upgraded_connections_work_over_ssh(lab, ssh, tmp_path):
