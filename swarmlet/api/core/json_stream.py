@@ -6,7 +6,7 @@ table (``list(view.tasks())``) before it iterates over it. The objects themselve
 """
 
 import heapq
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
@@ -56,6 +56,15 @@ def sort_incrementally(
         del unsorted[-SORT_RUN:]
         yield None
     yield from heapq.merge(*runs, key=key)
+
+
+def join_in_steps(document: Fragments) -> Generator[None, None, bytes]:
+    """Join a JSON document's fragments, and yield after each, so that the caller can pause."""
+    joined = bytearray()
+    for fragment in document:
+        joined += fragment or b""
+        yield None
+    return bytes(joined)
 
 
 def join_fragments(document: Fragments) -> bytes:

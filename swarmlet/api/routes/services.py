@@ -51,23 +51,32 @@ _LIST_CACHE: Final = WeakKeyDictionary[Service, bytes]()
 
 
 async def list_services(call: ApiCall) -> ApiResponse:
-    """``GET /services``."""
+    """``GET /services``; ``health=true`` adds the health of each, as for a single service."""
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
-    entries = _list_entries(view, criteria, with_status=call.checked_flag("status"))
+    entries = _list_entries(
+        view, criteria, with_status=call.checked_flag("status"), with_health=call.flag("health")
+    )
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
 def _list_entries(
-    view: StoreView, criteria: filters.Filters, *, with_status: bool
+    view: StoreView, criteria: filters.Filters, *, with_status: bool, with_health: bool
 ) -> Iterator[Json | None]:
     for service in sorted(filters.filter_services(view, criteria), key=attrgetter("id")):
         encoded = _list_entry(service, view)
         if with_status:
             counts = yield from service_status.task_counts_to_json(service, view)
-            status = msgspec.json.encode(counts)
-            encoded = b'%s,"ServiceStatus":%s}' % (encoded.removesuffix(b"}"), status)
+            encoded = _with_field(encoded, b"ServiceStatus", msgspec.json.encode(counts))
+        if with_health:
+            fragments = service_status.health_to_json(service, view, detailed=False)
+            health = yield from json_stream.join_in_steps(fragments)
+            encoded = _with_field(encoded, b"Health", health)
         yield msgspec.Raw(encoded)
+
+
+def _with_field(encoded: bytes, name: bytes, value: bytes) -> bytes:
+    return b'%s,"%s":%s}' % (encoded.removesuffix(b"}"), name, value)
 
 
 def _list_entry(service: Service, view: StoreView) -> bytes:

@@ -17,7 +17,6 @@ from swarmlet.model.https.routes import (
     published_proxy_port,
 )
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.security.https.pem_bundles import BundleError, read_bundle
 from swarmlet.stack.plan import Stack
 from swarmlet.stack.problems import Diagnostic
 from swarmlet.stack.references import SECRET
@@ -163,7 +162,18 @@ def certificate_problems(stack: Stack, data: Sequence[bytes]) -> Iterator[Diagno
             if file.name in passwords:
                 password_digests(payload, "")
             if hosts := hosts_by_tls[TLS_SECRET + file.name]:
-                read_bundle(payload).require_serves(hosts)
-        except (BundleError, ValueError) as error:
+                _require_certificate(payload, hosts)
+        except ValueError as error:
             message = f"a route cannot use this secret: {error}"
             yield Diagnostic(file.origin.mark, file.origin.path, message)
+
+
+def _require_certificate(payload: bytes, hosts: Sequence[str]) -> None:
+    """Raise ValueError unless a secret has a key and a certificate for these hosts."""
+    # Few stacks have such a secret, and its library would delay every deployment.
+    from swarmlet.security.https import pem_bundles  # noqa: PLC0415
+
+    try:
+        pem_bundles.read_bundle(payload).require_serves(hosts)
+    except pem_bundles.BundleError as error:
+        raise ValueError(str(error)) from error

@@ -1,14 +1,15 @@
 """Turns the health that a manager reports of a service into the progress of a waiting command."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.service import older_health
-from swarmlet.client.api import Client, quote_segment
+from swarmlet.client.api import Client, encode_filters, quote_segment
 from swarmlet.model import autoscaling
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import (
     HealthReport,
@@ -188,7 +189,25 @@ def fetch_progress(
 ) -> tuple[ApiService, ServiceProgress]:
     """Fetch a service and its progress; ``detailed`` adds why tasks cannot be scheduled."""
     query = {"health": "why" if detailed else "true"}
-    document = client.get(f"/services/{quote_segment(name)}", query)
+    return _progress_of(client, client.get(f"/services/{quote_segment(name)}", query))
+
+
+def fetch_all_progress(
+    client: Client, ids: Sequence[str]
+) -> Iterator[tuple[ApiService, ServiceProgress]]:
+    """Fetch services and their progress in the order of ``ids``, in one round trip if possible."""
+    listed = {}
+    if len(ids) > 1:
+        documents = client.get("/services", {"health": "true", **encode_filters(id=list(ids))})
+        listed = {document["ID"]: document for document in documents if "Health" in document}
+    for service_id in ids:
+        if service_id in listed:
+            yield _progress_of(client, listed[service_id])
+        else:  # releases up to 0.4 list no health; for a removed service, this raises the error
+            yield fetch_progress(client, service_id)
+
+
+def _progress_of(client: Client, document: Json) -> tuple[ApiService, ServiceProgress]:
     service = decode(document, ApiService)
     if not service.health.state:
         service = replace(service, health=older_health.compute_health(client, document))

@@ -19,6 +19,7 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service.convergence import (
     ServiceProgress,
     TaskProblem,
+    fetch_all_progress,
     fetch_progress,
     with_failing_checks,
 )
@@ -475,8 +476,8 @@ class _ConvergenceWatcher:
         statuses = []
         monitors = []
         stable = set()
-        for service_id in self.ids:
-            service, reported = fetch_progress(self.app.client, service_id)
+        fetched = fetch_all_progress(self.app.client, self.ids)
+        for service_id, (service, reported) in zip(self.ids, fetched, strict=True):
             status = self._as_awaited(service_id, self._with_shortages(service_id, reported))
             statuses.append(status)
             self._deadlines[status.name].observe(service, status, self.app.monotonic())

@@ -117,7 +117,8 @@ class RecordedDeployment:
 
     def mark_succeeded(self) -> None:
         """Report that all services run. Raises DidNotConverge if the cluster disagrees."""
-        self._confirm(DeploymentState.SUCCEEDED)
+        if self._confirm(DeploymentState.SUCCEEDED):
+            return
         record = self._fetch()
         if record is not None and record.state == DeploymentState.SUPERSEDED:
             self._app.warn(
@@ -125,13 +126,17 @@ class RecordedDeployment:
                 f"services of both; {self._history_advice}"
             )
 
-    def _confirm(self, state: DeploymentState) -> None:
-        if self.id:
-            next(poll(self._app, lambda: self._send(state)))
+    def _confirm(self, state: DeploymentState) -> bool:
+        """Report a state, and return whether the cluster has recorded it. Raises DidNotConverge."""
+        # The cluster refuses the report of a deployment that is superseded or being taken back,
+        # so only a refusal is worth another round trip.
+        if self.id and next(poll(self._app, lambda: self._send(state))):
+            return True
         self.check()
+        return False
 
     def _send(self, state: DeploymentState, message: str = "", failed_service: str = "") -> bool:
-        """Send the deployment's state to the cluster; return True once it has answered."""
+        """Send the deployment's state to the cluster; return whether it was accepted."""
         self._reported_at = self._app.monotonic()
         body = {"State": state, "Message": message}
         if failed_service:
@@ -141,6 +146,7 @@ class RecordedDeployment:
         except RemoteError as error:
             if error.status == 503:
                 raise
+            return False
         return True
 
     def _report(self, state: DeploymentState, message: str = "", failed_service: str = "") -> None:

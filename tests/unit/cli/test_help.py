@@ -59,3 +59,8 @@ def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
         [sys.executable, "-c", code], capture_output=True, text=True, check=True, timeout=60
     )
     assert done.stdout.strip() == str(libraries)
+
+
+def test_a_deployment_without_certificates_does_not_load_their_library():
+    code = "import sys, swarmlet.cli.stacks.deploy; sys.exit('cryptography' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

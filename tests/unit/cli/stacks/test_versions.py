@@ -5,13 +5,17 @@ import re
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.api.http.transports import listening
 from swarmlet.api.server import Api
+from swarmlet.cli.service.convergence import fetch_all_progress, fetch_progress
 from swarmlet.cli.stacks import rollback
+from swarmlet.cli.stacks.deployment import RecordedDeployment
+from swarmlet.client.api import Client, RemoteError
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
@@ -273,3 +277,41 @@ async def test_an_atomic_deployment_prunes_only_when_it_has_succeeded(cluster, d
     await cluster.deploy("--atomic", "--prune", *detach, web=web)
     cluster.world.conclude()
     assert (cluster.store.service("shop_db") is not None) == (web == "bad")
+
+
+async def test_unchanged_services_cost_no_request_of_their_own(cluster):
+    file = cluster.folder / "ten.yml"
+    file.write_text(json.dumps({"services": {f"s{n}": {"image": "app:1"} for n in range(10)}}))
+    words = ("deploy", "--resolve-image=never", "-c", str(file), "ten")
+    assert (await cluster.run(*words)).status == 0
+    with mock.patch.object(Client, "call", autospec=True, side_effect=Client.call) as call:
+        again = await cluster.run(*words)
+    assert again.err.count("  unchanged") == again.err.count("1/1 converged") == 10
+    assert call.call_count == 10
+
+
+async def test_one_list_has_the_same_progress_as_a_request_for_each_service(cluster):
+    await cluster.deploy(worker="bad")
+    client = Client(cluster.cli.socket)
+    ids = sorted((service.id for service in cluster.store.services()), reverse=True)
+    singly = await trio.to_thread.run_sync(lambda: [fetch_progress(client, i) for i in ids])
+    assert any(progress.problems for _, progress in singly)
+    assert await trio.to_thread.run_sync(list, fetch_all_progress(client, ids)) == singly
+    with pytest.raises(RemoteError, match="gone"):
+        await trio.to_thread.run_sync(list, fetch_all_progress(client, [*ids, "gone"]))
+
+
+@pytest.mark.parametrize(("option", "status"), [("--no-atomic", 0), ("--atomic", 9)])
+async def test_a_deployment_says_that_another_began_just_before_its_end(
+    cluster, monkeypatch, option, status
+):
+    mark_succeeded = RecordedDeployment.mark_succeeded
+
+    def after_another(record: RecordedDeployment) -> None:
+        trio.from_thread.run_sync(cluster.world.begin)
+        mark_succeeded(record)
+
+    monkeypatch.setattr(RecordedDeployment, "mark_succeeded", after_another)
+    result = await cluster.deploy(option)
+    assert result.status == status
+    assert "somebody else changed shop during this deployment" in result.err
