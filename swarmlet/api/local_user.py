@@ -1,11 +1,11 @@
 """Identifies the user and the process at the other end of the daemon's unix socket."""
 
+import os
 import pwd
 import re
 import socket
 import struct
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import trio
@@ -17,8 +17,10 @@ _CREDENTIALS: Final = struct.Struct("=iII")
 _NO_LOGIN: Final = 2**32 - 1
 
 # The variable with an ssh client's address. sudo drops it, so parent processes are searched too.
-_SSH_CLIENT: Final = re.compile(rb"(?:^|\0)SSH_CONNECTION=([0-9a-fA-F:.]{2,45})[ %]")
+_SSH_CLIENT: Final = re.compile(rb"\0SSH_CONNECTION=([0-9a-fA-F:.]{2,45})[ %]")
 _ANCESTORS: Final = 4
+
+_PROC_READ_BYTES: Final = 64 * 1024
 
 # Timeout in seconds for a user name lookup: a slow directory (LDAP) must not delay a write.
 _LOOKUP_TIMEOUT: Final = 0.3
@@ -44,17 +46,35 @@ async def identify_local_user(stream: trio.abc.Stream) -> tuple[str, str, int]:
 def ssh_client_of(pid: int) -> str:
     """The address from which the user of a process has logged in by ssh, or ""."""
     with suppress(OSError):  # the process has exited, or has no parent
-        for _ in range(_ANCESTORS):
-            if match := _SSH_CLIENT.search(Path(f"/proc/{pid}/environ").read_bytes()):
+        for generation in range(_ANCESTORS):
+            if generation:
+                pid = _parent_of(pid)
+            if match := _SSH_CLIENT.search(b"\0" + _read_proc(pid, "environ")):
                 return match[1].decode()
-            pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1])
     return ""
+
+
+def _parent_of(pid: int) -> int:
+    after_name = _read_proc(pid, "stat").rpartition(b")")[2]
+    return int(after_name.split(maxsplit=2)[1])
+
+
+def _read_proc(pid: int, name: str) -> bytes:
+    """Read a file of a process. Each write reads up to eight; ``open`` doubles the system calls."""
+    fd = os.open(f"/proc/{pid}/{name}", os.O_RDONLY)
+    try:
+        data = b""
+        while piece := os.read(fd, _PROC_READ_BYTES):
+            data += piece
+        return data
+    finally:
+        os.close(fd)
 
 
 def _login_uid(pid: int) -> int:
     """The UID of the user who logged in, which sudo keeps."""
     try:
-        return int(Path(f"/proc/{pid}/loginuid").read_bytes())
+        return int(_read_proc(pid, "loginuid"))
     except (OSError, ValueError):  # the process has exited, or the kernel has no login UIDs
         return _NO_LOGIN
 

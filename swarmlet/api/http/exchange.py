@@ -194,9 +194,10 @@ class Exchange:
 
     async def read_body(self, *, limit: int, seconds: float) -> bytes:
         """Read the whole body, and cache it. Raises RequestTooLarge or RequestTooSlow."""
+        if self.buffered_body is not None:
+            return self.buffered_body
         with trio.move_on_after(seconds):
-            if self.buffered_body is None:
-                self.buffered_body = await self._receive_whole_body(limit)
+            self.buffered_body = await self._receive_whole_body(limit)
             return self.buffered_body
         raise RequestTooSlow(f"the request's body did not arrive within {seconds:g} s")
 
@@ -206,10 +207,11 @@ class Exchange:
             event = await self._connection.next_event()
             if not isinstance(event, h11.Data):
                 break
+            if body:  # many chunks may be buffered; a usual body has one, and need not wait
+                await trio.lowlevel.checkpoint()
             body += event.data
             if len(body) > limit:
                 raise RequestTooLarge(f"the request's body is longer than {limit} bytes")
-            await trio.lowlevel.checkpoint()  # many chunks may be buffered
         return bytes(body)
 
     async def respond(self, status: int, headers: RawHeaders, body: bytes = b"") -> None:

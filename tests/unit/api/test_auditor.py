@@ -292,9 +292,10 @@ async def test_the_progress_of_a_deployment_is_audited_only_if_it_fails(api, log
     assert len(entries(AuditLog(log.directory))) == 1 + len(kept)
 
 
-def test_the_ssh_client_address_is_found_even_if_a_child_clears_its_environment():
+@pytest.mark.parametrize("before", [{}, {"MY_SSH_CONNECTION": "192.0.2.8 1", "X": "x" * 100_000}])
+def test_the_ssh_client_address_is_found_even_if_a_child_clears_its_environment(before):
     script = "env -i sh -c 'echo $$; read line'; true"
-    env = {"SSH_CONNECTION": "192.0.2.9 50000 192.0.2.1 22"}
+    env = before | {"SSH_CONNECTION": "192.0.2.9 50000 192.0.2.1 22"}
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen(["/bin/sh", "-c", script], env=env, **pipes) as shell:
         assert ssh_client_of(int(shell.stdout.readline())) == "192.0.2.9"
