@@ -6,7 +6,6 @@ reached by ssh from one laptop, which has an engine of its own.
 """
 
 import argparse
-import getpass
 import os
 import shutil
 import subprocess
@@ -19,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from scripts.benchmarks import line
+from scripts.benchmarks import laptop, line
 from scripts.benchmarks.distribution import LAYERS, MIB, write_layers
 from scripts.benchmarks.figures import Figure, at_most, ratio
 from scripts.benchmarks.lab import PATIENCE, TooLate, say
@@ -29,7 +28,6 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.playground.progress import ConsoleStepReporter
 
 _PORT: Final = 8080
-_SSH_PORT: Final = 2222
 
 _LAPTOP: Final = "w3"
 _OURS: Final = ("m1", "w1")
@@ -67,9 +65,7 @@ nsenter -t $! -n sh -ec "
 def measure(options: argparse.Namespace, trials: int) -> list[Figure]:
     from tests.e2e import registry  # noqa: PLC0415 - it needs pytest, which --help does not
 
-    for program in (registry.PROGRAM, "sshd"):
-        if shutil.which(program) is None:
-            raise SwarmletError(f"needs {program}: scripts/install --test")
+    laptop.require_programs(registry.PROGRAM)
     with ExitStack() as stack:
         playground = Playground.create(
             f"bench-{os.getpid()}",
@@ -105,18 +101,9 @@ class _Race:
     @contextmanager
     def reachable_by_ssh(self) -> Iterator[None]:
         """Run sshd on both managers, and give the laptop an ssh that has their key."""
-        key, programs = self._folder / "key", self._folder / "bin"
-        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
-        programs.mkdir()
-        settings = f"-F /dev/null -i {key} -o StrictHostKeyChecking=no -o LogLevel=ERROR"
-        script = f'exec {shutil.which("ssh")} {settings} -o UserKnownHostsFile=/dev/null "$@"'
-        (programs / "ssh").write_text(f"#!/bin/sh\n{script}\n")
-        (programs / "ssh").chmod(0o755)
-        (programs / "docker").symlink_to(self._client_with_buildkit())
-        with ExitStack() as servers:
-            for host in (_OURS[0], _SWARM[0]):
-                server = servers.enter_context(self._start_sshd(host, key))
-                servers.callback(server.terminate)
+        managers = (_OURS[0], _SWARM[0])
+        with laptop.reachable_by_ssh(self._playground, managers, self._folder) as programs:
+            (programs / "docker").symlink_to(self._client_with_buildkit())
             yield
 
     def _client_with_buildkit(self) -> str:
@@ -126,20 +113,6 @@ class _Race:
             if "--secret" in self._playground.run(_LAPTOP, *words, check=False).stdout:
                 return client
         raise SwarmletError("needs a Docker client that can use BuildKit: install buildx")
-
-    def _start_sshd(self, host: str, key: Path) -> subprocess.Popen[bytes]:
-        layout = self._playground.layout.host(host)
-        path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-        sockets = f"SWARMLET_HOST=unix://{layout.socket} DOCKER_HOST=unix://{layout.engine_socket}"
-        settings = (
-            *(f"HostKey={key}", f"AuthorizedKeysFile={key}.pub", f"Port={_SSH_PORT}"),
-            *("StrictModes=no", "PidFile=none", "UsePAM=no", f"SetEnv=PATH={path} {sockets}"),
-        )
-        Path("/run/sshd").mkdir(exist_ok=True)
-        words = [f"-o{setting}" for setting in settings]
-        sshd = (str(shutil.which("sshd")), "-D", "-f", "/dev/null", *words)
-        command, environment = self._playground.command_on(host, sshd)
-        return subprocess.Popen(command, env=environment)
 
     def prepare(self, mib: int) -> None:
         """Form both clusters, write the image's sources, and delay the laptop's packets."""
@@ -213,7 +186,7 @@ class _Race:
             self._on_laptop(*service, "update", "--image", self._image, "web")
 
     def _url(self, host: str) -> str:
-        return f"ssh://{getpass.getuser()}@{self._playground.host(host).address}:{_SSH_PORT}"
+        return laptop.url(self._playground.host(host).address)
 
     def _on_laptop(self, *words: str) -> None:
         engine = self._playground.layout.host(_LAPTOP).engine_socket

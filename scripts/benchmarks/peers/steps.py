@@ -36,6 +36,7 @@ from scripts.benchmarks.peers import memory
 from scripts.benchmarks.peers.deploy import deploy, page
 from scripts.benchmarks.peers.hosts import LABEL, Hosts
 from scripts.benchmarks.peers.nomad import Nomad
+from scripts.benchmarks.peers.over_ssh import over_ssh
 from scripts.benchmarks.peers.systems import DockerSwarm, Swarmlet, SwarmletOnPodman, System
 from scripts.benchmarks.peers.table import ENGINES, SWARM, SWARMLET, Sample
 from swarmlet.errors import FailedPrecondition, SwarmletError
@@ -359,6 +360,7 @@ STEPS: Final = {
     f"start-{MANY}": Step(partial(start, MANY), 3),
     "command": Step(command, 15),
     "list": Step(lists, 5),
+    "ssh": Step(over_ssh, 7, (Swarmlet, DockerSwarm)),
     "update": Step(update, 3),
     "ports": Step(ports, 10, (Swarmlet,)),
     "writes": Step(writes, 9),

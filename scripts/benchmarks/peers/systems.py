@@ -97,6 +97,8 @@ class DockerSwarm(System):
 
     name = SWARM
     list_path = "/services"
+    #: Its command line.
+    program = "docker"
 
     def socket(self, host: str) -> Path:
         """Return the socket of a host's API."""
@@ -159,7 +161,7 @@ class DockerSwarm(System):
         self.api(host).send("DELETE", f"/services/{name}")
 
     def list_command(self, host: str) -> list[str]:
-        return ["docker", "-H", f"unix://{self.socket(host)}", "service", "ls"]
+        return [self.program, "-H", f"unix://{self.socket(host)}", "service", "ls"]
 
     def version(self) -> str:
         return str(self.api(HOSTS[0]).get("/version")["Version"]).partition("+")[0]
@@ -175,7 +177,7 @@ class Swarmlet(DockerSwarm):
     """This checkout. It gets the same requests as Docker Swarm, at its own socket."""
 
     name = SWARMLET
-    _PROGRAM = str(Path(sys.executable).with_name("swarmlet"))
+    program = str(Path(sys.executable).with_name("swarmlet"))
 
     def socket(self, host: str) -> Path:
         return self.hosts.playground.layout.host(host).socket
@@ -188,11 +190,8 @@ class Swarmlet(DockerSwarm):
         with super().cluster():
             yield
 
-    def list_command(self, host: str) -> list[str]:
-        return [self._PROGRAM, "-H", f"unix://{self.socket(host)}", "service", "ls"]
-
     def version(self) -> str:
-        return subprocess.check_output([self._PROGRAM, "--version"], text=True).split()[-1]
+        return subprocess.check_output([self.program, "--version"], text=True).split()[-1]
 
 
 class SwarmletOnPodman(Swarmlet):

@@ -56,6 +56,12 @@ LINES: Final = {
         Line("list-follower", "the same at a follower", "ms"),
     ],
     "command": [Line("command", "the command that lists services", "ms")],
+    "ssh": [
+        Line("ssh-list", "`service ls` over ssh at 50 ms", "s"),
+        Line("ssh-list-login", "the same with a new login", "s"),
+        Line("ssh-deploy", "a deployment of ten unchanged services over ssh at 50 ms", "s"),
+        Line("ssh-deploy-login", "the same with a new login", "s"),
+    ],
     "memory": [
         Line("memory", "memory of five nodes with a network and a route, without engines", "MB"),
         Line("memory-shared", "the same on one machine, which loads each program once", "MB"),
