@@ -66,6 +66,8 @@ def how_to_free(owner: DiskOwner, node: str) -> str:
         return f"on {node}: remove the container, and create it again"
     if owner.kind == OwnerKind.VOLUME and not owner.services:
         return f"if nothing needs its data: swarmlet volume rm --node {node} {owner.name}"
+    if owner.kind == OwnerKind.COPY and not owner.services:
+        return f"swarmlet volume rm {owner.name}, which also removes the volume itself"
     kind = owner.kind
     if kind == OwnerKind.VOLUME and ENGINE_ID.fullmatch(owner.name):
         kind = OwnerKind.CONTAINER_FILES  # a volume without a name goes with its task

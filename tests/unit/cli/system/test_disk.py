@@ -282,3 +282,8 @@ def test_each_kind_of_owner_has_advice_that_never_removes_a_services_volume(kind
     advice = how_to_free(owner, "w1")
     assert bool(advice) == (kind not in {OwnerKind.STATE, OwnerKind.OTHER})
     assert ("volume rm" in advice) == (kind is OwnerKind.SET_ASIDE)
+
+
+def test_the_advice_for_a_copy_without_a_service_warns_that_the_volume_goes_too():
+    advice = how_to_free(DiskOwner(kind=OwnerKind.COPY, name="data"), "w1")
+    assert advice == "swarmlet volume rm data, which also removes the volume itself"
