@@ -10,7 +10,7 @@ from swarmlet.cli.common.polling import retry_on_conflict
 from swarmlet.cli.common.services import get_service, set_stopped, write_service
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import registry
-from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.cli.service.wait import ServiceDidNotConverge, wait_for_convergence
 from swarmlet.cli.stacks import idempotent
 from swarmlet.cli.stacks.changes import DesiredService
@@ -148,9 +148,16 @@ class Rollout:
 
         retry_on_conflict(update)
         if change.needs_start:  # after the update, or the old version would run once more
-            set_stopped(self._app, service_id, stopped=False)
-            self._app.warn(f"service {name} was stopped by hand, and is started")
+            self._start(name, service_id)
         return service_id
+
+    def _start(self, name: str, service_id: str) -> None:
+        set_stopped(self._app, service_id, stopped=False)
+        self._app.warn(f"service {name} was stopped by hand, and is started")
+        _, status = fetch_progress(self._app.client, service_id)
+        if status.updating:
+            # The update has waited for this start. Its rollback must fail the deployment.
+            self._unchanged_ids.discard(service_id)
 
     def _create(self, name: str, change: DesiredService) -> idempotent.Created | EditableService:
         """Create a service, or return the one that another deployment has created meanwhile."""

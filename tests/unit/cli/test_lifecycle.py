@@ -184,6 +184,15 @@ async def test_a_deployment_starts_what_is_stopped_with_the_new_version_only(clu
     assert [task.spec.container.image for task in tasks if task.id not in known] == ["app:2"]
 
 
+async def test_a_deployment_fails_if_the_start_rolls_back_an_unchanged_service(cluster, run):
+    await run("stop shop_web")
+    labels = "com.docker.stack.image=bad"
+    await run(f"service update --no-resolve-image --image bad --label-add {labels} shop_web")
+    failed = await cluster.deploy(web="bad")
+    assert "service shop_web  unchanged" in failed.err
+    assert "the update was rolled back" in error_of(failed)
+
+
 async def test_a_deployment_names_its_changes_and_those_by_hand_without_values(cluster, run):
     await run("service update --env-add TOKEN=hunter2 --args s3cret shop_web")
     await run("service scale shop_web=3")
