@@ -148,6 +148,7 @@ MEANINGS: Final = {
     "node-state": "The leader has changed the state of a node, for example to down.",
     "not-a-member-yet": "This new manager still waits to be accepted as a voter.",
     "notification-failed": "A receiver did not accept a notification; it is sent again.",
+    "one-off-abandoned": "The client of a one-off is gone, so the one-off is stopped.",
     "peaks-not-saved": "The peaks of usage cannot be written, so they wait in memory.",
     "peers-reachable-again": "Nodes that were silent answer on the data port again.",
     "peers-stalled": "Nodes have just stopped answering, so new connections go to other tasks.",

@@ -193,6 +193,9 @@ class Backend(Protocol):
     def live_tasks(self) -> Collection[str]:
         """Identifiers of this node's tasks that have not ended."""
 
+    async def wait_thawed(self, exec_id: str) -> None:
+        """Wait while the container of an exec on this node is paused for a copy of its volumes."""
+
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         """An HTTP client for a node's engine. Raises Unavailable if the node is down."""
 

@@ -13,7 +13,7 @@ import msgspec
 from swarmlet.api.backend import Backend
 from swarmlet.api.core import bodies
 from swarmlet.api.http.exchange import Exchange
-from swarmlet.engine.connection import RawHeaders
+from swarmlet.engine.connection import PushbackStream, RawHeaders
 from swarmlet.engine.core.versions import clamp, format_version
 from swarmlet.engine.http import EngineHttpClient, EngineResponse
 from swarmlet.errors import (
@@ -159,6 +159,17 @@ def parse_query(raw: bytes) -> dict[str, str]:
     except (UnicodeDecodeError, ValueError) as exc:
         raise InvalidInput(f"malformed query: {exc}") from exc
     return dict(reversed(pairs))
+
+
+def require_upgrade(call: ApiCall) -> None:
+    """Raise InvalidInput unless the client has asked to upgrade its connection."""
+    if not call.exchange.request.upgrade:
+        raise InvalidInput("this request needs the headers Connection: Upgrade and Upgrade: tcp")
+
+
+async def upgrade(call: ApiCall) -> PushbackStream:
+    """Take over the client's connection. The handler then returns the status 101."""
+    return await call.exchange.hijack(101, [(b"Connection", b"Upgrade"), (b"Upgrade", b"tcp")])
 
 
 def error_response(exc: SwarmletError) -> ApiResponse:

@@ -52,6 +52,7 @@ from swarmlet.engine.connection import RawHeaders
 from swarmlet.engine.core import versions
 from swarmlet.engine.core.versions import ApiVersion, clamp, format_version
 from swarmlet.engine.http import EngineHttpClient
+from swarmlet.engine.remote_proxy import started_exec
 from swarmlet.errors import UNKNOWN_ROUTE, NotFound, SwarmletError, Unavailable, first_of
 from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, Permission
 from swarmlet.obs.audit_log import AuditLog
@@ -163,6 +164,8 @@ class Api:
         elif location.node_id:
             await self._forward_to_node(exchange, location, call.version, query)
         else:
+            if exec_id := started_exec(location.path):
+                await self._backend.wait_thawed(exec_id)
             await self._forward(exchange, call.version, location.path.encode(), query)
 
     def _call(

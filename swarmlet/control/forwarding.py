@@ -283,6 +283,8 @@ def topics(view: StoreView, record: ForwardingRecord) -> tuple[str, ...]:
     """The topics of a record. A node receives the record if it subscribes to one of them."""
     if not isinstance(record, TaskRecord | ServiceRecord):
         return (TOPOLOGY,)
+    if isinstance(record, TaskRecord) and record.is_one_off:
+        return (TOPOLOGY,)  # its own node needs it, even if it is in no network
     service_id = record.service_id if isinstance(record, TaskRecord) else record.id
     if is_published(view, view.service(service_id)):
         return (PUBLISHED,)

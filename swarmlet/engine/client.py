@@ -217,6 +217,23 @@ class Engine:
         """Start a container; does nothing if it already runs."""
         await self.http.call(_change("POST", f"/containers/{container}/start"))
 
+    async def attach(self, container: str) -> trio.abc.HalfCloseableStream:
+        """Connect to a container's standard streams, also before its start."""
+        # Without keys for detaching, or Podman would look for them even in a file.
+        query = dict.fromkeys(("stream", "stdin", "stdout", "stderr"), "1") | {"detachKeys": ""}
+        return await self.http.upgrade(
+            EngineRequest("POST", f"/containers/{container}/attach", query)
+        )
+
+    async def resize(self, container: str, lines: int, columns: int) -> None:
+        query = {"h": str(lines), "w": str(columns)}
+        await self.http.probe(EngineRequest("POST", f"/containers/{container}/resize", query))
+
+    async def wait(self, container: str) -> int:
+        """Wait until a container that was started has ended, and return its exit status."""
+        request = EngineRequest("POST", f"/containers/{container}/wait", read_timeout=FOREVER)
+        return int((await self.http.call(request))["StatusCode"])
+
     async def inspect(self, container: str) -> Json:
         details = await self.http.call(EngineRequest("GET", f"/containers/{container}/json"))
         return self.http.dialect.normalize_container(details)

@@ -6,7 +6,6 @@ its unix socket (where a connect costs less than a pool), and with another node'
 daemon.
 """
 
-import enum
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -18,8 +17,6 @@ import trio
 from swarmlet.engine.core.dialect import systemd_unit
 from swarmlet.errors import EngineUnavailable
 from swarmlet.runtime.clock import Seconds
-
-# --- connection ---------------------------------------------------------------------------------
 
 #: Bytes taken from a socket at once: the size of a pipe's buffer, past which nothing gets faster.
 CHUNK: Final = 65_536
@@ -34,6 +31,7 @@ FOREVER: Final = Seconds(float("inf"))
 _HEADER_BYTES: Final = 1024 * 1024
 
 RawHeaders = list[tuple[bytes, bytes]]
+ResponseHead = h11.Response | h11.InformationalResponse
 
 
 class PushbackStream(trio.abc.HalfCloseableStream):
@@ -112,11 +110,14 @@ class EngineConnection:
             return bytes(await self._stream.receive_some(CHUNK))
         raise EngineUnavailable(f"the Docker Engine did not answer in time ({self._call})")
 
-    async def read_response(self, read_timeout: Seconds = FOREVER) -> h11.Response:
-        """Read the head of the engine's response, skipping interim responses."""
-        while not isinstance(event := await self.next_event(read_timeout), h11.Response):
-            pass
-        return event
+    async def read_response(self, read_timeout: Seconds = FOREVER) -> ResponseHead:
+        """Read the head of the engine's response, skipping interim ones other than an upgrade."""
+        while True:
+            event = await self.next_event(read_timeout)
+            if isinstance(event, h11.Response):
+                return event
+            if isinstance(event, h11.InformationalResponse) and event.status_code == 101:
+                return event
 
     async def iter_body(self, read_timeout: Seconds) -> AsyncGenerator[bytes, None]:
         """Yield the response's body. Chunks that have arrived are joined: each log line is one."""
@@ -175,56 +176,3 @@ def unix_connector(path: str | Path) -> Callable[[], Awaitable[trio.SocketStream
             ) from exc
 
     return connect
-
-
-# --- splicing -----------------------------------------------------------------------------------
-# After an upgrade, bytes are copied both ways between a client and an engine.
-
-Stream = trio.abc.HalfCloseableStream
-
-#: Seconds for a client to close after the engine has. The client has all output by then, so only a
-#: leaked connection takes longer.
-_HALF_OPEN_SECONDS: Final = 10.0
-
-
-class _CopyResult(enum.Enum):
-    ENDED = enum.auto()
-    SOURCE_BROKE = enum.auto()
-    TARGET_BROKE = enum.auto()
-
-
-async def splice(client: Stream, engine: Stream) -> None:
-    """Copy bytes between a client and an engine until both have closed, or one breaks.
-
-    A broken connection is not passed on as an EOF: the caller closes both. An engine that reads no
-    more input may still send output.
-    """
-    async with trio.open_nursery() as nursery:
-
-        async def up() -> None:
-            if await _copy(client, engine) is _CopyResult.SOURCE_BROKE:
-                nursery.cancel_scope.cancel()
-
-        async def down() -> None:
-            if await _copy(engine, client) is not _CopyResult.ENDED:
-                nursery.cancel_scope.cancel()
-            nursery.cancel_scope.deadline = trio.current_time() + _HALF_OPEN_SECONDS
-
-        nursery.start_soon(up)
-        nursery.start_soon(down)
-
-
-async def _copy(source: Stream, target: Stream) -> _CopyResult:
-    """Copy one stream to another until EOF, and pass the EOF on."""
-    while True:
-        try:
-            data = await source.receive_some(CHUNK)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return _CopyResult.SOURCE_BROKE
-        try:
-            if not data:
-                await target.send_eof()
-                return _CopyResult.ENDED
-            await target.send_all(data)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            return _CopyResult.TARGET_BROKE

@@ -14,7 +14,13 @@ import h11
 import msgspec
 import trio
 
-from swarmlet.engine.connection import FOREVER, Connector, EngineConnection, RawHeaders
+from swarmlet.engine.connection import (
+    FOREVER,
+    Connector,
+    EngineConnection,
+    RawHeaders,
+    ResponseHead,
+)
 from swarmlet.engine.core.dialect import EngineDialect, EngineRequest, detect_dialect
 from swarmlet.engine.core.lines import LineSplitter
 from swarmlet.engine.core.versions import (
@@ -180,6 +186,17 @@ class EngineHttpClient:
         ):
             yield chunks
 
+    async def upgrade(self, request: EngineRequest) -> trio.abc.HalfCloseableStream:
+        """Send a request that takes over its connection, and return that. The caller closes it."""
+        headers = {"Connection": "Upgrade", "Upgrade": "tcp"}
+        connection, head = await self._begin(request._replace(headers=headers))
+        if head.status_code < 400:
+            return connection.raw()
+        try:
+            raise _refusal(head.status_code, await _read_body(connection, request.read_timeout))
+        finally:
+            await connection.aclose()
+
     # --- calls for others: the API's clients, managers of other nodes ---------------------------
 
     async def get(self, target: str, version: ApiVersion | None = None) -> EngineResponse:
@@ -234,7 +251,7 @@ class EngineHttpClient:
         finally:
             await connection.aclose()
 
-    async def _begin(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
+    async def _begin(self, request: EngineRequest) -> tuple[EngineConnection, ResponseHead]:
         """Send a request, and return the connection and the head of the response.
 
         If the engine was up- or downgraded and answers 400, the request is sent again with a newly
@@ -246,7 +263,7 @@ class EngineHttpClient:
             connection, head = await self._send_once(request)
         return connection, head
 
-    async def _send_once(self, request: EngineRequest) -> tuple[EngineConnection, h11.Response]:
+    async def _send_once(self, request: EngineRequest) -> tuple[EngineConnection, ResponseHead]:
         target = request.path + (f"?{urlencode(request.query)}" if request.query else "")
         if request.version is not None:
             versions = await self.versions(request.read_timeout)

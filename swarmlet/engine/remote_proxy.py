@@ -8,7 +8,7 @@ managers. Each connection carries one request; after it, bytes are relayed in bo
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from swarmlet.engine.client import Engine
-from swarmlet.engine.connection import CHUNK, Connector, splice
+from swarmlet.engine.connection import CHUNK, Connector
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.versions import clamp, format_version, parse_version
 from swarmlet.engine.http import EngineHttpClient
@@ -25,6 +25,7 @@ from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime.clock import Seconds
+from swarmlet.runtime.splice import splice
 
 #: Timeout in seconds for the head of a manager's request.
 REQUEST_TIMEOUT: Final = Seconds(10.0)
@@ -70,12 +71,27 @@ _RAW: Final = re.compile(r"/(?:attach|start)$")
 _VERSIONED: Final = re.compile(r"/v(\d{1,3}\.\d{1,5})(/.*)", re.DOTALL)
 
 
+def started_exec(path: str) -> str:
+    """The ID of the exec that a request for this path starts; "" for any other path."""
+    match = _PATH.fullmatch(path)
+    return match[2] if match and (match[1], match[3]) == ("exec", "start") else ""
+
+
 class RemoteEngineProxy:
-    """Proxies managers' requests to the local engine. ``api`` connects to this node's own API."""
+    """Proxies managers' requests to the local engine. ``api`` connects to this node's own API.
+
+    An exec starts only after ``wait_thawed`` has returned for its ID.
+    """
 
     def __init__(
-        self, engine: Engine, http: EngineHttpClient, *, api: Connector | None = None
+        self,
+        engine: Engine,
+        http: EngineHttpClient,
+        *,
+        api: Connector | None = None,
+        wait_thawed: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
+        self._wait_thawed = wait_thawed
         self._engine = engine
         self._http = http
         self._api = api
@@ -93,6 +109,8 @@ class RemoteEngineProxy:
                 engine = await self._api()
             else:
                 await self._check(method, path)
+                if self._wait_thawed and (exec_id := started_exec(path)):
+                    await self._wait_thawed(exec_id)
                 version = version and clamp(version, await self._http.versions())
                 engine = await self._http.connect()
             if version is not None:

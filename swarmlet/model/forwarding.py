@@ -207,6 +207,7 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     no_process: bool = False
     #: The ports at which a serving task of a service with routes listens, if its node sees them.
     listens: tuple[int, ...] = ()
+    is_one_off: bool = False
 
     @property
     def is_plain(self) -> bool:
@@ -232,6 +233,7 @@ def named_member(
     A one-slot service whose hostname equals its name or alias is taken for a member of a clustered
     application. The other members must reach it, or it may never become healthy.
     """
+    tasks = [task for task in tasks if not task.is_one_off]
     if service.on_demand or len({task.slot or task.node for task in tasks}) != 1:
         return []
     names = {name.lower() for name in (service.name, *attachment.aliases)}

@@ -22,6 +22,7 @@ WRITTEN: Final = {
         "swarmlet.task",
         "swarmlet.attached",
         "swarmlet.dns",
+        "swarmlet.one-off",
         volume_requests.VERIFY_LABEL,
     },
     Place.VOLUME: {

@@ -809,8 +809,19 @@ class ContainerReport(msgspec.Struct, frozen=True, gc=False):
     running: bool
 
 
+class OneOff(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """Marks a container that a client runs for a service, in its networks and under its policy.
+
+    ``volumes`` are the managed ones that it may write. ``limits`` count against a quota.
+    """
+
+    service_id: str
+    limits: Resources = Resources()
+    volumes: tuple[str, ...] = ()
+
+
 class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
-    """A plain container in attachable networks, on the engine of one node.
+    """A plain container in attachable networks, or a one-off, on the engine of one node.
 
     The state machine assigns its addresses; they stay while this object exists, running or not.
     ``hostname`` is "" where the engine chooses it, and ``container_id`` until that is known.
@@ -822,10 +833,21 @@ class AttachedContainer(StoreObject, frozen=True, kw_only=True, gc=False):
     hostname: str = ""
     running: bool = False
     attachments: tuple[Attachment, ...] = ()
+    one_off: OneOff | None = None
 
 
 def container_record_on(attached: AttachedContainer, number: int) -> TaskRecord:
     """The forwarding record of a plain container on the node with this number."""
+    if attached.one_off is not None:
+        # To other nodes, older ones too, it is a task of the service that never serves.
+        return TaskRecord(
+            id=attached.id,
+            service_id=attached.one_off.service_id,
+            name=attached.name,
+            node=number,
+            attachments=attached.attachments,
+            is_one_off=True,
+        )
     return TaskRecord(
         id=attached.id,
         service_id="",

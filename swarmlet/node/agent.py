@@ -15,6 +15,7 @@ from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.networks.peer_health import monitor_peers
 from swarmlet.agent.networks.traffic import TrafficMonitor
 from swarmlet.agent.networks.tunnel_keys import TunnelKeyManager
+from swarmlet.agent.one_offs import OneOffHost
 from swarmlet.agent.session import AgentSession
 from swarmlet.agent.tasks.pulled_images import PulledImages
 from swarmlet.agent.tasks.puller import ImagePuller, OpenImages, TaskImages
@@ -26,6 +27,7 @@ from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
+from swarmlet.engine.open_files import DefaultOpenFiles
 from swarmlet.errors import (
     REFUSALS,
     EngineError,
@@ -145,6 +147,16 @@ class Agent:
         self.puller = ImagePuller(engine, self._open_images, PulledImages(state.pulled_images))
         self.log_keeper = LogKeeper(engine, state.logs, clock=now)
         self.log_keeper.archive.configure(read_log_settings(node_file.file.log_labels))
+        self.one_off_host = OneOffHost(
+            engine=engine,
+            puller=self.puller,
+            payloads=payloads,
+            networks=self.networking,
+            attachments=self.attachments,
+            viewer_sockets=viewer_sockets,
+            protected_volumes=self.volume_ledger.protected,
+            open_files=DefaultOpenFiles(engine),
+        )
         self._started = trio.Event()
         self._worker = Worker(
             engine,

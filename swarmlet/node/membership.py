@@ -12,7 +12,9 @@ import structlog
 import trio
 
 from swarmlet.agent.host_subnets import own_addresses
+from swarmlet.agent.one_offs import serve_one_off
 from swarmlet.agent.session import NodeRemoved
+from swarmlet.agent.task_ports import serve_port
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.viewer_sockets import ViewerSockets
 from swarmlet.config import DaemonConfig
@@ -41,6 +43,7 @@ from swarmlet.rpc import legacy
 from swarmlet.rpc.calls import AnnounceAddressRequest, AnnounceAddressResponse
 from swarmlet.rpc.channel import PeerUntrusted
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer, SessionSettings
+from swarmlet.rpc.one_offs import ONE_OFF, TASK_PORT
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import coarse_deadline
 from swarmlet.runtime.wakeup import Wakeup
@@ -137,7 +140,10 @@ class Membership:
         self.reachability = ReachabilityProbe(node_file, transport, self.agent.networking)
         self.listener_survey = ListenerSurvey(self.nodes)
         api = unix_connector(engine.api) if engine.api else None
-        proxy = RemoteEngineProxy(engine, engine.http, api=api)
+        wait_thawed = self.agent.pauser.wait_thawed
+        proxy = RemoteEngineProxy(engine, engine.http, api=api, wait_thawed=wait_thawed)
+        self.nodes.handle_stream(ONE_OFF, partial(serve_one_off, self.agent.one_off_host))
+        self.nodes.handle_stream(TASK_PORT, partial(serve_port, engine))
         self.nodes.handle_stream(legacy.ENGINE, lambda _, _caller, stream: proxy.serve(stream))
         self.nodes.handle(legacy.ANNOUNCE, self._handle_announcement)
         self.nodes.handle(DAEMON_PORTS, ports.report)

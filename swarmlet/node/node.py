@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -218,6 +218,10 @@ class LocalNode:
         membership = self._membership_state.membership
         statuses = membership.agent.statuses() if membership else {}
         return {ident for ident, status in statuses.items() if not status.state.ended}
+
+    async def wait_thawed(self, exec_id: str) -> None:
+        with suppress(Unavailable):  # outside a cluster, nothing is paused
+            await self._membership_state.member().agent.pauser.wait_thawed(exec_id)
 
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         return await self._membership_state.member().engine_of(node_id)

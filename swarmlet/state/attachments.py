@@ -16,6 +16,7 @@ from swarmlet.errors import (
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.networks import is_address
 from swarmlet.model.objects import AttachedContainer, Network
+from swarmlet.state import volumes
 from swarmlet.state.allocator import no_address_message
 from swarmlet.state.commands import Refusal
 from swarmlet.state.lookup import node_name
@@ -29,12 +30,12 @@ def allocate_attachments(
     store: Store, new: AttachedContainer, old: AttachedContainer | None
 ) -> tuple[Attachment, ...] | Refusal:
     """The attachments of a container: its existing ones, and the new ones with addresses."""
-    refusal = _container_refusal(store, new, old)
+    refusal = _container_refusal(store, new, old) or _one_off_refusal(store, new)
     if refusal is not None:
         return refusal
     existing = {a.network_id: a for a in old.attachments} if old else {}
     for attachment in new.attachments:
-        refusal = _attachment_refusal(store, attachment, existing.get(attachment.network_id))
+        refusal = _attachment_refusal(store, new, attachment, existing.get(attachment.network_id))
         if refusal is not None:
             return refusal
     requested = {a.network_id: a for a in new.attachments if a.network_id not in existing}
@@ -64,8 +65,22 @@ def _container_refusal(
     return None
 
 
+def _one_off_refusal(store: Store, new: AttachedContainer) -> Refusal | None:
+    """Refuse a one-off whose service or volumes have changed since its node was chosen."""
+    if new.one_off is None:
+        return None
+    if store.service(new.one_off.service_id) is None:
+        return Refusal(NotFound.code, f"the service of {new.name} was removed")
+    for group in filter(None, map(store.volumes.get, new.one_off.volumes)):
+        if reason := volumes.unavailable_reason(store, group):
+            return Refusal(FailedPrecondition.code, reason)
+        if group.primary not in {"", new.node_id}:
+            return Refusal(FailedPrecondition.code, f"{group.title} has moved to another node")
+    return None
+
+
 def _attachment_refusal(
-    store: Store, requested: Attachment, existing: Attachment | None
+    store: Store, container: AttachedContainer, requested: Attachment, existing: Attachment | None
 ) -> Refusal | None:
     """Refuse an attachment that the network does not allow or has no address for."""
     network = store.network(requested.network_id)
@@ -77,7 +92,8 @@ def _attachment_refusal(
         return Refusal(FailedPrecondition.code, text)
     if existing is not None:
         return None
-    if not network.spec.attachable or network.spec.ingress:
+    is_attachable = network.spec.attachable and not network.spec.ingress
+    if not is_attachable and container.one_off is None:
         return Refusal(NotAllowed.code, f"network {name} not manually attachable")
     if requested.address:
         return _address_refusal(store, network, requested.address)

@@ -15,6 +15,7 @@ from swarmlet.model.field_errors import api_name
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.objects import (
     ApiClient,
+    AttachedContainer,
     Author,
     Cluster,
     JobStatus,
@@ -69,6 +70,7 @@ V0_4: Final = 8
 #: The cluster remembers the ports at which only one replica of a service listens.
 #: A stored image names the stacks that built it or may use it, and a copy its architectures.
 #: A service can be stopped, and its history says which changes were made by hand.
+#: An attached container may be a one-off of a service.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -76,6 +78,7 @@ NEWEST: Final = V0_5
 #: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
+    AttachedContainer: {"one_off": V0_5},
     Author: {"process": V0_3},
     Cluster: {"volume_policy": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),

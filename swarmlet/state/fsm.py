@@ -739,6 +739,8 @@ def _attach_container(store: Store, command: commands.AttachContainer, now: Inst
     if old is None or attachments != old.attachments:
         fields = _metadata(store, old, now)
         store.put_container(replace(old or new, attachments=attachments, **fields))
+    if new.one_off is not None:
+        volumes.bind_to_one_off(store, new.one_off, new.node_id)
     return None
 
 

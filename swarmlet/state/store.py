@@ -571,6 +571,10 @@ class Store(StoreView):
         self._unindex_service(old)
         self._globals.pop(service_id, None)
         self.change.services.add(service_id)
+        # Their nodes then end them: they would run on without the service's network policy.
+        for container in self.attached_containers():
+            if container.one_off and container.one_off.service_id == service_id:
+                self.delete_container(container.id)
 
     def _unindex_service(self, old: Service, *, retained: tuple[Attachment, ...] = ()) -> None:
         _discard(self._sidecars, main_name(old.spec), old.id)

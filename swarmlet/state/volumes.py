@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.model.constraints import node_matches
-from swarmlet.model.objects import NodeState, Service, Task, TaskState
+from swarmlet.model.objects import NodeState, OneOff, Service, Task, TaskState
 from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import default_policy
@@ -373,6 +373,21 @@ def bind(store: Store, task: Task, node_id: str) -> None:
             primary = group.primary or node_id
             bound = replace(group, primary=primary, idle_since=0, version=store.index)
             store.replace_volumes([group], [bound])
+
+
+def bind_to_one_off(store: Store, one_off: OneOff, node_id: str) -> None:
+    """Like :func:`bind`. New volumes count as used at once: no task will report their use."""
+    for name in one_off.volumes:
+        group = store.volumes.get(name)
+        if group and (group.empty or group.idle_since or not group.primary):
+            bound = replace(group, primary=node_id, empty=False, idle_since=0, version=store.index)
+            store.replace_volumes([group], [bound])
+
+
+def has_one_off(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a one-off may write to a group's volumes, or may have when their node was lost."""
+    one_offs = filter(None, (each.one_off for each in view.containers_on_node(group.primary)))
+    return any(name in group.names for one_off in one_offs for name in one_off.volumes)
 
 
 def _takes_used_repository(

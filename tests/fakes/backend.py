@@ -404,6 +404,9 @@ class FakeBackend:
         own = self.store.tasks_on_node(self._local.node_id)
         return {task.id for task in own if not task.status.state.ended}
 
+    async def wait_thawed(self, exec_id: str) -> None:
+        await trio.lowlevel.checkpoint()
+
     async def engine_of(self, node_id: str) -> EngineHttpClient:
         if node_id in self.silent or self.engine_socket is None:
             raise Unavailable(f"node {node_id} is down")

@@ -28,6 +28,7 @@ from swarmlet.model.objects import (
     JoinTokens,
     NodeState,
     NodeStatus,
+    OneOff,
     RootCa,
     ScalingStatus,
     StoredImage,
@@ -322,6 +323,7 @@ containers = st.builds(
     node_id=node_ids,
     name=st.sampled_from(["box", "app"]),
     attachments=st.lists(places, min_size=1, max_size=3).map(tuple),
+    one_off=st.none() | st.builds(OneOff, service_id=service_ids, volumes=st.just(("data",))),
 )
 container_reports = st.builds(
     ContainerReport,

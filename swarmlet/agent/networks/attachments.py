@@ -6,8 +6,8 @@ engine's containers with the managers' records (:mod:`swarmlet.agent.core.attach
 comparison runs after an engine event, after a gap in the event stream, and when the records change.
 """
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from typing import Final, NoReturn, TypeVar
 
 import structlog
@@ -24,7 +24,7 @@ from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.engine.client import ContainerEvent, Engine
 from swarmlet.engine.core import attachments
 from swarmlet.engine.core.attachments import PlainContainer
-from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL, TASK_LABEL, is_one_off
 from swarmlet.engine.core.networks import NETWORK_LABEL, Endpoint
 from swarmlet.errors import (
     EngineError,
@@ -35,6 +35,7 @@ from swarmlet.errors import (
     Unavailable,
 )
 from swarmlet.model.forwarding import Attachment, NetworkRecord, TaskRecord
+from swarmlet.model.json_types import Json
 from swarmlet.model.objects import AttachedContainer, container_record_on
 from swarmlet.rpc.calls import (
     AttachmentRpcRequest,
@@ -120,7 +121,7 @@ class AttachmentManager:
         return {
             ident: record
             for ident, record in tables.tasks.items()
-            if record.is_plain and record.node == tables.me
+            if (record.is_plain or record.is_one_off) and record.node == tables.me
         }
 
     async def run(self) -> None:
@@ -298,6 +299,44 @@ class AttachmentManager:
     async def _detach(self, ident: str, network_id: str) -> None:
         await self._call_manager(DetachRequest(ids=(ident,), network_id=network_id))
 
+    # --- one-offs -------------------------------------------------------------------------------
+
+    @contextmanager
+    def holding(self, ident: str) -> Iterator[None]:
+        """Keep a one-off's record and container during the block. Afterwards they are leftovers."""
+        self._busy[ident] = 1
+        self._recently_busy.add(ident)
+        try:
+            yield
+        finally:
+            del self._busy[ident]
+            self._dirty.set()
+
+    async def wait_recorded(self, ident: str) -> tuple[Attachment, ...]:
+        """Wait for the record of a one-off, and return its addresses. Raises Unavailable."""
+        with trio.move_on_after(RECORD_TIMEOUT):
+            while ident not in self._last_records:
+                await self._records_changed.wait()
+            return self._last_records[ident].attachments
+        raise Unavailable(
+            "the one-off's node did not hear of it from the leader in time",
+            advice="try again; swarmlet node ls shows whether the node is Ready",
+        )
+
+    async def wait_unrecorded(self, ident: str) -> None:
+        while ident in self._last_records:
+            await self._records_changed.wait()
+
+    async def _without_leftovers(self, entries: Sequence[Json]) -> list[Json]:
+        """Remove the one-offs that have no client, as after a crash of the daemon or a boot."""
+        others = []
+        for entry in entries:
+            if not is_one_off(entry):
+                others.append(entry)
+            elif entry["Labels"][ATTACHED_LABEL] not in self._busy:
+                await self._engine.remove(entry["Id"])
+        return others
+
     # --- comparing ------------------------------------------------------------------------------
 
     async def _compare(self) -> None:
@@ -338,7 +377,7 @@ class AttachmentManager:
         """
         stale = self._stale
         self._stale = set()
-        entries = await self._engine.containers()
+        entries = await self._without_leftovers(await self._engine.containers())
         containers = [
             container
             for entry in entries

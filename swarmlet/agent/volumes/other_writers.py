@@ -35,6 +35,9 @@ async def check_other_writers(engine: Engine, task: Assignment) -> str:
     for container in containers:
         if convert.task_id_of(container) or is_stopped(container):
             continue
+        if convert.is_one_off(container):
+            _require_no_owner(container, mounts)
+            continue
         for mount in mounts:
             if not convert.can_write(container, [mount.source]):
                 continue
@@ -46,6 +49,18 @@ async def check_other_writers(engine: Engine, task: Assignment) -> str:
                 )
             names.append(name)
     return min(names, default="")
+
+
+def _require_no_owner(one_off: Json, mounts: list[Mount]) -> None:
+    """Raise VolumeInUse for a one-off that may run the database itself. Others are no rivals."""
+    if one_off["Labels"][convert.ONE_OFF_LABEL] != convert.OWNS_DATA:
+        return
+    for mount in mounts:
+        if convert.can_write(one_off, [mount.source]):
+            raise VolumeInUse(
+                f"waiting for the end of one-off {container_name(one_off)} (swarmlet run), which "
+                f"writes to volume {mount.source}"
+            )
 
 
 async def require_no_twin(

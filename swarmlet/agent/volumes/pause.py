@@ -18,6 +18,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volumes.labels import MAX_PAUSE
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.wakeup import Wakeup
 
 PROC: Final = Path("/proc")
 CGROUPS: Final = Path("/sys/fs/cgroup")
@@ -43,6 +44,8 @@ class ContainerPauser:
         self._ledger = ledger
         self._stopping: set[str] = set()
         self._scopes: dict[str, trio.CancelScope] = {}
+        self._frozen = frozenset[str]()
+        self._thawed = Wakeup()
         #: Serialises pauses, since two volume groups may share a container.
         self._lock = trio.Lock()
 
@@ -65,6 +68,14 @@ class ContainerPauser:
     def between_pauses(self) -> trio.Lock:
         """A lock that prevents all pauses on this node while it is held."""
         return self._lock
+
+    async def wait_thawed(self, exec_id: str) -> None:
+        """Wait for the end of a pause of an exec's container. The runtime would refuse the exec."""
+        if not self._frozen:
+            return
+        container = (await self._engine.inspect_exec(exec_id))["ContainerID"]
+        while container in self._frozen:
+            await self._thawed.wait()
 
     async def recover(self) -> None:
         """Thaw the containers that the previous daemon left paused."""
@@ -122,12 +133,15 @@ class ContainerPauser:
         try:
             with trio.CancelScope() as scope:
                 self._scopes = dict.fromkeys(freezers, scope)
+                self._frozen = frozenset(freezers)
                 await self._ledger.save()
                 yield
         finally:
             self._scopes = {}
             with trio.CancelScope(shield=True):
                 await self._thaw_all()
+            self._frozen = frozenset()
+            self._thawed.notify()
         if scope.cancelled_caught:
             raise FailedPrecondition(_STOPPING)
 

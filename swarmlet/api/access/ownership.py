@@ -91,6 +91,8 @@ def _changed_objects(
             return [view.service(command.id)]
         case commands.CreateTasks() | commands.UpdateSchedule():
             return [view.service(command.service_id)]
+        case commands.AttachContainer() if one_off := command.container.one_off:
+            return [view.service(one_off.service_id)]
         case commands.ChangeTasks():
             tasks = filter(None, (view.task(change.id) for change in command.changes))
             return [view.service(task.service_id) for task in tasks]

@@ -12,10 +12,11 @@ import trio
 
 from swarmlet.api.core.versions import NEWEST
 from swarmlet.api.http.exchange import ClientGone, Exchange, RequestTooSlow, ResponseTruncated
-from swarmlet.engine.connection import EngineConnection, RawHeaders, splice
+from swarmlet.engine.connection import EngineConnection, RawHeaders
 from swarmlet.engine.core.versions import format_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import EngineUnavailable
+from swarmlet.runtime.splice import splice
 
 #: Headers about one connection, not about the message; each side has its own.
 _HOP_BY_HOP: Final = frozenset(

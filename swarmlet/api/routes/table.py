@@ -8,6 +8,7 @@ from swarmlet.api.routes import (
     events,
     networks,
     nodes,
+    one_offs,
     port_conflicts,
     pruning,
     secrets,
@@ -15,10 +16,11 @@ from swarmlet.api.routes import (
     services,
     swarm,
     system,
+    task_ports,
     tasks,
 )
 from swarmlet.api.routes import images as service_images
-from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, VIEW_ALL, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes
 
 ROUTES: Final = routes(
     ("GET", "/_ping", VIEW, system.ping),
@@ -76,6 +78,9 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/port-conflicts", VIEW, port_conflicts.list_port_conflicts),
     ("POST", "/swarmlet/nodes/{id}/lead", ADMIN, nodes.transfer_leadership),
     ("POST", "/swarmlet/tasks/{id}/restart", DEPLOY, tasks.restart_task),
+    ("POST", "/swarmlet/tasks/{id}/exec", OPERATE, one_offs.run_tools),
+    ("POST", "/swarmlet/services/{id}/run", OPERATE, one_offs.run_one_off),
+    ("POST", "/swarmlet/services/{id}/forward", OPERATE, task_ports.forward_port),
     ("POST", "/swarmlet/services/check", ADMIN, services.check_service),
     ("POST", "/swarmlet/services/check-platform", DEPLOY, service_images.preview_platform),
     ("POST", "/swarmlet/services/{id}/login", DEPLOY, service_images.renew_login),

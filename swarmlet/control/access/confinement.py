@@ -46,6 +46,14 @@ def bars(view: StoreView, service: Service, node: Node) -> bool:
     return is_manager(node) and needs_workers(view, service)
 
 
+def nodes_for_one_off(view: StoreView, service: Service, nodes: Iterable[Node]) -> list[Node]:
+    """Those that a deployer may use: no manager, unless the service has a task there."""
+    if not avoids_managers(view, stack_of(service.spec)):
+        return list(nodes)
+    used = {task.node_id for task in view.active_tasks(service.id)}
+    return [node for node in nodes if node.id in used or not is_manager(node)]
+
+
 def _is_limited(view: StoreView, service: Service) -> bool:
     if not view.grants or view.format < formats.V0_4:  # until then, specs have a constraint
         return False

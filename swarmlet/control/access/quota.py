@@ -18,7 +18,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.quantities import parse_cpus, parse_size
 from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import Resources, ServiceSpec
+from swarmlet.model.specs import Resources, ServiceSpec, total_resources
 from swarmlet.model.stacks import stack_of
 from swarmlet.state.access import is_by_deployer
 from swarmlet.state.stacks import stack_services
@@ -134,3 +134,27 @@ def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
                     f"and autoscaling included, and its quota is {quota}",
                     grant_remedy(scope.stack, kind, show(total)),
                 )
+
+
+def one_off_denials(scope: StackScope) -> Denials:
+    """The limits of a stack's recorded one-offs must fit into what its services leave."""
+    limits = total_resources(list(_one_off_limits(scope.view, scope.stack)))
+    for kind, (amount, field, _, show) in _RESOURCES.items():
+        for quota in scope.grants.of(kind):
+            total = stack_use(scope.view, scope.stack, kind) + amount(limits)
+            if is_exceeded(scope, kind, total):
+                yield Denial(
+                    f"TaskTemplate.Resources.Limits.{field}",
+                    f"the stack's tasks and one-offs could need {kind.name} {show(total)} at "
+                    f"once, and its quota is {quota}",
+                    grant_remedy(scope.stack, kind, show(total)),
+                )
+
+
+def _one_off_limits(view: StoreView, stack: str) -> Iterator[Resources]:
+    """Those on nodes that are down do not count: they have lost their clients."""
+    services = {service.id for service in stack_services(view, stack)}
+    for node in view.nodes():
+        for container in () if node.id in view.down_nodes() else view.containers_on_node(node.id):
+            if container.one_off and container.one_off.service_id in services:
+                yield container.one_off.limits

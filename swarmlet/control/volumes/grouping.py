@@ -46,7 +46,7 @@ def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
     for service in filter(None, services):
         if volumes.policy_of(view, service):
             tasks += view.active_tasks(service.id)
-    if change.cluster:
+    if change.cluster or change.containers:  # a one-off may have ended
         names.update(group.id for group in view.volumes.ordered())
     for task in tasks + volumes.tasks_of(view, *change.volumes):
         names.update(volumes.unlocated(view, task))
@@ -168,7 +168,8 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
 
     idle_since = _lasting_idle_since(view, group)
     has_copies = group.primary and (group.copies or labels.COPIES.get(group_labels, 1) > 1)
-    is_idle = has_copies and not any(task.is_placed for task in tasks)
+    is_used = any(task.is_placed for task in tasks) or volumes.has_one_off(view, group)
+    is_idle = has_copies and not is_used
     if not is_idle:
         idle_since = 0  # a task may write, so no copy may count as having all writes
     elif not idle_since:

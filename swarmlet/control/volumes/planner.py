@@ -743,6 +743,8 @@ class _Planner:
         is_due = self._must_move() and self._knows_all_volumes() and self._may_retry(Kind.MOVE)
         if not is_due:
             return None
+        if volumes.has_one_off(self._view, self._group):
+            return None  # the node would refuse the move, and that would count as a failure
         needed_on = default_policy.gathering_nodes(self._view, self._group)
         return self._to_best_node(Kind.MOVE, needed_on)
 

@@ -35,6 +35,10 @@ TASK_LABEL: Final = "swarmlet.task"
 #: Marks a plain container with attachments; its value is its identifier in the cluster.
 ATTACHED_LABEL: Final = "swarmlet.attached"
 
+#: Marks a one-off. With the value ``OWNS_DATA``, no task may start on the volumes that it writes.
+ONE_OFF_LABEL: Final = "swarmlet.one-off"
+OWNS_DATA: Final = "owns-data"
+
 _SWARM_PREFIX: Final = "com.docker.swarm."
 
 #: The ID of the service that a task's container belongs to.
@@ -530,6 +534,16 @@ def parse_instant(text: str) -> Instant:
 def task_id_of(summary: Mapping[str, Any]) -> str:
     """The task ID of an entry of ``GET /containers/json``; "" if the container is not a task."""
     return str((summary.get("Labels") or {}).get(TASK_LABEL, ""))
+
+
+def is_one_off(summary: Mapping[str, Any]) -> bool:
+    """Whether an entry of ``GET /containers/json`` is a one-off.
+
+    The label alone is no proof: an image that is committed from a container inherits its labels.
+    """
+    labels = summary.get("Labels") or {}
+    suffix = f".{labels.get(ATTACHED_LABEL)}"
+    return ONE_OFF_LABEL in labels and any(n.endswith(suffix) for n in summary.get("Names") or ())
 
 
 def can_write(summary: Mapping[str, Any], volumes: Collection[str]) -> bool:

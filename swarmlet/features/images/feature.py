@@ -21,7 +21,6 @@ from swarmlet.api.routes import nodes
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, VIEW_ALL, routes
 from swarmlet.control.images import holders as image_holders
 from swarmlet.control.images import store as decisions
-from swarmlet.engine.connection import splice
 from swarmlet.errors import InvalidInput, NotAllowed, SwarmletError, Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.images import lookups, messages, pruning
@@ -32,6 +31,7 @@ from swarmlet.model.node_reports import ImageCopies, ImageLoss
 from swarmlet.model.objects import Node, StoredImage
 from swarmlet.model.specs import Role
 from swarmlet.runtime.pacing import run_steps
+from swarmlet.runtime.splice import splice
 from swarmlet.state import lookup
 from swarmlet.state.store import StoreView
 

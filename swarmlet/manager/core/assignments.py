@@ -7,6 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.control.filters import has_runtime
+from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.images.store import image_source
 from swarmlet.control.lost_nodes import is_withdrawn
 from swarmlet.control.serving import with_other_replicas
@@ -158,6 +159,20 @@ def service_assignment(view: StoreView, service: Service, slot: int, node_id: st
         image_source=image_source(view, spec.container.image, stack_of(service.spec)),
         service_labels=service.spec.labels,
     )
+
+
+def one_off_assignment(
+    view: StoreView, service: Service, draft: Task, *, by_deployer: bool
+) -> Assignment:
+    """An assignment for a client's one-off, from a task that is not stored."""
+    assignment = replace(build_assignment(view, draft), serving=None)
+    if not is_same_registry(service.stable.spec, replace(service.spec, task_template=draft.spec)):
+        assignment = replace(assignment, registry_auth="")  # the node would send it there
+    if not by_deployer:
+        return assignment
+    # Nodes would check the volumes only if a deployer had written the service.
+    stack = stack_of(service.spec)
+    return replace(assignment, confined_to=stack, granted_volumes=grants_of(view, stack).of(VOLUME))
 
 
 def _with_time_to_stop(spec: TaskSpec, service: Service) -> TaskSpec:

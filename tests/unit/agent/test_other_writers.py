@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 from msgspec.structs import replace
 from swarmlet.agent.volumes.other_writers import check_other_writers, require_no_twin
-from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.engine.core.convert import ATTACHED_LABEL, ONE_OFF_LABEL, OWNS_DATA, TASK_LABEL
 from swarmlet.errors import VolumeInUse
 from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
 from swarmlet.model.volumes.labels import POLICY
@@ -62,6 +62,17 @@ EARLIER_TASK = container(state="exited", task_id="t")
 )
 async def test_a_task_waits_only_for_what_looks_like_its_own_program(containers, expected):
     assert await outcome(*containers) == expected
+
+
+@pytest.mark.parametrize(("kind", "expected"), [(OWNS_DATA, WAITS), ("true", "")])
+async def test_a_task_waits_only_for_a_one_off_that_has_its_data(kind, expected):
+    labels = {ONE_OFF_LABEL: kind, ATTACHED_LABEL: "o1"}
+    assert await outcome(container() | {"Names": ["/db.run.o1"], "Labels": labels}) == expected
+
+
+async def test_a_container_of_an_image_that_was_committed_from_a_one_off_is_none():
+    labels = {ONE_OFF_LABEL: "true", ATTACHED_LABEL: "o1"}
+    assert await outcome(container() | {"Labels": labels}) == WAITS
 
 
 async def test_a_stamp_shows_that_the_service_was_there_before_a_backup():

@@ -2,8 +2,8 @@
 
 import pytest
 import trio
-from swarmlet.engine.connection import splice
 from swarmlet.rpc.legacy import FramedDuplexStream
+from swarmlet.runtime.splice import splice
 from trio.testing import memory_stream_pair
 
 

@@ -168,8 +168,8 @@ class VolumeStorage:
         found += await self._find_snapshots()
         names = {volume.name for volume, _ in found if name in {"", volume.name}}
         users = await self._engine.volume_users(sorted(names)) if names else []
-        # The leader stops tasks when it must. Only plain containers can be in its way.
-        plain = [container for container in users if not convert.task_id_of(container)]
+        # The leader stops tasks, and waits for one-offs. Only plain containers can be in its way.
+        plain = [c for c in users if not (convert.task_id_of(c) or convert.is_one_off(c))]
         volumes: list[NodeVolume] = []
         for volume, folder in found:
             # An engine may take the folder of snapshots for a volume. Nobody must remove it as one.

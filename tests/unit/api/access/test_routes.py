@@ -67,7 +67,11 @@ VERDICTS = {
         POST /swarmlet/volumes/{name}/cancel, POST /swarmlet/stacks/{name}/check,
         POST /swarmlet/changes/check,
     """,
-    Permission.OPERATE: "DELETE /swarmlet/stacks/{name}/volumes, DELETE /swarmlet/volumes/{name},",
+    Permission.OPERATE: """
+        DELETE /swarmlet/stacks/{name}/volumes, DELETE /swarmlet/volumes/{name},
+        POST /swarmlet/services/{id}/run, POST /swarmlet/services/{id}/forward,
+        POST /swarmlet/tasks/{id}/exec,
+    """,
 }
 
 #: Parameters that make routes answer in full, and end.

@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 import trio
+import trio.testing
 from swarmlet.agent.core.healthcheck import is_unhealthy_from_pause
 from swarmlet.agent.volumes import pause
 from swarmlet.agent.volumes.ledger import VolumeLedger
@@ -288,6 +289,21 @@ def cgroup(request, tmp_path, monkeypatch):
         pauser=pauser_of(engine),
         is_frozen=lambda: {frozen: True, thawed: False}[file.read_text()],
     )
+
+
+async def test_an_exec_waits_for_the_end_of_its_own_containers_pause(cgroup):
+    cgroup.engine.inspect_exec = mock.AsyncMock(side_effect=lambda name: {"ContainerID": name})
+    frozen_at_start = {}
+
+    async def start_exec(container):
+        await cgroup.pauser.wait_thawed(container)
+        frozen_at_start[container] = cgroup.is_frozen()
+
+    async with trio.open_nursery() as nursery, cgroup.pauser.paused(NAMES, 60):
+        for container in ("abc", "other"):
+            nursery.start_soon(start_exec, container)
+        await trio.testing.wait_all_tasks_blocked()
+    assert frozen_at_start == {"abc": False, "other": True}
 
 
 @pytest.mark.parametrize("cgroup", FREEZERS, indirect=True)

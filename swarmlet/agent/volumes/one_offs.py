@@ -1,0 +1,79 @@
+"""What a one-off may do with files that another container writes.
+
+Two databases on the same files destroy them. But a command that collects static files, or imports
+uploads, must write beside the running service. So only a program's own data is read-only: all of
+it for the service's own command, else the paths that the image declares with ``VOLUME``.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.engine.client import Engine
+from swarmlet.engine.core import convert
+from swarmlet.engine.core.volumes import is_stopped
+from swarmlet.model import one_offs
+from swarmlet.model.json_types import Json
+from swarmlet.model.one_offs import OneOffNote
+from swarmlet.model.specs import ContainerSpec, Mount
+from swarmlet.rpc.one_offs import StartOneOff
+
+
+class MountPlan(NamedTuple):
+    """A one-off's mounts. While it ``owns_data``, no task may start on its volumes."""
+
+    mounts: tuple[Mount, ...]
+    owns_data: bool
+    notes: list[OneOffNote]
+
+
+async def plan_mounts(
+    engine: Engine, start: StartOneOff, spec: ContainerSpec, image_config: Json
+) -> MountPlan:
+    """Decide on the mounts of a service's ``spec``, whose templates are filled in."""
+    written = one_offs.written_mounts(spec)
+    if one_offs.runs_own_program(spec, start.request, image_config.get("Cmd") or ()):
+        data = written
+    else:
+        declared = image_config.get("Volumes") or ()
+        data = [mount for mount in written if one_offs.is_image_data(mount, declared)]
+    if start.request.write_volumes:
+        return MountPlan(spec.mounts, bool(data), [])
+    live = written if start.has_tasks else await _written_by_others(engine, written)
+    guarded = [mount for mount in data if mount in live]
+    shared = [mount for mount in live if mount not in guarded]
+    notes = []
+    if guarded:
+        notes.append(_guard_warning(start, guarded))
+    if shared:
+        notes.append(OneOffNote(f"this one-off writes to {_sources(shared)} beside the service"))
+    mounts = tuple(replace(m, read_only=True) if m in guarded else m for m in spec.mounts)
+    return MountPlan(mounts, len(data) > len(guarded), notes)
+
+
+async def _written_by_others(engine: Engine, mounts: Sequence[Mount]) -> list[Mount]:
+    """The volumes that another service, a plain container or another one-off can write to."""
+    names = [mount.source for mount in mounts if mount.type == "volume"]
+    users = await engine.volume_users(names) if names else []
+    live = [container for container in users if _may_write_soon(container)]
+    return [m for m in mounts if any(convert.can_write(other, [m.source]) for other in live)]
+
+
+def _may_write_soon(container: Json) -> bool:
+    is_the_clusters = bool(convert.task_id_of(container)) or convert.is_one_off(container)
+    return not is_stopped(container) or (is_the_clusters and container["State"] == "created")
+
+
+def _guard_warning(start: StartOneOff, mounts: Sequence[Mount]) -> OneOffNote:
+    user = start.task.service_name if start.has_tasks else "another container"
+    first = f"swarmlet stop {user}" if start.has_tasks else f"stop that one on {start.node_name}"
+    text = (
+        f"read-only in this one-off: {_sources(mounts)}, which {user} writes, since two programs "
+        f"on the same files can destroy them; to write there, first {first}, or add --write-volumes"
+    )
+    return OneOffNote(text, is_warning=True)
+
+
+def _sources(mounts: Sequence[Mount]) -> str:
+    return ", ".join(dict.fromkeys(mount.source for mount in mounts))

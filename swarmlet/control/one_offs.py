@@ -1,0 +1,236 @@
+"""Decides where a one-off runs, and with what.
+
+A one-off is no task. But a draft of a task, which is never stored, lets it follow the rules for
+tasks: those of volumes, of the scheduler's filters and of assignments.
+"""
+
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control.access import confinement
+from swarmlet.control.filters import FilterReason, TaskRequirements, explain
+from swarmlet.control.forwarding import cluster_encryption
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.forwarding import Attachment
+from swarmlet.model.objects import (
+    AttachedContainer,
+    Node,
+    OneOff,
+    Service,
+    Task,
+    TaskState,
+    TaskStatus,
+)
+from swarmlet.model.runtimes import RUNTIME
+from swarmlet.model.specs import ContainerSpec
+from swarmlet.model.volumes.labels import has_local_data
+from swarmlet.model.volumes.records import task_volumes
+from swarmlet.model.volumes.uses import written_volumes
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import lookup, volumes
+from swarmlet.state.access import enforced_attachments
+from swarmlet.state.store import StoreView
+
+_WITH_PROCESS: Final = (TaskState.STARTING, TaskState.RUNNING)
+
+
+# --- a service's tasks --------------------------------------------------------------------------
+
+
+def tasks_in(view: StoreView, service: Service, slot: str) -> list[Task]:
+    """A service's tasks in a slot or on a node, or all; first those that serve, then the latest.
+
+    Raises NotFound for an unknown node.
+    """
+    tasks = [task for task in view.tasks_of_service(service.id) if task.node_id]
+    if slot.isdecimal():
+        tasks = [task for task in tasks if str(task.number) == slot]
+    elif slot:
+        node = lookup.find_node(view, slot)
+        tasks = [task for task in tasks if task.node_id == node.id]
+
+    def rank(task: Task) -> tuple[bool, bool, int, int]:
+        return not task.serves, not has_process(view, task), -task.running_at, -task.created_at
+
+    return sorted(tasks, key=rank)
+
+
+def has_process(view: StoreView, task: Task) -> bool:
+    """Whether a task has a running container that a manager can reach."""
+    if task.status.state not in _WITH_PROCESS or task.status.halted:
+        return False
+    return bool(task.container_id) and task.node_id not in view.down_nodes()
+
+
+def has_tasks(view: StoreView, service: Service) -> bool:
+    """Whether a task of a service uses its files, or may begin to at any moment."""
+    return any(not task.status.state.ended for task in view.tasks_of_service(service.id))
+
+
+# --- drafts -------------------------------------------------------------------------------------
+
+
+def draft(view: StoreView, service: Service, ident: str, slot: str) -> Task:
+    """The task that a one-off of a service is modelled on. It has no node yet. Raises NotFound."""
+    stable = service.stable
+    model = next(iter(tasks_in(view, service, slot)), None)
+    if model is not None:
+        number = model.slot
+    elif service.spec.is_global:
+        number = 0
+    elif slot.isdecimal() and not 1 <= int(slot[:9]) <= max(1, service.spec.replicas):
+        raise NotFound(f"service {service.spec.name} has no slot {slot}")
+    else:
+        number = int(slot) if slot.isdecimal() else 1
+    return Task(
+        id=ident,
+        service_id=service.id,
+        service_name=service.spec.name,
+        slot=number,
+        spec=stable.spec.template,
+        spec_version=stable.spec_version,
+        attachments=tuple(Attachment(each.network_id) for each in service.attachments),
+        status=TaskStatus(state=TaskState.ASSIGNED, at=Instant(0)),
+    )
+
+
+def tools_draft(task: Task, ident: str, image: str) -> Task:
+    """The task that tools beside a task are modelled on: its limits and rights, but no files."""
+    own = task.spec.container
+    container = ContainerSpec(
+        image=image,
+        labels={RUNTIME.name: own.runtime} if own.runtime else {},
+        env=own.env,
+        privileges=own.privileges,
+        capability_add=own.capability_add,
+        capability_drop=own.capability_drop,
+        stop_grace_period=0,  # a shell ignores SIGTERM, and tools have nothing to save
+    )
+    spec = replace(task.spec, container_spec=container, networks=())
+    return replace(task, id=ident, spec=spec, attachments=(), ports=(), group=None, main_task="")
+
+
+def record_of(view: StoreView, task: Task, name: str) -> AttachedContainer:
+    """What the cluster stores of a one-off. Without aliases, no client looks it up."""
+    written = written_volumes(task.spec, task.service_id, task.service_name, task.number)
+    followed = {name for group in volumes.groups_of(view, task) for name in group.names}
+    return AttachedContainer(
+        id=task.id,
+        node_id=task.node_id,
+        name=name,
+        attachments=enforced_attachments(view, task),
+        one_off=OneOff(
+            service_id=task.service_id,
+            limits=task.spec.limits,
+            volumes=tuple(name for name in written if name in followed),
+        ),
+    )
+
+
+# --- the node -----------------------------------------------------------------------------------
+
+
+def volumes_to_search(view: StoreView, service: Service, task: Task, slot: str) -> list[str]:
+    """The local volumes that the nodes must be asked for: neither a group nor a task tells."""
+    if _home_of_groups(view, task) or any(t.running_at for t in tasks_in(view, service, slot)):
+        return []
+    return task_volumes(task)
+
+
+def choose_nodes(
+    view: StoreView,
+    service: Service,
+    task: Task,
+    slot: str,
+    holders: Collection[str],
+) -> list[Node]:
+    """The nodes that may run a one-off, the best first. Raises FailedPrecondition for none.
+
+    ``holders`` are the nodes that list one of :func:`volumes_to_search`.
+    """
+    name = service.spec.name
+    homes = _nodes_with_data(view, service, task, slot, holders)
+    if slot and not slot.isdecimal():
+        chosen = lookup.find_node(view, slot).id
+        if _home_of_groups(view, task) not in {"", chosen}:
+            home = lookup.node_name(view, homes[0])
+            raise FailedPrecondition(f"the volumes of {name} are on node {home}, not on {slot}")
+        homes = [chosen]
+    if homes:
+        nodes = list(filter(None, map(view.node, homes)))
+    else:
+        # Where its tasks have run, the image is at hand.
+        used = [each.node_id for each in tasks_in(view, service, slot)]
+        others = sorted(view.nodes(), key=lambda node: (confinement.is_manager(node), node.id))
+        nodes = list(filter(None, map(view.node, dict.fromkeys([*used, *(n.id for n in others)]))))
+    reasons = {node.id: _obstacle(view, task, node) for node in nodes}
+    if fit := [node for node in nodes if reasons[node.id] is None]:
+        return fit
+    why = explain(reason for reason in reasons.values() if reason is not None)
+    if homes:
+        where = " or ".join(node.display_name for node in nodes)
+        why = f"it needs node {where}: {why}"
+    raise FailedPrecondition(
+        f"a one-off of {name} cannot start: {why}", advice="swarmlet node ls shows the nodes"
+    )
+
+
+def _home_of_groups(view: StoreView, task: Task) -> str:
+    """The node of the volumes that the cluster keeps for a task; "" if there is none yet."""
+    groups = volumes.groups_of(view, task)
+    for group in groups:
+        if reason := volumes.unavailable_reason(view, group):
+            raise FailedPrecondition(f"a one-off of {task.service_name} cannot start: {reason}")
+    homes = {group.primary for group in groups if group.primary}
+    if len(homes) > 1:
+        raise FailedPrecondition(
+            f"the volumes of {task.service_name} are on several nodes",
+            advice="bring them together with swarmlet volume move",
+        )
+    return next(iter(homes), "")
+
+
+def _nodes_with_data(
+    view: StoreView, service: Service, task: Task, slot: str, holders: Collection[str]
+) -> list[str]:
+    """The nodes that have a service's files. On any other, a one-off would find them empty."""
+    if home := _home_of_groups(view, task):
+        return [home]
+    if not has_local_data(task.spec, {}):
+        return []
+    tasks = [each for each in tasks_in(view, service, slot) if each.slot == task.slot]
+    if current := [each.node_id for each in tasks if each.is_active and each.running_at]:
+        return current
+    if earlier := next((each for each in tasks if each.running_at), None):
+        return [earlier.node_id]
+    if used := list(_recorded_nodes(view, task)):
+        return used[-1:]
+    if len(holders) > 1 and (not slot or slot.isdecimal()):
+        names = sorted(lookup.node_name(view, node_id) for node_id in holders)
+        raise FailedPrecondition(
+            f"several nodes have a volume of {task.service_name}: {', '.join(names)}",
+            advice=f"choose one: swarmlet run {task.service_name}.{names[0]}",
+        )
+    return [*holders] or [each.node_id for each in tasks[:1]]
+
+
+def _recorded_nodes(view: StoreView, task: Task) -> Iterator[str]:
+    """The nodes on which a slot has written its volumes, the latest last."""
+    for name in task_volumes(task):
+        for use in view.volume_uses.get(name, ()):
+            if (use.service, use.slot) == (task.service_name, task.slot):
+                yield use.node_id
+
+
+def _obstacle(view: StoreView, task: Task, node: Node) -> FilterReason | None:
+    """The scheduler's filter that a node fails. A one-off reserves nothing, and has no ports."""
+    if not node.schedulable:
+        return FilterReason.NOT_READY
+    networks = filter(None, (view.network(each.network_id) for each in task.attachments))
+    encrypts_all = cluster_encryption(view) >= Encryption.SEND
+    is_encrypted = any(encrypts_all or network.spec.encrypted for network in networks)
+    needs = TaskRequirements.from_task(task, encrypted=is_encrypted)
+    return needs.with_sidecars(view, task).mismatch(node)

@@ -1,0 +1,113 @@
+"""One-offs: what a client asks for, and what it and the node tell each other (docs/one-offs.md)."""
+
+import posixpath
+from collections.abc import Collection, Sequence
+from pathlib import PurePosixPath
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.specs import ContainerSpec, Mount
+from swarmlet.model.volumes.labels import holds_local_data
+
+
+class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", omit_defaults=True):
+    """The body of a request for a one-off. Empty fields keep what the service has.
+
+    ``slot`` is a slot's number or a node's name, as in ``web.1``. ``image`` and ``privileged`` are
+    for tools beside a task; ``slot`` and ``write_volumes`` are for a service's one-off.
+    """
+
+    cmd: tuple[str, ...] = ()
+    entrypoint: tuple[str, ...] = ()
+    env: tuple[str, ...] = ()
+    user: str = ""
+    working_dir: str = ""
+    tty: bool = False
+    console_size: tuple[int, int] | None = None
+    slot: str = ""
+    write_volumes: bool = False
+    image: str = ""
+    privileged: bool = False
+
+
+class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The body of a request for connections to a port of a service's tasks."""
+
+    port: int = 0
+    slot: str = ""
+
+
+# --- messages -----------------------------------------------------------------------------------
+# The client opens two streams: one for these messages, and one for the command's input and output.
+
+
+class ResizeOneOff(msgspec.Struct, frozen=True, tag=True):
+    lines: int
+    columns: int
+
+
+class StopOneOff(msgspec.Struct, frozen=True, tag=True):
+    """Asks for the stop signal, and for SIGKILL after the service's grace period."""
+
+
+class OneOffNote(msgspec.Struct, frozen=True, tag=True):
+    text: str
+    is_warning: bool = False
+
+
+class OneOffStarted(msgspec.Struct, frozen=True, tag=True):
+    """The command runs, and its input is read from now on."""
+
+
+class OneOffEnded(msgspec.Struct, frozen=True, tag=True):
+    """The last message; the container is gone. With an ``error``, the command may not have run."""
+
+    exit_status: int
+    error: str = ""
+    code: str = ""
+    advice: str = ""
+
+
+OneOffOrder = ResizeOneOff | StopOneOff
+OneOffReport = OneOffNote | OneOffStarted | OneOffEnded
+
+
+# --- the container ------------------------------------------------------------------------------
+
+
+def with_request(spec: ContainerSpec, request: OneOffRequest) -> ContainerSpec:
+    """A container's spec with what the client has asked for.
+
+    As in Compose, a command keeps the entry point, and a new entry point drops the arguments.
+    """
+    if request.entrypoint:
+        spec = replace(spec, command=request.entrypoint, args=())
+    variables = {entry.partition("=")[0]: entry for entry in (*spec.env, *request.env)}
+    return replace(
+        spec,
+        args=request.cmd or spec.args,
+        env=tuple(variables.values()),
+        user=request.user or spec.user,
+        dir=request.working_dir or spec.dir,
+    )
+
+
+def written_mounts(spec: ContainerSpec) -> list[Mount]:
+    """The mounts through which a container can change files that outlast it."""
+    named = (mount for mount in spec.mounts if mount.source and not mount.read_only)
+    return [mount for mount in named if mount.type == "volume" or holds_local_data(mount)]
+
+
+def runs_own_program(spec: ContainerSpec, request: OneOffRequest, image_cmd: Sequence[str]) -> bool:
+    """Whether a one-off starts what the service's tasks start."""
+    if request.entrypoint:
+        return False
+    return request.cmd in {(), spec.args or tuple(image_cmd)}
+
+
+def is_image_data(mount: Mount, declared: Collection[str]) -> bool:
+    """Whether a mount has files that the image declares as its own data, with ``VOLUME``."""
+    target = PurePosixPath(posixpath.normpath(mount.target))
+    paths = (PurePosixPath(posixpath.normpath(path)) for path in declared)
+    return any(target.is_relative_to(path) or path.is_relative_to(target) for path in paths)

@@ -1,0 +1,80 @@
+"""Which files a one-off may write while another container does."""
+
+from unittest import mock
+
+import pytest
+from swarmlet.agent.volumes.one_offs import plan_mounts
+from swarmlet.model.one_offs import OneOffRequest, with_request
+from swarmlet.model.specs import ContainerSpec, Mount
+from swarmlet.rpc.core.messages import Payloads
+from swarmlet.rpc.one_offs import StartOneOff
+
+from tests.rig import task
+
+SPEC = ContainerSpec(
+    env=("A=1", "B=2"),
+    mounts=(
+        Mount(type="volume", source="data", target="/var/lib/db/17/"),
+        Mount(type="bind", source="/srv/files", target="/files"),
+        Mount(type="bind", source="/run/app.sock", target="/app.sock"),
+    ),
+)
+IMAGE = {"Cmd": ["db"], "Volumes": {"/var/lib/db": {}}}
+WRITER = {"State": "running", "Mounts": [{"Name": "data", "RW": True}]}
+
+
+async def plan(*others, has_tasks=True, **asked):
+    engine = mock.AsyncMock()
+    engine.volume_users.return_value = list(others)
+    start = StartOneOff(
+        name="db.run.1",
+        node_name="w1",
+        task=task(),
+        payloads=Payloads(),
+        request=OneOffRequest(**asked),
+        has_tasks=has_tasks,
+    )
+    return await plan_mounts(engine, start, SPEC, IMAGE)
+
+
+def read_only(planned):
+    return [mount.source for mount in planned.mounts if mount.read_only]
+
+
+@pytest.mark.parametrize("cmd", [(), ("db",)])
+async def test_the_services_own_command_can_write_nothing_beside_a_task(cmd):
+    planned = await plan(cmd=cmd)
+    assert (read_only(planned), planned.owns_data) == (["data", "/srv/files"], False)
+    [warning] = planned.notes
+    assert warning.is_warning
+    assert "--write-volumes" in warning.text
+
+
+async def test_another_command_writes_all_but_the_images_data_and_the_user_hears_of_both():
+    planned = await plan(cmd=("db", "--repair"))
+    assert (read_only(planned), planned.owns_data) == (["data"], False)
+    guarded, shared = planned.notes
+    assert "data" in guarded.text
+    assert "/srv/files" in shared.text
+
+
+@pytest.mark.parametrize("how", [{"has_tasks": False}, {"write_volumes": True}])
+async def test_a_one_off_that_writes_the_data_keeps_tasks_from_starting(how):
+    planned = await plan(WRITER | {"State": "exited"}, **how)
+    assert (read_only(planned), planned.owns_data, planned.notes) == ([], True, [])
+
+
+async def test_a_writer_of_another_service_counts_too():
+    assert read_only(await plan(WRITER, has_tasks=False)) == ["data"]
+
+
+def test_a_command_keeps_the_entry_point_and_a_new_entry_point_drops_the_arguments():
+    spec = ContainerSpec(command=("entry",), args=("serve",), env=("A=1", "B=2"))
+    changed = with_request(spec, OneOffRequest(cmd=("migrate",), env=("A=3",)))
+    assert (changed.command, changed.args, changed.env) == (
+        ("entry",),
+        ("migrate",),
+        ("A=3", "B=2"),
+    )
+    changed = with_request(spec, OneOffRequest(entrypoint=("sh",)))
+    assert (changed.command, changed.args) == (("sh",), ())

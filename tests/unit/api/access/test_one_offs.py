@@ -1,0 +1,94 @@
+"""A deployer's one-offs stay within its stack's grants, and a refused one reaches no node."""
+
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.errors import Unavailable
+from swarmlet.model.access.roles import LOCAL_ADMIN
+from swarmlet.rpc import one_offs as streams
+from swarmlet.state import formats
+
+from tests.unit.api.access.stacks import DEPLOYER, service_body
+from tests.unit.api.http_client import ask, ask_as
+
+UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
+RUN = "/swarmlet/services/shop_web/run"
+
+
+async def post(api, path, body, caller=DEPLOYER):
+    return await ask_as(api, caller, "POST", path, body, **UPGRADE)
+
+
+def tools(ids):
+    [ident] = (ident for name, ident in ids.items() if name.startswith("shop_web.1"))
+    return f"/swarmlet/tasks/{ident}/exec"
+
+
+@pytest.fixture
+def offered(monkeypatch):
+    """The requests that reach a node. Each node accepts, and is then lost."""
+    offer = mock.AsyncMock()
+    offer.return_value.__aexit__.return_value = False
+    monkeypatch.setattr(streams, "offer", offer)
+    monkeypatch.setattr(streams, "begin", mock.AsyncMock(side_effect=Unavailable("it is lost")))
+    return lambda: [call.args[-1] for call in offer.call_args_list]
+
+
+async def test_a_service_beyond_the_grants_has_neither_one_offs_nor_forwarded_ports(
+    api, ids, offered
+):
+    mounts = [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]
+    await ask(api, "POST", "/services/create", service_body("shop", "host", Mounts=mounts))
+    for verb in ("run", "forward"):
+        reply = await post(api, f"/swarmlet/services/shop_host/{verb}", {"Port": 80})
+        assert (reply.status, "grants of its stack" in reply.message) == (403, True)
+    assert offered() == []
+
+
+@pytest.mark.parametrize("body", [{"Image": "bank_web:1"}, {"Image": "a", "Privileged": True}])
+async def test_tools_have_neither_a_foreign_image_nor_privileges(api, ids, offered, body):
+    assert (await post(api, tools(ids), body)).status == 403
+    assert offered() == []
+
+
+async def test_the_start_of_a_services_id_names_no_service(api, ids):
+    assert (await post(api, f"/swarmlet/services/{ids['shop_web'][:-1]}/run", {})).status == 404
+
+
+async def test_a_client_that_only_deploys_runs_nothing(api, ids):
+    reply = await post(api, RUN, {}, replace(DEPLOYER, deploy_only=True))
+    assert (reply.status, "may only deploy" in reply.message) == (403, True)
+
+
+async def test_the_node_checks_a_deployers_volumes_and_gets_the_login_only_for_its_registry(
+    api, backend, ids, offered
+):
+    service = backend.store.service(ids["shop_web"])
+    backend.store.put_service(replace(service, registry_auth="login"))
+    await post(api, RUN, {})
+    await post(api, tools(ids), {"Image": "elsewhere.test/tools"})
+    await post(api, tools(ids), {"Image": "busybox"}, LOCAL_ADMIN)
+    run, foreign, of_admin = (start.task for start in offered())
+    assert (run.confined_to, run.registry_auth) == ("shop", "login")
+    assert (foreign.registry_auth, foreign.spec.container.capability_add) == ("", ())
+    assert of_admin.spec.container.capability_add == ("CAP_SYS_PTRACE",)
+
+
+async def test_one_offs_count_against_the_quota_together(api, backend, engine, offered):
+    body = service_body("shop")
+    body["TaskTemplate"]["Resources"] = {"Limits": {"MemoryBytes": 1 << 30}}
+    await ask(api, "POST", "/services/create", body)
+    await ask(api, "POST", "/swarmlet/stacks/shop/grants", {"Add": {"memory": ["2G"]}})
+    assert (await post(api, RUN, {})).message == "it is lost"
+    reply = await post(api, RUN, {})
+    assert (reply.status, "quota" in reply.message) == (403, True)
+
+
+async def test_an_older_node_or_manager_is_named_as_the_reason(api, backend, ids):
+    reply = await post(api, RUN, {}, LOCAL_ADMIN)
+    assert "runs an older release" in reply.message
+    backend.store.format = formats.V0_4
+    reply = await post(api, RUN, {}, LOCAL_ADMIN)
+    assert "a manager with an older release" in reply.message
+    assert backend.store.attached_containers() == []

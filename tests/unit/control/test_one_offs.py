@@ -1,0 +1,124 @@
+"""Where a one-off runs, and what its record does to names, addresses and volumes."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control import forwarding, one_offs
+from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.model.objects import NodeState
+from swarmlet.model.specs import Availability, Placement
+from swarmlet.state.commands import AttachContainer, DeleteService, DetachContainers
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.fakes.world import a_network, a_service
+
+IDENT = "o" * 25
+COPIED = {"volumes_policy": "move", "volumes_copies": "2"}
+
+
+@pytest.fixture
+def world():
+    return VolumeWorld()
+
+
+def nodes_for(world, service="db", slot="", holders=()):
+    found = world.found(service)
+    task = one_offs.draft(world.store, found, IDENT, slot)
+    return [node.id for node in one_offs.choose_nodes(world.store, found, task, slot, holders)]
+
+
+def attach(world, node_id, service="db"):
+    task = replace(one_offs.draft(world.store, world.found(service), IDENT, ""), node_id=node_id)
+    return AttachContainer(container=one_offs.record_of(world.store, task, f"a.run.{IDENT}"))
+
+
+def database(world, **settings):
+    world.service(with_volumes("db", "data", **settings))
+    world.rest()
+    return world.running("db")[0].node_id
+
+
+def scale_to_zero(world):
+    service = world.found("db")
+    world.update(replace(service, spec=service.spec.with_replicas(0)))
+    world.rest()
+
+
+def test_a_one_off_goes_to_its_volumes_also_if_no_task_is_left(world):
+    home = database(world, **COPIED)
+    scale_to_zero(world)
+    assert nodes_for(world) == [home]
+    other = min({"n1", "n2", "n3"} - {home})
+    with pytest.raises(FailedPrecondition, match="the volumes of name-db are on node"):
+        nodes_for(world, slot=other)
+    [refusal] = world.do(attach(world, other))
+    assert "has moved" in refusal.message
+
+
+@pytest.mark.parametrize("settings", [{"volumes_policy": "stay"}, {}], ids=["kept", "unmanaged"])
+def test_a_one_off_does_not_start_empty_while_the_node_of_its_data_is_away(world, settings):
+    home = database(world, **settings)
+    world.node_state(home, NodeState.DOWN)
+    with pytest.raises(FailedPrecondition, match="cannot start"):
+        nodes_for(world)
+
+
+def test_before_the_first_task_the_nodes_that_have_the_volume_decide(world):
+    world.service(with_volumes("db", "data", replicas=0))
+    task = one_offs.draft(world.store, world.found("db"), IDENT, "")
+    assert one_offs.volumes_to_search(world.store, world.found("db"), task, "") == ["data"]
+    assert nodes_for(world) == ["n1", "n2", "n3"]
+    assert nodes_for(world, holders={"n2"}) == ["n2"]
+    with pytest.raises(FailedPrecondition, match="several nodes"):
+        nodes_for(world, holders={"n2", "n3"})
+    assert nodes_for(world, slot="n3", holders={"n2", "n3"}) == ["n3"]
+
+
+def test_a_one_off_obeys_constraints_and_drains_and_needs_a_slot_that_exists(world):
+    world.service(a_service(replicas=0, placement=Placement(constraints=("node.id!=n1",))))
+    world.availability("n2", Availability.DRAIN)
+    assert nodes_for(world, "web") == ["n3"]
+    with pytest.raises(NotFound, match="no slot 2"):
+        nodes_for(world, "web", slot="2")
+
+
+def test_no_copy_counts_as_complete_while_a_one_off_may_write(world):
+    home = database(world, **COPIED)
+    scale_to_zero(world)
+    idle_since = world.group().idle_since
+    assert idle_since
+    world.ok(attach(world, home))
+    assert not world.group().idle_since
+    world.rest()
+    assert not world.group().idle_since
+    world.ok(DetachContainers(node_id=home, ids=(IDENT,)))
+    world.rest()
+    assert idle_since < world.group().idle_since < world.group().copies[0].snapshot
+
+
+def test_a_drain_moves_the_volumes_only_after_the_one_off(world):
+    home = database(world, volumes_policy="move")
+    world.ok(attach(world, home))
+    world.availability(home, Availability.DRAIN)
+    world.rest()
+    assert (world.group().primary, world.running("db")[0].node_id) == (home, home)
+    world.ok(DetachContainers(node_id=home, ids=(IDENT,)))
+    world.rest()
+    assert world.group().primary != home
+
+
+def test_a_one_off_is_a_member_of_its_service_that_never_serves_and_goes_with_it(world):
+    network = a_network()
+    world.networks(network)
+    world.service(a_service(networks=(network.id,)))
+    world.ok(attach(world, "n1", "web"))
+    record = forwarding.find_record(world.store, IDENT)
+    [attachment] = record.attachments
+    assert (record.service_id, record.serving, record.hostname) == ("web", False, "")
+    assert attachment.address
+    assert not attachment.aliases
+    assert forwarding.topics(world.store, record) == (forwarding.TOPOLOGY,)
+    late = attach(world, "n2", "web")
+    world.ok(DeleteService(id="web"))
+    assert world.store.container(IDENT) is None
+    [refusal] = world.do(late)
+    assert "was removed" in refusal.message
