@@ -166,7 +166,6 @@ def _alternative_hint(path: str) -> str:
     first = path.partition(" ")[0]
     hints: Mapping[str, str] = {
         "ps": "swarmlet task ls or swarmlet service ps NAME",
-        "run": "swarmlet service create IMAGE",
         "compose": "swarmlet stack deploy -c FILE NAME",
     }
     return hints.get(first, "swarmlet --help lists all commands")

@@ -251,6 +251,9 @@ ROOT: Final[CommandTree] = {
     "secret": _files("secret", "Manage secrets: files that only tasks can read"),
     "config": _files("config", "Manage configs: files for tasks"),
     "exec": _EXEC,
+    "run": _entry("task.run:run", "Run a one-off command with a service's image and settings"),
+    "cp": _entry("task.cp:copy", "Copy files into a task, or out of it"),
+    "forward": _entry("task.forward:forward", "Bring a service's port to this machine"),
     "logs": _entry("logs:logs", "Show the logs of services or stacks"),
     "restart": _entry("lifecycle:restart", "Replace the tasks of services or stacks"),
     "stop": _entry("lifecycle:stop", "Stop services or stacks until you start them"),
@@ -357,8 +360,8 @@ _ENGINE: Final = (
 )
 
 _ENGINE_COMMANDS: Final = (
-    "run", "attach", "create", "kill", "pause",
-    "unpause", "wait", "rename", "rm", "ps", "cp", "diff", "export", "commit",
+    "attach", "create", "kill", "pause",
+    "unpause", "wait", "rename", "rm", "ps", "diff", "export", "commit",
     "port", "inspect", "images", "pull", "push", "build", "builder", "tag",
     "rmi", "save", "load", "history", "search", "login", "logout",
     "container", "plugin", "manifest", "trust", "buildx",

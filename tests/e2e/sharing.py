@@ -18,7 +18,7 @@ SHARING = (
     ("stack", "pinning", "sidecars", "dead_backends", "files"),
     ("events", "logs", "exec", "usage", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
-    ("audit", "networks", "releases", "placement", "encrypted", "daemon_ports"),
+    ("audit", "networks", "releases", "placement", "one_offs", "encrypted", "daemon_ports"),
     ("access/viewer_socket", "traefik", "https/routes", "volumes/volumes"),
 )
 

@@ -31,6 +31,14 @@ def find_latest_task(app: App, reference: str) -> Json:
     return task
 
 
+def running_tasks(app: App, service: str) -> list[Json]:
+    return [task for task in _tasks_of(app, service) if task["Status"]["State"] in RUNNING]
+
+
+def _tasks_of(app: App, service: str) -> Sequence[Json]:
+    return app.client.get("/tasks", encode_filters(service=[service])) or ()
+
+
 def _find(app: App, reference: str, *, runs: bool) -> Json | None:
     service, _, slot = reference.partition(".")
     if "." in slot:  # web.1.IDENTIFIER
@@ -38,14 +46,15 @@ def _find(app: App, reference: str, *, runs: bool) -> Json | None:
     owner = _get(app, f"/services/{quote_segment(service)}")
     if owner is None or service not in (owner["ID"], owner["Spec"]["Name"]):
         return _get(app, f"/tasks/{quote_segment(reference)}")
-    candidates = app.client.get("/tasks", encode_filters(service=[owner["ID"]])) or ()
+    candidates = _tasks_of(app, owner["ID"])
     by_name = slot and not slot.isdigit()
     task = newest_task(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
     if task is None:
         problem = "does not run" if runs else "has no tasks"
-        raise NoSuchObject(
-            f"{reference} {problem}", advice=f"swarmlet service ps {service} shows its tasks"
-        )
+        advice = f"swarmlet service ps {service} shows its tasks"
+        if runs:
+            advice += f"; swarmlet run {service} COMMAND needs none"
+        raise NoSuchObject(f"{reference} {problem}", advice=advice)
     return task
 
 

@@ -6,7 +6,7 @@ import sys
 import termios
 import tty
 from collections.abc import Callable, Generator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from select import select
 from typing import Final
 
@@ -18,15 +18,25 @@ _EXIT_SIGNALS: Final = (signal.SIGTERM, signal.SIGHUP)
 
 
 @contextmanager
-def raw_mode(fd: int) -> Generator[None]:
-    """Put a terminal in raw mode, where ^C is an ordinary key; restore it on any exit."""
+def raw_keys(fd: int) -> Generator[None]:
+    """Put a terminal in raw mode, where ^C is an ordinary key. The caller handles signals."""
     before = termios.tcgetattr(fd)
-    handlers = {number: signal.signal(number, _leave) for number in _EXIT_SIGNALS}
     try:
         tty.setraw(fd, termios.TCSANOW)  # keep typed-ahead input for the command
         yield
     finally:
-        termios.tcsetattr(fd, termios.TCSADRAIN, before)
+        with suppress(termios.error):  # the terminal was closed
+            termios.tcsetattr(fd, termios.TCSADRAIN, before)
+
+
+@contextmanager
+def raw_mode(fd: int) -> Generator[None]:
+    """Like :func:`raw_keys`, and restore the terminal also if a signal ends the program."""
+    handlers = {number: signal.signal(number, _leave) for number in _EXIT_SIGNALS}
+    try:
+        with raw_keys(fd):
+            yield
+    finally:
         for number, handler in handlers.items():
             signal.signal(number, handler)
 

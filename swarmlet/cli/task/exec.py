@@ -1,6 +1,5 @@
-"""``exec``: a command in a task's container, on whatever node it runs."""
+"""``exec``: a command in a task's container or beside it, on whatever node it runs."""
 
-import os
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -8,20 +7,23 @@ from functools import partial
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
-from swarmlet.api.core.log_lines import LogDecoder
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common import task_lookup, terminal, values
+from swarmlet.cli.common import task_lookup, terminal
 from swarmlet.cli.common.options import ObjectNameType
-from swarmlet.cli.errors import UsageError, parse_option
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.task import streams
+from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.json_types import Json
-from swarmlet.model.logs.lines import STDERR
-from swarmlet.runtime import console
 
 #: The default command: bash if the image has it, else sh.
 SHELL: Final = ("sh", "-c", "command -v bash >/dev/null && exec bash; exec sh")
+
+#: The statuses of a command that the engine cannot start. Engines differ in which one they give.
+_NOT_STARTED: Final = (126, 127)
 
 
 class ExecInterrupted(Unavailable):
@@ -41,19 +43,16 @@ class ExecInterrupted(Unavailable):
     epilog=example(
         "swarmlet exec web.1",
         "swarmlet exec web.1 ls -l /srv",
-        "swarmlet exec -i db psql -U shop < dump.sql",
+        "gunzip < dump.sql.gz | swarmlet exec -i db psql -U shop",
+        "swarmlet exec --image busybox web",
     ),
 )
 @click.option("-i", "--interactive", is_flag=True, help="Pass stdin to the command.")
-@click.option("-t/-T", "--tty/--no-tty", default=None, help="Whether the command gets a terminal.")
-@click.option("-e", "--env", multiple=True, metavar="KEY=VALUE", help="Environment variable.")
-@click.option(
-    "-u", "--user", default="", metavar="NAME[:GROUP]", help="User that runs the command."
-)
-@click.option(
-    "-w", "--workdir", default="", metavar="PATH", help="Working directory of the command."
-)
+@streams.command_options
 @click.option("--privileged", is_flag=True, help="Give the command all privileges on the host.")
+@click.option(
+    "--image", default="", metavar="IMAGE", help="Bring tools to a task that has no shell."
+)
 @click.argument("task", type=ObjectNameType("task", "service"))
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @pass_app
@@ -61,38 +60,85 @@ def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> 
     """Run COMMAND (default: a shell) in TASK, on any node.
 
     TASK is a service (web), one of its tasks (web.1), or the identifier of a task or a container.
-    If stdin and stdout are terminals, the command has a terminal too. The exit status is that of
-    the command.
+    If stdin and stdout are terminals, the command has a terminal too. It gets a redirected file,
+    but a pipe only with -i. The exit status is that of the command.
+
+    With --image, COMMAND runs in a container of that image, which shares the task's network and
+    processes. The task's files are in /proc/1/root.
     """
-    interactive, tty = _streams(given["interactive"], given["tty"])
+    remote = RemoteCommand.parse(command, given)
+    if given["image"]:
+        return run_beside(app, task, remote, given["image"], privileged=given["privileged"])
+    return run_inside(app, task, remote, privileged=given["privileged"])
+
+
+def run_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool = False) -> int:
+    """Run a command in a task's container, and return its exit status."""
+    interactive, tty = _streams(app, command)
     body: Json = {
         "AttachStdin": interactive,
         "AttachStdout": True,
         "AttachStderr": True,
         "Tty": tty,
-        "Env": [parse_option("--env", values.parse_env, text) for text in given["env"]],
-        "User": given["user"],
-        "WorkingDir": given["workdir"],
-        "Privileged": given["privileged"],
-        "Cmd": list(command or SHELL),
+        "Env": list(command.env),
+        "User": command.user,
+        "WorkingDir": command.workdir,
+        "Privileged": privileged,
+        "Cmd": list(command.words or SHELL),
     }
     if tty and sys.stdout.isatty():
-        body["ConsoleSize"] = _size()  # engines before 23.0 learn it by a resize only
+        body["ConsoleSize"] = streams.terminal_size()  # engines before 23.0 need a resize too
     running_task = task_lookup.find_running_task(app, task)
     exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
     path = f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
-    _run(app, path, interactive=interactive, tty=tty)
-    return _exit_status(app, path, may_detach=interactive and tty)
+    try:
+        _run(app, path, interactive=interactive, tty=tty)
+    except KeyboardInterrupt:
+        _warn_if_running(app, path, task)
+        raise
+    status = _exit_status(app, path, may_detach=interactive and tty)
+    if status in _NOT_STARTED and not command.words:
+        app.note(f"if the image has no shell, bring one: swarmlet exec --image busybox {task}")
+    return status
 
 
-def _streams(interactive: bool, tty: bool | None) -> tuple[bool, bool]:  # noqa: FBT001
+def run_beside(
+    app: App, task: str, command: RemoteCommand, image: str, *, privileged: bool = False
+) -> int:
+    """Run a command of another image beside a task, and return its exit status."""
+    from swarmlet.cli.task import one_off  # noqa: PLC0415 - a plain exec starts without trio
+
+    interactive, tty = _streams(app, command)
+    running_task = task_lookup.find_running_task(app, task)
+    if running_task is None:
+        raise NoSuchObject(f"there is no task {task}", advice="swarmlet task ls lists the tasks")
+    # As with a plain exec, no entry point of the image comes between.
+    request = replace(
+        command.as_one_off(tty=tty),
+        cmd=(),
+        entrypoint=command.words or SHELL,
+        image=image,
+        privileged=privileged,
+    )
+    path = f"/swarmlet/tasks/{quote_segment(running_task['ID'])}/exec"
+    return one_off.attend(app, path, request, passes_input=interactive)
+
+
+def _streams(app: App, command: RemoteCommand) -> tuple[bool, bool]:
     """Decide whether to forward stdin, and whether the command gets a TTY."""
-    terminals = sys.stdin.isatty() and sys.stdout.isatty()
-    if tty is None and not interactive:
-        return terminals, terminals
-    if interactive and tty and not sys.stdin.isatty():
-        raise UsageError("stdin is not a terminal", advice="leave out -t")
-    return interactive, bool(tty)
+    tty = bool(command.tty)
+    if command.interactive:
+        if tty:
+            streams.require_terminal_input()
+        return True, tty
+    if command.tty is None and streams.has_terminals():
+        return True, True
+    if not tty and streams.is_unread_file():
+        return True, False
+    # A pipe may feed the loop or the script around this command, which would lose the rest.
+    way_out = "use -i in place of -t" if tty else "add -i to pass it on, or </dev/null"
+    streams.warn_of_dropped_input(app, way_out)
+    return False, tty
 
 
 def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
@@ -105,25 +151,24 @@ def _run(app: App, path: str, *, interactive: bool, tty: bool) -> None:
             after.enter_context(terminal.raw_mode(source))
         if tty and sys.stdout.isatty():
             watchers[after.enter_context(terminal.watch_resizes())] = partial(_resize, app, path)
-        deliver = console.write_raw if tty else partial(_demultiplex, LogDecoder())
+        deliver = streams.output_writer(tty=tty)
         terminal.relay(app.client, connection, deliver, source=source, watchers=watchers)
 
 
-def _demultiplex(frames: LogDecoder, data: bytes) -> None:
-    for stream, text in frames.feed(data):
-        console.write_raw(text, err=stream == STDERR)
-
-
 def _resize(app: App, path: str) -> None:
-    lines, columns = _size()
+    lines, columns = streams.terminal_size()
     with suppress(SwarmletError):  # a failed resize must not end the command
         app.client.post(f"{path}/resize", query={"h": str(lines), "w": str(columns)})
 
 
-def _size() -> tuple[int, int]:
-    """Lines and columns of the terminal."""
-    size = os.get_terminal_size(sys.stdout.fileno())
-    return size.lines, size.columns
+def _warn_if_running(app: App, path: str, task: str) -> None:
+    """No engine can signal the command of an exec, so an interrupt ends only the connection."""
+    fate = "may go on"
+    with suppress(SwarmletError, KeyboardInterrupt):
+        if not app.client.get(f"{path}/json")["Running"]:
+            return
+        fate = "goes on"
+    app.warn(f"the command {fate} in the task; to end it, find it with: swarmlet exec {task} ps")
 
 
 def _exit_status(app: App, path: str, *, may_detach: bool) -> int:

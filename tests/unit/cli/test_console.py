@@ -31,7 +31,8 @@ WRITERS = re.compile(
 
 ALLOWED = {
     # They connect the user to another program.
-    "cli/task/exec.py": {"swarmlet.runtime.console.write_raw"},
+    "cli/task/cp.py": {"swarmlet.runtime.console.write_raw"},
+    "cli/task/streams.py": {"swarmlet.runtime.console.write_raw"},
     # They move the cursor, or have made each value harmless.
     "cli/common/table.py": {"swarmlet.runtime.console.TrustedText"},
     "cli/common/template.py": {"swarmlet.runtime.console.TrustedText"},

@@ -234,6 +234,8 @@ MORE = {
     "service update": ["--image", "x"],
     "node update": ["--role", "worker"],
     "client update": ["--role", "viewer"],
+    "cp": ["nope:/file"],
+    "forward": ["nope"],
     "network why": ["nodes"],
     "stack rm": ["--yes"],
     "volume move": ["data"],
@@ -266,7 +268,8 @@ NAMED = [
 
 
 def _line(path: str) -> list[str]:
-    return [*path.split(), *MORE.get(path, ()), "nope=2" if path == "service scale" else "nope"]
+    last = {"service scale": "nope=2", "forward": "0:80"}.get(path, "nope")
+    return [*path.split(), *MORE.get(path, ()), last]
 
 
 @pytest.mark.parametrize("path", NAMED)

@@ -197,7 +197,7 @@ def test_a_stale_answer_warns_once_and_succeeds(api, cli):
         (["network", "connect", "ov", "c"], 16, "not supported"),
         (["ca", "--cert-expiry", "1h"], 2, "add --rotate"),
         (["ca", "--rotate", "--ca-cert", __file__], 2, "a certificate and its key"),
-        (["run", "--rm", "-it", "busybox"], 16, "single containers"),
+        (["create", "--rm", "-it", "busybox"], 16, "single containers"),
         (["ps", "-a"], 16, "task ls"),
         (["service", "ls", "--format", "{{range .}}"], 2, "--format does not understand"),
     ],

@@ -63,6 +63,43 @@ def test_exec_succeeds_if_the_command_ignores_its_stdin(commands, tmp_path):
     assert _run(tmp_path, "-i", "web", "true", stdin=bytes(3_000_000)) == (0, b"", b"")
 
 
+def _start(tmp_path: Path, *args: str, stdin) -> subprocess.Popen[bytes]:
+    line = [sys.executable, "-m", "swarmlet", "-H", f"unix://{tmp_path}/api.sock", "exec", *args]
+    return subprocess.Popen(line, stdin=stdin, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+
+
+def test_exec_passes_a_redirected_file_but_not_the_list_that_a_loop_reads(commands, tmp_path):
+    (tmp_path / "input").write_bytes(b"one\ntwo\n")
+    with (tmp_path / "input").open("rb", buffering=0) as file:
+        whole = _start(tmp_path, "web", "--", "cat", stdin=file).communicate(timeout=60)
+        assert whole == (b"one\ntwo\n", b"")
+        file.seek(4)
+        out, err = _start(tmp_path, "web", "cat", stdin=file).communicate(timeout=60)
+        assert (out, file.tell()) == (b"", 4)
+        assert b"does not get the redirected input: add -i" in err
+
+
+def test_exec_warns_of_a_pipe_that_it_does_not_read_unless_that_has_ended(commands, tmp_path):
+    for is_open in (True, False):
+        read_end, write_end = os.pipe()
+        with os.fdopen(read_end, "rb") as pipe, os.fdopen(write_end, "wb") as writer:
+            if not is_open:
+                writer.close()
+            _, err = _start(tmp_path, "web", "cat", stdin=pipe).communicate(timeout=60)
+        assert (b"add -i" in err) == is_open
+
+
+def test_ctrl_c_says_that_the_command_goes_on(commands, tmp_path):
+    words = ("web", "sh", "-c", "echo up; exec sleep 60")
+    process = _start(tmp_path, *words, stdin=subprocess.DEVNULL)
+    assert process.stdout.readline() == b"up\n"
+    process.send_signal(signal.SIGINT)
+    _, err = process.communicate(timeout=60)
+    commands.process.kill()
+    assert process.returncode == 130
+    assert b"the command goes on in the task" in err
+
+
 def test_exec_fails_if_the_connection_breaks_while_the_command_runs(api, commands, tmp_path):
     api.on("POST /exec/1/start", Upgraded(lambda client: client.sendall(b"\1\0\0\0\0\0\0\2hi")))
     api.on("GET /exec/1/json", {"Running": True, "ExitCode": None})

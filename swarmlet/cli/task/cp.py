@@ -1,0 +1,246 @@
+"""``cp``: files and folders between this machine and a task, by the rules of ``docker cp``."""
+
+import base64
+import json
+import os
+import posixpath
+import stat
+import sys
+from collections.abc import Iterable
+from functools import partial
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import task_lookup
+from swarmlet.cli.common.options import FILE
+from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
+from swarmlet.cli.task import archives
+from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.client.duplex import CHUNK
+from swarmlet.runtime import console
+
+#: In place of a local path: a tar archive on stdin or stdout.
+STREAM: Final = "-"
+
+_STAT_HEADER: Final = "X-Docker-Container-Path-Stat"
+
+#: The bits of a file's mode in that header (Go's ``fs.FileMode``).
+_IS_FOLDER: Final = 1 << 31
+_IS_LINK: Final = 1 << 27
+
+
+class CopyOptions(NamedTuple):
+    keeps_owners: bool = False
+    follows_link: bool = False
+
+
+class _RemotePath(NamedTuple):
+    """A path in a task. ``task`` is the user's name for the task, and ``route`` its API path."""
+
+    task: str
+    route: str
+    path: str
+
+    def __str__(self) -> str:
+        return f"{self.task}:{self.path}"
+
+
+@click.command(
+    epilog=example(
+        "swarmlet cp shop_web:/srv/report.csv .",
+        "swarmlet cp ./uploads/. shop_web:/srv/uploads",
+    ),
+)
+@click.option("-a", "--archive", is_flag=True, help="Keep the files' user and group IDs.")
+@click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a link, copy its target.")
+@click.argument("source", type=FILE)
+@click.argument("destination", type=FILE)
+@pass_app
+def copy(app: App, /, source: str, destination: str, *, archive: bool, follow_link: bool) -> None:
+    """Copy a file or a folder into a task or out of it, on any node.
+
+    Write the task's side as TASK:PATH, where TASK is a service (web) or one of its tasks (web.1).
+    FOLDER/. copies only the contents. In place of the local path, - is a tar archive on stdin or
+    stdout.
+    """
+    options = CopyOptions(keeps_owners=archive, follows_link=follow_link)
+    source_task, source_path = split_argument(source)
+    target_task, target_path = split_argument(destination)
+    if bool(source_task) == bool(target_task):
+        raise UsageError(
+            "exactly one of SOURCE and DESTINATION must be in a task",
+            advice="write that one as TASK:PATH, and a local name with a colon as ./NAME",
+        )
+    if not source_path or not target_path:
+        raise UsageError("a path is empty", advice="write the task's side as TASK:PATH")
+    if source_task:
+        copy_out(app, source_task, source_path, target_path, options)
+    else:
+        copy_in(app, source_path, target_task, target_path, options)
+
+
+def split_argument(text: str) -> tuple[str, str]:
+    """The task and the path of an argument; the task is "" for a local path."""
+    task, colon, path = text.partition(":")
+    if not colon or not task or task.startswith(".") or "/" in task:
+        return "", text
+    return task, path
+
+
+def _means_contents(path: str) -> bool:
+    return path == "." or path.endswith("/.")
+
+
+def _must_be_folder(path: str) -> bool:
+    return path.endswith("/") or _means_contents(path)
+
+
+def _absolute(path: str) -> str:
+    """A task's path in its shortest form. As in Docker, a relative one begins at the root."""
+    return posixpath.normpath("/" + path.lstrip("/"))
+
+
+def _in_container(task: str, container: str, path: str) -> _RemotePath:
+    return _RemotePath(task, f"/containers/{quote_segment(container)}/archive", path)
+
+
+def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
+    """The path that a task's path leads to, and its mode; None if nothing is there."""
+    path = _absolute(remote.path)
+    for _ in ("the path", "its link's target"):  # the engine follows a chain of links to its end
+        try:
+            header = app.client.head(remote.route, {"path": path}, _STAT_HEADER)
+        except RemoteError as error:
+            if error.status == 404:
+                break
+            # This answer has no body. The same refusal of a GET says why.
+            next(app.client.stream(remote.route, {"path": path}), None)
+            raise
+        status = json.loads(base64.urlsafe_b64decode(header))
+        if not status["mode"] & _IS_LINK:
+            return path, status["mode"]
+        path = _absolute(posixpath.join(posixpath.dirname(path), status["linkTarget"]))
+    return path, None
+
+
+# --- out of a task ------------------------------------------------------------------------------
+
+
+def copy_out(app: App, task: str, source: str, destination: str, options: CopyOptions) -> None:
+    """Copy from one running task."""
+    if destination == STREAM and app.is_terminal():
+        raise UsageError("an archive is not written to a terminal", advice="redirect stdout")
+    running = task_lookup.find_running_task(app, task)
+    remote = _in_container(task, running["ID"] if running else task, source)
+    path = _absolute(source)
+    name = posixpath.basename(path)
+    if options.follows_link or _must_be_folder(source):
+        path, _ = _resolve(app, remote)
+    if _means_contents(source):
+        name = ""
+    if destination == STREAM:
+        query = {"path": path if name else posixpath.join(path, ".")}
+        for chunk in app.client.stream(remote.route, query):
+            console.write_raw(chunk)
+        return
+    with archives.open_archive(app.client.stream(remote.route, {"path": path})) as archive:
+        first = archive.next()
+        if first is None:
+            raise CliError(f"the archive of {remote} is empty")
+        is_folder = first.isdir() or path == "/"
+        if _must_be_folder(source) and not is_folder:
+            raise CliError(f"{remote} is no folder")
+        folder, name = _local_place(destination, name, is_folder=is_folder)
+        unpacker = archives.Unpacker(
+            folder, name, is_named=path != "/", keeps_owners=options.keeps_owners, warn=app.warn
+        )
+        unpacker.unpack(archive)
+
+
+def _local_place(destination: str, name: str, *, is_folder: bool) -> tuple[Path, str]:
+    """The local folder that gets a copy, and the copy's name there."""
+    path = Path(os.path.realpath(destination))
+    if path.is_dir():
+        return path, name
+    if path.exists() and not path.is_file():
+        raise CliError(f"{destination} is neither a file nor a folder", advice="- is stdout")
+    if path.exists() and is_folder:
+        raise CliError(f"a folder cannot replace the file {destination}")
+    if _must_be_folder(destination) and not is_folder:
+        raise NoSuchObject(f"there is no folder {destination}", advice="create it first")
+    if not path.parent.is_dir():
+        raise NoSuchObject(f"there is no folder {path.parent}", advice="create it first")
+    return path.parent, path.name
+
+
+# --- into a task --------------------------------------------------------------------------------
+
+
+def copy_in(app: App, source: str, task: str, destination: str, options: CopyOptions) -> None:
+    """Copy into one running task."""
+    if source == STREAM and sys.stdin.isatty():
+        raise UsageError("an archive is not read from a terminal", advice="redirect stdin")
+    running = task_lookup.find_running_task(app, task)
+    remote = _in_container(task, running["ID"] if running else task, destination)
+    archive: Iterable[bytes]
+    if source == STREAM:
+        _require_folder(app, remote)
+        folder = _absolute(destination)
+        archive = iter(partial(os.read, sys.stdin.fileno(), CHUNK), b"")
+    else:
+        folder, archive = _pack_for(app, source, remote, options)
+    # Without this, a file would replace a whole folder of the same name.
+    app.client.upload(remote.route, {"path": folder, "noOverwriteDirNonDir": "true"}, archive)
+    if running and "." not in task and task != running["ID"]:
+        _note_other_tasks(app, task, running["ServiceID"], running["ID"])
+
+
+def _pack_for(
+    app: App, source: str, remote: _RemotePath, options: CopyOptions
+) -> tuple[str, Iterable[bytes]]:
+    """The task's folder that gets a local file or folder, and the archive to unpack there."""
+    path = Path(os.path.abspath(source))  # noqa: PTH100 - a link keeps its name
+    name = "" if _means_contents(source) else path.name
+    if options.follows_link or _must_be_folder(source):
+        path = Path(os.path.realpath(source))
+    with archives.file_errors("read", source):
+        mode = path.lstat().st_mode
+    if _must_be_folder(source) and not stat.S_ISDIR(mode):
+        raise CliError(f"{source} is no folder")
+    if stat.S_IFMT(mode) not in {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}:
+        raise CliError(f"{source} is no file, folder or link", advice="- reads an archive")
+    folder, name = _remote_place(app, remote, name, is_folder=stat.S_ISDIR(mode))
+    return folder, archives.pack(path, name, keeps_owners=options.keeps_owners, warn=app.warn)
+
+
+def _remote_place(app: App, remote: _RemotePath, name: str, *, is_folder: bool) -> tuple[str, str]:
+    """The task's folder that gets a copy, and the copy's name there."""
+    path, mode = _resolve(app, remote)
+    if mode is not None and mode & _IS_FOLDER:
+        return path, name
+    if mode is not None and is_folder:
+        raise CliError(f"a folder cannot replace the file {remote}")
+    folder, name = posixpath.split(path)
+    if _must_be_folder(remote.path) and not is_folder:
+        folder = path
+    _require_folder(app, remote._replace(path=folder))
+    return folder, name
+
+
+def _require_folder(app: App, remote: _RemotePath) -> None:
+    """Podman would create it, and so hide a typing mistake."""
+    _, mode = _resolve(app, remote)
+    if mode is None or not mode & _IS_FOLDER:
+        raise NoSuchObject(f"there is no folder {remote}", advice="check the name, or create it")
+
+
+def _note_other_tasks(app: App, reference: str, service_id: str, task_id: str) -> None:
+    others = [t for t in task_lookup.running_tasks(app, service_id) if t["ID"] != task_id]
+    if others:
+        app.warn(
+            f"{reference} has {len(others) + 1} tasks, and only one got the copy; "
+            f"to choose it, write {reference}.SLOT or {reference}.NODE"
+        )

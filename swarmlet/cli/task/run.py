@@ -1,0 +1,82 @@
+"""``run``: a one-off with a service's settings, whether or not the service runs."""
+
+import shlex
+import sys
+
+import click
+from msgspec.structs import replace
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import SERVICE
+from swarmlet.cli.errors import parse_option
+from swarmlet.cli.task import one_off, streams
+from swarmlet.cli.task.streams import RemoteCommand
+from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.model.json_types import Json
+
+
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog=example(
+        "swarmlet run shop_web ./manage.py migrate",
+        "swarmlet run --entrypoint sh shop_web",
+        "swarmlet run shop_db psql -h db -U shop < dump.sql",
+    ),
+)
+@streams.command_options
+@click.option("--entrypoint", metavar="COMMAND", help='Replace the entry point; "" for none.')
+@click.option(
+    "--write-volumes",
+    is_flag=True,
+    help="Write even to data that the service uses now. This can destroy a database.",
+)
+# People type these from habit, and both always hold.
+@click.option("-i", "--interactive", is_flag=True, hidden=True, help="Pass stdin to the command.")
+@click.option("--rm", is_flag=True, hidden=True, help="Remove the one-off at its end.")
+@click.argument("service", type=SERVICE)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@pass_app
+def run(app: App, /, service: str, command: tuple[str, ...], **given: Json) -> int:
+    """Run COMMAND once, in a new container with SERVICE's settings.
+
+    It has the service's image, variables, secrets, networks and volumes, but gets no clients. It
+    works even if the service crashes or is stopped. It gets stdin, and a terminal if stdin and
+    stdout are terminals. It ends with this command, and the exit status is that of COMMAND.
+    """
+    entrypoint: tuple[str, ...] = ()
+    if given["entrypoint"] is not None:
+        # An engine drops the image's entry point only for one empty word.
+        entrypoint = tuple(parse_option("--entrypoint", shlex.split, given["entrypoint"]) or [""])
+    remote = RemoteCommand.parse(command, given)
+    return run_one_off(
+        app, service, remote, entrypoint=entrypoint, write_volumes=given["write_volumes"]
+    )
+
+
+def run_one_off(
+    app: App,
+    service: str,
+    command: RemoteCommand,
+    *,
+    entrypoint: tuple[str, ...] = (),
+    write_volumes: bool = False,
+) -> int:
+    """Run a one-off of ``web``, ``web.SLOT`` or ``web.NODE``, and return its exit status."""
+    tty = streams.has_terminals() if command.tty is None else command.tty
+    if tty and command.interactive:
+        streams.require_terminal_input()
+    # A terminal would change the bytes of a file, and could not pass its end on.
+    passes_input = not tty or sys.stdin.isatty()
+    if not passes_input:
+        streams.warn_of_dropped_input(app, "leave out -t")
+    name, _, slot = service.partition(".")
+    request = replace(
+        command.as_one_off(tty=tty), slot=slot, entrypoint=entrypoint, write_volumes=write_volumes
+    )
+    path = f"/swarmlet/services/{quote_segment(name)}/run"
+    try:
+        return one_off.attend(app, path, request, passes_input=passes_input)
+    except RemoteError as error:
+        if error.missing_name("service", [name]):  # docker run takes an image here
+            error.advice = "swarmlet service ls lists them; swarmlet service create runs an image"
+        raise

@@ -1,0 +1,45 @@
+"""The local side of ``forward`` and ``run``: ports, and what is said of an older manager."""
+
+import socket
+
+import pytest
+from swarmlet.cli.task import forward
+
+
+@pytest.mark.parametrize(
+    ("text", "ports"),
+    [("5432", (None, 5432)), ("8080:80", (8080, 80)), (":80", (0, 80)), ("80/tcp", (None, 80))],
+)
+def test_the_local_port_is_optional(text, ports):
+    assert forward.parse_ports(text) == ports
+
+
+@pytest.mark.parametrize("text", ["", "0", "70000", "53/udp", "0.0.0.0:80:80", "80:", "²"])
+def test_anything_but_tcp_ports_is_refused(cli, api, text):
+    assert cli("forward", "db", text).status == 2
+    assert api.requests == []
+
+
+def test_only_loopback_is_bound():
+    for listener in forward._listen(0, 80):
+        with listener:
+            assert listener.getsockname()[0] in {"127.0.0.1", "::1"}
+
+
+def test_a_local_server_at_the_port_is_an_error(cli, api):
+    with socket.create_server(("127.0.0.1", 0)) as local:
+        done = cli("forward", "db", str(local.getsockname()[1]))
+    assert (done.status, "is in use on this machine" in done.err) == (4, True)
+
+
+@pytest.mark.parametrize("words", [("forward", "db", "0:80"), ("run", "db")])
+def test_an_older_manager_is_named_as_the_reason(cli, api, words):
+    api.refuse(f"POST /swarmlet/services/db/{words[0]}", 404, "page not found")
+    done = cli(*words)
+    assert (done.status, "older release" in done.err) == (16, True)
+
+
+def test_run_with_the_name_of_an_image_leads_to_service_create(cli, api):
+    api.refuse("POST /swarmlet/services/busybox/run", 404, "service busybox not found")
+    done = cli("run", "--rm", "busybox")
+    assert (done.status, "swarmlet service create" in done.err) == (3, True)
