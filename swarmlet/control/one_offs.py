@@ -24,7 +24,6 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.specs import ContainerSpec
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.records import task_volumes
@@ -102,7 +101,7 @@ def tools_draft(task: Task, ident: str, image: str) -> Task:
     own = task.spec.container
     container = ContainerSpec(
         image=image,
-        labels={RUNTIME.name: own.runtime} if own.runtime else {},
+        labels=own.runtime_labels,
         env=own.env,
         privileges=own.privileges,
         capability_add=own.capability_add,

@@ -209,6 +209,11 @@ class ContainerSpec(Spec, frozen=True):
         """The runtime's name, or "" for the default; even a malformed one from an older manager."""
         return self.labels.get(runtimes.RUNTIME.name, "")
 
+    @property
+    def runtime_labels(self) -> Labels:
+        """The labels that give another container the same runtime."""
+        return {runtimes.RUNTIME.name: self.runtime} if self.runtime else {}
+
 
 # --- task template ------------------------------------------------------------------------------
 

@@ -14,7 +14,6 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
-from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
 from swarmlet.model.volumes.requests import COMMAND_TIMEOUT, VERIFY_LABEL
@@ -46,8 +45,7 @@ def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
             )
         elif mount.type == "tmpfs" or (mount.read_only and not mount.source.endswith(".sock")):
             mounts.append(mount)
-    labels = {RUNTIME.name: spec.runtime} if spec.runtime else {}
-    return replace(spec, mounts=tuple(mounts), labels=labels)
+    return replace(spec, mounts=tuple(mounts), labels=spec.runtime_labels)
 
 
 class VerificationRunner:
