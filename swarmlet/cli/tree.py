@@ -43,7 +43,7 @@ CLUSTER: Final[CommandTree] = {
         "cluster.membership:join_token", "Show the command for joining, or replace the join token"
     ),
     "ca": _entry("cluster.ca:ca", "Show the cluster's certificate authority, or replace it"),
-    "update": _entry("cluster.settings:update", "Change settings of the cluster"),
+    "update": _entry("cluster.settings:update", "Change settings of the cluster itself"),
     "unlock": _entry("cluster.autolock:unlock", "Unlock a locked manager"),
     "unlock-key": _entry(
         "cluster.autolock:unlock_key", "Show the key that unlocks managers, or replace it"
@@ -83,11 +83,11 @@ SYSTEM: Final[CommandTree] = {
 ROOT: Final[CommandTree] = {
     "setup": _entry("machines.setup:setup", "Install swarmlet over ssh, and form a cluster"),
     "upgrade": _entry(
-        "machines.rolling_upgrade:upgrade", "Upgrade all nodes over ssh, one at a time"
+        "machines.rolling_upgrade:upgrade", "Install this version of swarmlet on all nodes"
     ),
     **CLUSTER,
     "node": GroupEntry(
-        "Manage the nodes of the cluster",
+        "Add, drain, reboot and remove machines",
         {
             "add": _entry("machines.setup:add", "Install swarmlet over ssh, and join the cluster"),
             "ls": _entry("node.show:ls", "List nodes"),
@@ -106,12 +106,14 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "service": GroupEntry(
-        "Manage services",
+        "Scale, change, roll back and examine services",
         {
             "ls": _entry("service.show:ls", "List services"),
-            "ps": _entry("service.show:ps", "List the tasks of services"),
+            "ps": _entry("service.show:ps", "List the tasks of services, and their nodes"),
             "create": _entry("service.change:create", "Create a service"),
-            "update": _entry("service.change:update", "Change a service"),
+            "update": _entry(
+                "service.change:update", "Change the image, variables, ports, limits or more"
+            ),
             "edit": _entry("service.change:edit_by_hand", "Change a service in your editor"),
             "scale": _entry("service.change:scale", "Set the number of replicas"),
             "restart": _entry("lifecycle:service_restart", "Replace the tasks of services"),
@@ -123,7 +125,9 @@ ROOT: Final[CommandTree] = {
             ),
             "override": _entry("service.change:override", "Let work that waits for a budget go on"),
             "rm": _entry("service.change:rm", "Remove services and their tasks"),
-            "inspect": _entry("service.show:inspect", "Show details of services"),
+            "inspect": _entry(
+                "service.show:inspect", "Show the settings and variables of services"
+            ),
             "logs": _entry("logs:service", "Show the logs of services"),
             "endpoints": _entry(
                 "service.endpoints:endpoints", "Show the addresses of a service and of its tasks"
@@ -136,7 +140,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "certificate": GroupEntry(
-        "Manage the certificates of routes",
+        "Manage the HTTPS certificates of routes",
         {
             "ls": _entry("https.certificate:ls", "List the certificates of routes"),
             "root": _entry(
@@ -147,7 +151,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "route": GroupEntry(
-        "Show the HTTP routes of services",
+        "Show which host names lead to services, and the requests",
         {
             "ls": _entry(
                 "https.route:ls", "List routes, their certificates, and where their names point"
@@ -156,7 +160,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "notify": GroupEntry(
-        "Send messages about problems",
+        "Send alerts about problems to a chat or a phone",
         {
             "add": _entry("notifications:add", "Add a URL that gets messages or heartbeats"),
             "ls": _entry("notifications:ls", "List receivers, failing deliveries and silences"),
@@ -178,7 +182,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "task": GroupEntry(
-        "Manage tasks",
+        "Manage tasks: the containers of services",
         {
             "ls": _entry("task.show:ls", "List tasks"),
             "inspect": _entry("task.show:inspect", "Show details of tasks"),
@@ -189,10 +193,10 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "stack": GroupEntry(
-        "Deploy and manage stack files",
+        "Deploy, roll back and remove stacks: Compose files",
         {
             "deploy": _entry(
-                "stacks.deploy:deploy", "Create or update a stack, and wait until it runs"
+                "stacks.deploy:deploy", "Create or update a stack from a Compose file"
             ),
             "history": _entry("stacks.history:history", "Show the deployments of a stack"),
             "rollback": _entry("stacks.rollback:rollback", "Return a stack to an earlier version"),
@@ -226,7 +230,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "volume": GroupEntry(
-        "Manage the volumes of all nodes",
+        "List, back up, restore and move the data of services",
         {
             "ls": _entry("volumes:ls", "List volumes and their copies"),
             "inspect": _entry("volumes:inspect", "Show details of volumes"),
@@ -259,7 +263,7 @@ ROOT: Final[CommandTree] = {
     "stop": _entry("lifecycle:stop", "Stop services or stacks until you start them"),
     "start": _entry("lifecycle:start", "Start stopped services or stacks"),
     "client": GroupEntry(
-        "Manage access to the API from other machines",
+        "Give access to a colleague or a pipeline",
         {
             "create": _entry("access.clients:create", "Create the certificate of a client"),
             "ls": _entry("access.clients:ls", "List clients"),
@@ -277,7 +281,7 @@ ROOT: Final[CommandTree] = {
             "rm": _entry("access.grants:rm", "Withdraw grants"),
         },
     ),
-    "system": GroupEntry("Manage disk space and backups", SYSTEM),
+    "system": GroupEntry("Show and free disk space; back up the cluster's state", SYSTEM),
     "context": GroupEntry(
         "Choose the cluster for your commands",
         {

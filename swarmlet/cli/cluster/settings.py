@@ -82,7 +82,10 @@ def update(
     encrypt: bool | None,
     **given: Any,  # noqa: ANN401 - click's values
 ) -> None:
-    """Change settings of the cluster."""
+    """Change settings of the cluster itself.
+
+    To change a service, use service update. To install a new version of swarmlet, use upgrade.
+    """
     autolock = False if no_autolock else autolock
     new_name = "" if name is None else parse_option("--name", parse_name, name)
     labels = _label_values(given)

@@ -49,6 +49,18 @@ def complete_names(
     ]
 
 
+def complete_copied_path(
+    ctx: click.Context, _param: click.Parameter, incomplete: str
+) -> list[CompletionItem]:
+    """Complete a local path, or the ``SERVICE:`` before a path in a task."""
+    if ":" in incomplete:
+        return []
+    # A path needs no login.
+    names = [] if "/" in incomplete else complete_names(ctx, ("service",), incomplete)
+    prefixes = [CompletionItem(f"{name.value}:", type=OPEN, help=name.help) for name in names]
+    return [*prefixes, CompletionItem(incomplete, type="file")]
+
+
 def complete_filters(
     ctx: click.Context, keys: Sequence[str], incomplete: str
 ) -> list[CompletionItem]:

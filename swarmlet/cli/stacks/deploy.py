@@ -43,6 +43,7 @@ from swarmlet.stack.resources import StackNetwork
         "swarmlet stack deploy -c shop.yml shop",
         "swarmlet stack deploy -c shop.yml --diff shop",
         "swarmlet stack deploy -c shop.yml --atomic shop",
+        "swarmlet stack deploy -c shop.yml --env-file staging.env staging",
         "swarmlet stack deploy -c - --prune shop < shop.yml",
     )
 )
@@ -85,6 +86,9 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     """Create or update the stack NAME from stack files, and wait until it runs.
 
     Services that others depend on start first; the command waits for them even with --detach.
+
+    Each image is the newest of its tag; --diff shows which would change. The same file under
+    another NAME is a separate stack, such as for staging.
     """
     limit = parse_timeout(timeout)
     start = app.monotonic()

@@ -15,6 +15,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup
+from swarmlet.cli.common.completion import complete_copied_path
 from swarmlet.cli.common.options import FILE
 from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.cli.task import archives
@@ -56,8 +57,8 @@ class _RemotePath(NamedTuple):
 )
 @click.option("-a", "--archive", is_flag=True, help="Keep the files' user and group IDs.")
 @click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a link, copy its target.")
-@click.argument("source", type=FILE)
-@click.argument("destination", type=FILE)
+@click.argument("source", type=FILE, shell_complete=complete_copied_path)
+@click.argument("destination", type=FILE, shell_complete=complete_copied_path)
 @pass_app
 def copy(app: App, /, source: str, destination: str, *, archive: bool, follow_link: bool) -> None:
     """Copy a file or a folder into a task or out of it, on any node.

@@ -51,7 +51,7 @@ def complete(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("serv", "service|Manage services"),
+        ("serv", "service|Scale, change, roll back and examine services"),
         ("service ps shop", "shop_web|2/3 nginx:1.29"),
         ("service ps other shop", "shop_web|2/3 nginx:1.29"),
         ("service scale shop", "shop_web=|2/3"),
@@ -62,6 +62,12 @@ def complete(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureF
         ("node drain ", "mgr-1|manager, ready, active; wrk-1|worker, ready, active"),
         ("exec shop_web.", "shop_web.1|running on wrk-1; shop_web.2|starting on wrk-1"),
         ("stack rm ", "shop|1 service"),
+        *((f"{verb} shop_", "shop_web|2/3 nginx:1.29") for verb in ("run", "forward")),
+        *((f"{verb} shop", "shop_web|2/3 nginx:1.29; shop|1 service")
+          for verb in ("logs", "restart", "stop", "start")),
+        ("cp sh", "shop_web\\:|2/3 nginx:1.29; file"),
+        ("cp shop_web:/a ./sh", "file"),
+        ("cp a shop_web:/", ""),
         ("secret inspect s", "site/se|created 2 hours ago"),
         ("client rm ", "laptop|until 2030-01-01"),
         ("context use d", "default|this machine's daemon"),
@@ -108,7 +114,7 @@ FREE = {
     "exec command", "join remote", "network create name", "secret create name",
     "service create args", "service create image", "stack config name", "image push image",
     "notify add url", "setup destinations", "node add destinations", "upgrade machine",
-    "import host",
+    "import host", "forward ports", "run command",
 }  # fmt: skip
 
 
