@@ -80,6 +80,9 @@ _ADVICE: Final = {
     "internal": "the daemon's log says more (of a service: journalctl -u swarmletd)",
 }
 
+#: People type the name from their Compose file. exec and cp look for a container last.
+_FULL_NAME: Final = "a service's name begins with its stack (shop_web); see swarmlet service ls"
+
 
 def parse_option(flag: str, parse: Callable[[str], T], text: str) -> T:
     """Parse the value of an option. Raises BadValue, naming the flag, in place of ValueError."""
@@ -98,6 +101,8 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
     code = error.remote_code if isinstance(error, RemoteError) else error.code
     # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
     fix = error.advice or ("" if error.why and code == UsageError.code else _ADVICE.get(code, ""))
+    if code == NoSuchObject.code and error.about and error.about.kind in ("service", "container"):
+        fix = error.advice or _FULL_NAME
     if is_unknown_route(error):
         fix = "if this swarmletd is an older release than the command, upgrade and restart it"
     head = console.style("error:", "red", bold=True) if color else "error:"

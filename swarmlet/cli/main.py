@@ -11,15 +11,14 @@ import os
 import sys
 import tempfile
 import traceback
-from collections.abc import Mapping, Sequence
-from difflib import get_close_matches
+from collections.abc import Sequence
 from typing import Any, Final
 
 import click
 from click.shell_completion import CompletionItem
 
 from swarmlet import __version__
-from swarmlet.cli import shells
+from swarmlet.cli import hints, shells
 from swarmlet.cli.app import App, example, wants_color
 from swarmlet.cli.common.options import CONTEXT, FOLDER, OpenChoiceType
 from swarmlet.cli.contexts import ConnectionFlags
@@ -56,10 +55,13 @@ GROUP_EXAMPLES: Final = {
         "swarmlet stack deploy -c compose.yaml shop",
         "swarmlet service --help",
     ),
-    "node": ("swarmlet node ls",),
+    "node": ("swarmlet node ls", "swarmlet node add root@203.0.113.4"),
     "service": ("swarmlet service create --name web --replicas 3 nginx:1.29",),
     "notify": ("swarmlet notify add https://ntfy.sh/TOPIC", "swarmlet notify test"),
-    "route": ("swarmlet route ls",),
+    "route": (
+        "swarmlet route ls",
+        "swarmlet service update --route-add shop.example.com,port=80 web",
+    ),
     "job": ("swarmlet job ls", "swarmlet job history backup"),
     "task": ("swarmlet task ls --filter service=web",),
     "stack": ("swarmlet stack deploy -c shop.yml shop",),
@@ -76,6 +78,28 @@ GROUP_EXAMPLES: Final = {
     ),
     "swarm": ("sudo swarmlet swarm init",),
     "system": ("swarmlet system prune", "swarmlet system backup /backup/prod.swarm"),
+}
+
+#: What people look for in a group's help, and would not find among its commands.
+GROUP_NOTES: Final = {
+    "certificate": "Each route gets its certificate by itself; see swarmlet route --help.",
+    "config": "A config cannot change. One from a stack file is replaced by the next deployment. "
+    "Else create another, and give it to the service with service update --config-rm and "
+    "--config-add.",
+    "image": "stack deploy --build builds and pushes. For a private registry, use docker login and "
+    "stack deploy --with-registry-auth.",
+    "job": "A scheduled job is a service, so service logs, update and rm apply. To create one: "
+    "service create --mode replicated-job --schedule CRON. For a command that runs only once, use "
+    "swarmlet run.",
+    "route": "A route leads a host name to a service, by HTTPS. To add or remove one: service "
+    "update --route-add or --route-rm.",
+    "secret": "A secret cannot change. One from a stack file is replaced by the next deployment. "
+    "Else create another, and give it to the service with service update --secret-rm and "
+    "--secret-add.",
+    "service": "A service keeps containers of one image running. The service web of the stack shop "
+    "is called shop_web.",
+    "volume": "A node creates a volume when a service mounts it. For copies and regular backups, "
+    "see the options --volume-* and --backup-* of service update. swarmlet cp reaches the files.",
 }
 
 
@@ -101,7 +125,7 @@ class LazyGroup(click.Group):
                 name=cmd_name,
                 tree=entry.verbs,
                 prefix=cmd_name,
-                help=entry.help + ".",
+                help=f"{entry.help}.\n\n{GROUP_NOTES.get(cmd_name, '')}".rstrip(),
                 epilog=example(*GROUP_EXAMPLES[cmd_name]),
                 hidden=entry.hidden,
             )
@@ -114,15 +138,12 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that was typed. Raises UsageError with similar names."""
+        """Find the command that was typed. Raises UsageError with those that may be meant."""
         name = args[0]
         if not name.startswith("-") and self.get_command(ctx, name) is None:
-            suggestions = get_close_matches(name, self.tree, n=2)
             raise UsageError(
                 f"there is no command {ctx.command_path} {name}",
-                advice=f"did you mean {' or '.join(suggestions)}?"
-                if suggestions
-                else f"{ctx.command_path} --help lists the commands",
+                advice=hints.advise(self.prefix.split(), args),
             )
         return super().resolve_command(ctx, args)
 
@@ -149,9 +170,9 @@ def _load(entry: CommandEntry) -> click.Command:
 
 def _unsupported_command(path: str, reason: str) -> click.Command:
     def refuse(args: tuple[str, ...]) -> None:
-        raise UnsupportedCommand(
-            f"swarmlet {path} is not supported", why=reason, advice=_alternative_hint(path)
-        )
+        *group, name = path.split()
+        advice = hints.advise(group, [name, *args])
+        raise UnsupportedCommand(f"swarmlet {path} is not supported", why=reason, advice=advice)
 
     return click.Command(
         path.rpartition(" ")[2],
@@ -160,15 +181,6 @@ def _unsupported_command(path: str, reason: str) -> click.Command:
         context_settings={"ignore_unknown_options": True, "help_option_names": []},
         hidden=True,
     )
-
-
-def _alternative_hint(path: str) -> str:
-    first = path.partition(" ")[0]
-    hints: Mapping[str, str] = {
-        "ps": "swarmlet task ls or swarmlet service ps NAME",
-        "compose": "swarmlet stack deploy -c FILE NAME",
-    }
-    return hints.get(first, "swarmlet --help lists all commands")
 
 
 # --- entry point --------------------------------------------------------------------------------
