@@ -94,6 +94,26 @@ def _removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     ]
 
 
+def _stop_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
+    count = sum(service_health(cluster, row).running for row in rows)
+    return [
+        f"{amounts.format_count(count, 'running task')} will be stopped.",
+        "Settings and data stay. Starting brings the replicas back.",
+    ]
+
+
+def _start_effects(_: ClusterModel, rows: SelectedRows) -> list[str]:
+    names = ", ".join(row.name for row in rows if services.is_stopped(row))
+    return [f"{names or 'Nothing'} will start again."]
+
+
+def _of_stacks(
+    describe: Callable[[ClusterModel, SelectedRows], list[str]],
+) -> Callable[[ClusterModel, SelectedRows], list[str]]:
+    """Describe an action on stacks as that action on all their services."""
+    return lambda cluster, rows: describe(cluster, [s for row in rows for s in row.services])
+
+
 def _stack_removal_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
     stack_services = [service for row in rows for service in row.services]
     return [
@@ -128,6 +148,7 @@ def _drain_effects(cluster: ClusterModel, rows: SelectedRows) -> list[str]:
 
 def _memory_after_drain(cluster: ClusterModel, moving: list[TaskRow], others: list[NodeRow]) -> str:
     """A line on the memory of the nodes that take the tasks; "" if their use is not known."""
+    others = [node for node in others if node.id in cluster.sample.nodes]
     used = sum(nodes.node_usage(cluster, node).memory for node in others)
     total = sum(node.memory for node in others)
     if not used or not total:
@@ -197,6 +218,34 @@ ACTIONS: Final = {
         "Restart",
         lambda row, _: ("service", "update", "--detach", "--force", row.name),
         _restart_effects,
+        refuse=lambda _, row: "it is stopped: start it first" if services.is_stopped(row) else "",
+    ),
+    "force stacks": RowAction(
+        "Restart stack",
+        lambda row, _: ("stack", "restart", "--detach", row.id),
+        _of_stacks(_restart_effects),
+    ),
+    "stop": RowAction(
+        "Stop",
+        lambda row, _: ("service", "stop", "--detach", row.name),
+        _stop_effects,
+        refuse=lambda _, row: "it is already stopped" if services.is_stopped(row) else "",
+    ),
+    "stop stacks": RowAction(
+        "Stop stack",
+        lambda row, _: ("stack", "stop", "--detach", row.id),
+        _of_stacks(_stop_effects),
+    ),
+    "start": RowAction(
+        "Start",
+        lambda row, _: ("service", "start", "--detach", row.name),
+        _start_effects,
+        refuse=lambda _, row: "" if services.is_stopped(row) else "it is not stopped",
+    ),
+    "start stacks": RowAction(
+        "Start stack",
+        lambda row, _: ("stack", "start", "--detach", row.id),
+        _of_stacks(_start_effects),
     ),
     "release": RowAction(
         "Promote",
@@ -208,6 +257,30 @@ ACTIONS: Final = {
         "Run",
         lambda row, _: ("job", "run", "--detach", row.name),
         lambda *_: ["The job starts now. Its schedule stays as it is."],
+    ),
+    "forward": RowAction(
+        "Forward",
+        lambda row, text: ("forward", row.name, text),
+        lambda *_: [
+            "A port of the service opens on this computer, until you quit or switch.",
+            "The service does not change.",
+        ],
+        prompt="port, or LOCAL:PORT",
+    ),
+    "suspend": RowAction(
+        "Suspend",
+        lambda row, _: ("job", "suspend", row.name),
+        lambda *_: ["No more scheduled runs start. A current run continues."],
+    ),
+    "resume": RowAction(
+        "Resume",
+        lambda row, _: ("job", "resume", row.name),
+        lambda *_: ["The job runs again from its next due time."],
+    ),
+    "backup": RowAction(
+        "Back up",
+        lambda row, _: ("volume", "backup", "--detach", row.name),
+        lambda *_: ["A backup begins now, as the labels of the volume's service describe it."],
     ),
     "drain": RowAction("Drain", lambda row, _: ("node", "drain", row.name), _drain_effects),
     "activate": RowAction(
@@ -261,6 +334,24 @@ ACTIONS: Final = {
         "Remove",
         lambda row, _: ("network", "rm", row.name),
         lambda *_: ["Only an unused network can be removed."],
+        confirm_by_name=True,
+    ),
+    "remove secrets": RowAction(
+        "Remove",
+        lambda row, _: ("secret", "rm", row.name),
+        lambda *_: ["Only an unused secret can be removed. Its data cannot be brought back."],
+        confirm_by_name=True,
+    ),
+    "remove configs": RowAction(
+        "Remove",
+        lambda row, _: ("config", "rm", row.name),
+        lambda *_: ["Only an unused config can be removed."],
+        confirm_by_name=True,
+    ),
+    "remove images": RowAction(
+        "Remove",
+        lambda row, _: ("image", "rm", row.name),
+        lambda *_: ["An image that a service runs or can roll back to stays, without its tag."],
         confirm_by_name=True,
     ),
 }

@@ -6,12 +6,13 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from functools import reduce
 from itertools import groupby
 from operator import add
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import astuple, replace
 
 from swarmlet.display.cells import ENDED, HALTED, UPDATING
+from swarmlet.display.reads import ApiRead, ReadResult
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.dashboard import (
     Board,
@@ -164,16 +165,22 @@ class ClusterModel(msgspec.Struct, frozen=True, kw_only=True):
     marks: Mapping[tuple[str, str], Sequence[ClusterProblem]] = {}
     #: The instants that the manager's sentences name, by their spelling there.
     times: Mapping[str, Instant] = {}
+    #: What was read besides the board, by path.
+    results: Mapping[str, ReadResult] = {}
     zone: dt.tzinfo | None = dt.UTC
 
     @property
     def used(self) -> ResourceUsage:
         return reduce(add, self.sample.nodes.values(), NOTHING)
 
+    def answer(self, read: ApiRead) -> Any:  # noqa: ANN401 - the read names its type
+        """The last answer to a read; None if there is none yet."""
+        return self.results.get(read.path, ReadResult()).value
+
 
 def apply_board(before: ClusterModel, board: Board) -> ClusterModel:
     """Apply a manager's update (changed rows, usage, events) to the dashboard's cluster model."""
-    old = ClusterModel(zone=before.zone) if board.whole else before
+    old = ClusterModel(zone=before.zone, results=before.results) if board.whole else before
     nodes = _merge_rows(old.nodes, board.rows.nodes, board.gone.nodes)
     tasks = _merge_rows(old.tasks, board.rows.tasks, board.gone.tasks)
     after = replace(

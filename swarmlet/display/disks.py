@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from swarmlet.model.disks import DiskOwner, OwnerKind
+from swarmlet.model.disks import DiskOwner, DiskSpace, OwnerKind
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
 from swarmlet.model.quantities import format_bytes
 
@@ -34,6 +34,12 @@ _KINDS: Final[dict[str, tuple[str, str]]] = {
 }
 
 _OF_CONTAINERS: Final = frozenset({OwnerKind.CONTAINER_LOG, OwnerKind.CONTAINER_FILES})
+
+
+def describe_space(space: DiskSpace) -> str:
+    """Such as ``2.1GiB free of 40GiB``."""
+    text = f"{format_bytes(space.free)} free of {format_bytes(space.size)}"
+    return f"{text}, read-only" if space.read_only else text
 
 
 def owner_size(owner: DiskOwner) -> str:

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from swarmlet.display import amounts
 from swarmlet.display.cells import NO_VALUE, Span
 from swarmlet.display.cluster import NOTHING, ClusterModel
+from swarmlet.display.reads import ApiRead
 from swarmlet.model.dashboard import ResourceUsage
 from swarmlet.runtime.clock import Instant
 
@@ -85,7 +86,7 @@ def age_column(title: str, since: Callable[[Any], Instant], rank: int) -> Column
     return ColumnSpec(
         title,
         lambda cluster, row: Span(amounts.age(since(row), cluster.at)),
-        6,
+        max(6, len(title)),
         rank=rank,
         right=True,
         key=lambda _, row: -since(row),
@@ -107,3 +108,5 @@ class TableSpec(NamedTuple):
     #: New rows come first, and a cursor on the first row stays there.
     stream: bool = False
     empty: str = "nothing"
+    #: Where the rows come from, unless that is the board.
+    source: Callable[[ListScope], ApiRead | None] = lambda _: None

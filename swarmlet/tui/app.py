@@ -24,17 +24,19 @@ from rich.text import Text
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
-from swarmlet.cli.errors import from_click, rewrite_docker_message
+from swarmlet.cli.errors import from_click
 from swarmlet.cli.main import cli
 from swarmlet.client.api import Client, DaemonAddress, TlsAddress
 from swarmlet.display.cluster import ClusterModel, apply_board
+from swarmlet.display.reads import ApiRead
 from swarmlet.display.resources import tasks
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.model.dashboard import Board
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.tui import feed
 from swarmlet.tui.core.keys import InputDecoder, MouseEvent
+from swarmlet.tui.core.navigation import with_notice
 from swarmlet.tui.core.screen import render
 from swarmlet.tui.core.state import (
     ActionFinished,
@@ -42,6 +44,7 @@ from swarmlet.tui.core.state import (
     DashboardMessage,
     DashboardState,
     Effect,
+    EndForward,
     FollowLog,
     KeyPressed,
     LinesReceived,
@@ -55,12 +58,15 @@ from swarmlet.tui.core.state import (
     RunCommands,
     RunInTerminal,
     SaveFile,
+    StartForward,
     StopLog,
+    SwitchContext,
     Ticked,
 )
 from swarmlet.tui.core.text import Line
 from swarmlet.tui.core.update import init, update
 from swarmlet.tui.feed import BoardSubscription
+from swarmlet.tui.forwards import ForwardProcesses
 from swarmlet.tui.terminal import ScreenRenderer, Terminal
 from swarmlet.tui.theme import Theme
 
@@ -104,18 +110,12 @@ def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
     try:
         cli.main(list(command), prog_name="swarmlet", standalone_mode=False, obj=app)
     except SwarmletError as error:
-        return _error_output(error)
+        return CommandResult(feed.describe_error(error), ok=False)
     except click.ClickException as error:
-        return _error_output(from_click(error))
+        return CommandResult(feed.describe_error(from_click(error)), ok=False)
     except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
         return CommandResult(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
     return CommandResult("\n".join(app.output))
-
-
-def _error_output(error: SwarmletError) -> CommandResult:
-    return CommandResult(
-        " · ".join(filter(None, (rewrite_docker_message(error.message), error.advice))), ok=False
-    )
 
 
 def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
@@ -139,24 +139,30 @@ _UNSAFE_IN_NAME: Final = re.compile(r"[^\w.-]+")
 
 
 def initial_state(board: Board, view: str, *, readonly: bool) -> DashboardState:
-    zone = dt.datetime.now().astimezone().tzinfo or dt.UTC
-    return init(apply_board(ClusterModel(zone=zone), board), view, readonly=readonly)
+    return init(apply_board(ClusterModel(zone=None), board), view, readonly=readonly)
 
 
-def snapshot(state: DashboardState, theme: Theme, width: int | None) -> str:
-    """Render all rows of the current view as plain text."""
+def snapshot(client: Client, state: DashboardState, theme: Theme, width: int | None) -> str:
+    """Render all rows of the current view as plain text. Raises SwarmletError."""
+    for read in render.page_reads(state):
+        finished = feed.fetch_result(client, read)
+        if finished.result.error:
+            raise Unavailable(finished.result.error)
+        state, _ = update(state, finished)
     return to_text(render.render_full_page(state, width or PIPE_WIDTH), theme).rstrip()
 
 
 def run_dashboard(
     addresses: Sequence[DaemonAddress], initial: DashboardState, theme: Theme, refresh: float
-) -> None:
-    """Show the dashboard on this terminal until the user leaves it."""
+) -> "Dashboard":
+    """Show the dashboard on this terminal until the user leaves it, or its cluster."""
     terminal = Terminal(sys.stdin.fileno(), sys.stdout.fileno())
     # A closed window also shows as EOF on input. If that comes first, trio re-raises the SIGHUP at
     # the end, which would kill this process.
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    trio.run(Dashboard(addresses, terminal, theme, initial, refresh).run)
+    dashboard = Dashboard(addresses, terminal, theme, initial, refresh)
+    trio.run(dashboard.run)
+    return dashboard
 
 
 class Dashboard:
@@ -183,6 +189,15 @@ class Dashboard:
         self._log = trio.CancelScope()
         self._keyboard = trio.CancelScope()
         self._suspended = False
+        self._reads: dict[ApiRead, trio.CancelScope] = {}
+        self._running_actions = 0
+        self._forwards = ForwardProcesses(self._show)
+        #: The context that the user has asked for; "" after quitting.
+        self.next_context = ""
+
+    @property
+    def state(self) -> DashboardState:
+        return self._state
 
     async def run(self) -> None:
         """Run the dashboard until the user quits, then restore the terminal."""
@@ -203,6 +218,9 @@ class Dashboard:
     async def _handle_messages(self) -> None:
         now = trio.current_time()
         self._state = replace(self._state, received_at=now, clock=now)  # the first board is fresh
+        if notice := self._state.notice:  # its end was by the clock of an earlier run
+            self._state = with_notice(self._state, notice.text, notice.style)
+        self._forwards.publish()  # those of an earlier run have ended
         self._dispatch(Resized(*self._terminal.size))
         self._paint()
         async for message in self._receive:
@@ -226,10 +244,28 @@ class Dashboard:
         self._dispatch(message)
         return isinstance(message, KeyPressed | Pasted | Resized | ActionFinished)
 
+    def _show(self, message: DashboardMessage) -> None:
+        self._dispatch(message)
+        self._stale.set()
+
     def _dispatch(self, message: DashboardMessage) -> None:
         self._state, effects = update(self._state, message)
         for effect in effects:
             self._perform(effect)
+        self._start_and_stop_reads()
+
+    def _start_and_stop_reads(self) -> None:
+        """Read what the open pages need besides the board, and nothing else."""
+        wanted = render.page_reads(self._state)
+        for read in self._reads.keys() - wanted:
+            self._reads.pop(read).cancel()
+        for read in wanted - self._reads.keys():
+            self._reads[read] = trio.CancelScope()
+            self._nursery.start_soon(self._repeat_read, read, self._reads[read])
+
+    async def _repeat_read(self, read: ApiRead, cancel_scope: trio.CancelScope) -> None:
+        with cancel_scope:
+            await feed.repeat_read(self._subscription, read, self._send)
 
     # -- drawing -----------------------------------------------------------------------------------
 
@@ -305,6 +341,13 @@ class Dashboard:
         match effect:
             case Quit():
                 self._nursery.cancel_scope.cancel()
+            case StartForward():
+                argv = command_argv(self._subscription.address, ("--quiet", *effect.command))
+                self._nursery.start_soon(self._forwards.run, effect.service, argv)
+            case EndForward():
+                self._forwards.end(effect.id)
+            case SwitchContext():
+                self._switch_context(effect.name)
             case Reconnect():
                 self._subscription.retry()
             case Redraw():
@@ -326,6 +369,13 @@ class Dashboard:
             case _:
                 assert_never(effect)
 
+    def _switch_context(self, name: str) -> None:
+        if self._running_actions:  # the rest of it would be dropped, and its result never shown
+            self._dispatch(ActionFinished("an action is still running: try again", ok=False))
+            return
+        self.next_context = name
+        self._nursery.cancel_scope.cancel()
+
     async def _follow(self, effect: FollowLog, cancel_scope: trio.CancelScope) -> None:
         def name(task: str, node: str) -> str:
             row = self._state.cluster.tasks.get(task)
@@ -343,12 +393,14 @@ class Dashboard:
         await self._send.send(LinesReceived(effect.number, lines, "end" if output.ok else "failed"))
 
     async def _run(self, effect: RunCommands) -> None:
+        self._running_actions += 1
         for command in effect.commands:
             output = await self._run_command(command)
             words = output.text.split()
             if output.ok and len(words) < 2:  # some print only a name, so show the command
                 words = ["done:", *command]
             await self._send.send(ActionFinished(" ".join(words), output.ok))
+        self._running_actions -= 1
 
     async def _run_command(self, command: Sequence[str]) -> CommandResult:
         call = partial(run_command, self._subscription.address, command)

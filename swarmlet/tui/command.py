@@ -1,14 +1,26 @@
 """``swarmlet top``: the dashboard, or one plain snapshot of it."""
 
+import os
+import socket
 import sys
+import termios
+from collections.abc import Iterator
+from pathlib import Path
 
 import click
+from msgspec.structs import replace
 
+from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.errors import BadValue
+from swarmlet.display.reads import ReadResult
+from swarmlet.errors import SwarmletError
 from swarmlet.tui import app as dashboard
-from swarmlet.tui.core.state import VIEW_NAMES
-from swarmlet.tui.feed import fetch_board
+from swarmlet.tui.core.local_lists import CONTEXTS, ContextRow
+from swarmlet.tui.core.navigation import switch_view, with_notice
+from swarmlet.tui.core.state import VIEW_NAMES, DashboardState, ReadFinished
+from swarmlet.tui.core.update import update
+from swarmlet.tui.feed import describe_error, fetch_board
 from swarmlet.tui.theme import Theme
 
 #: The shortest time between frames, in seconds; a higher rate is not visible.
@@ -43,10 +55,68 @@ def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plai
     unicode = not plain and sys.stdout.encoding.lower().startswith("utf")
     theme = Theme(colours=app.uses_color(), ascii=not unicode)
     once = once or not (app.is_terminal() and sys.stdin.isatty())
-    board = fetch_board(app.client, checked=once)  # a failure is reported as by any command
-    state = dashboard.initial_state(board, view, readonly=readonly)
+    state = _connect(app, view, readonly=readonly, once=once)
     if once:
-        app.out(dashboard.snapshot(state, theme, app.width()))
-    else:
-        addresses = tuple(dict.fromkeys((app.path, *app.addresses)))  # the one that answered first
-        dashboard.run_dashboard(addresses, state, theme, refresh)
+        app.out(dashboard.snapshot(app.client, state, theme, app.width()))
+        return
+    shown = app
+    while True:
+        addresses = tuple(dict.fromkeys((shown.path, *shown.addresses)))  # the one that answered
+        ended = dashboard.run_dashboard(addresses, state, theme, refresh)
+        if not (name := ended.next_context):
+            return
+        # Outside of the full screen, so that ssh can ask for a passphrase.
+        app.note(f"connecting to {name} ...")
+        other = app if name == contexts.DEFAULT else _app_of(name)
+        try:
+            state = _connect(other, "overview", readonly=readonly, first=app)
+        except SwarmletError as error:
+            state, _ = switch_view(ended.state, "contexts")
+            state = with_notice(state, f"{name}: {describe_error(error)}", "bad")
+        else:
+            shown.close()
+            shown = other
+        # Keys that were typed meanwhile must not act on a cluster that the user has not seen.
+        termios.tcflush(sys.stdin, termios.TCIFLUSH)
+
+
+def _app_of(context: str) -> App:
+    """Another run of the command line, with a context. The user's current one stays as it is."""
+    app = App()
+    app.connection_flags = contexts.ConnectionFlags(context=context)
+    return app
+
+
+def _connect(
+    app: App, view: str, *, readonly: bool, once: bool = False, first: App | None = None
+) -> DashboardState:
+    """The first state for a cluster. ``first`` began the dashboard. Raises SwarmletError."""
+    state = dashboard.initial_state(fetch_board(app.client, checked=once), view, readonly=readonly)
+    context = app.context_selection().context
+    rows = tuple(_context_rows(first or app, context))
+    state, _ = update(state, ReadFinished(CONTEXTS.path, ReadResult(rows)))
+    return replace(
+        state,
+        context="" if context == contexts.DEFAULT else context,
+        host=socket.gethostname() if isinstance(app.path, Path) else str(app.path),
+    )
+
+
+def _context_rows(first: App, shown: str) -> Iterator[ContextRow]:
+    """The saved contexts, and the way back to a cluster that was reached without one."""
+    if first.context_selection().context == contexts.DEFAULT:
+        hosts = tuple(map(contexts.format_host, first.addresses))
+        yield ContextRow(id=contexts.DEFAULT, hosts=hosts, is_shown=shown == contexts.DEFAULT)
+    store = contexts.open_context_store(os.environ)
+    for name in store.names():
+        try:
+            context = store.get(name)
+        except SwarmletError as error:
+            yield ContextRow(id=name, hosts=(), description=error.message)
+        else:
+            yield ContextRow(
+                id=name,
+                hosts=context.hosts,
+                description=context.description,
+                is_shown=name == shown,
+            )

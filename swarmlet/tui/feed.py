@@ -2,7 +2,7 @@
 
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final
 
@@ -23,11 +23,13 @@ from swarmlet.client.api import (
     quote_segment,
     split_lines,
 )
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.display.reads import ApiRead, ReadResult
+from swarmlet.errors import NotSupported, SwarmletError, Unavailable
 from swarmlet.model.dashboard import ALL_PROBLEMS, Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.plain_text import one_line, shown_text
+from swarmlet.runtime.plain_text import one_line
+from swarmlet.tui.core.log_colours import coloured_spans
 from swarmlet.tui.core.state import (
     BoardReceived,
     DashboardMessage,
@@ -35,6 +37,7 @@ from swarmlet.tui.core.state import (
     FollowLog,
     LinesReceived,
     PagerLine,
+    ReadFinished,
 )
 
 # --- board --------------------------------------------------------------------------------------
@@ -166,12 +169,50 @@ class BoardSubscription:
         await self._send.send(BoardReceived(board, now))
 
 
+# --- other reads --------------------------------------------------------------------------------
+
+#: Seconds for an answer, for which a manager may have to wait for all nodes.
+ANSWER_TIMEOUT: Final = 90.0
+
+
+def fetch_result(client: Client, read: ApiRead) -> ReadFinished:
+    """Send a read. A failure is a part of its result."""
+    try:
+        result = ReadResult(msgspec.convert(client.get(read.path), read.kind))
+    except msgspec.ValidationError:
+        result = ReadResult(error=describe_error(BadBoardStream()))
+    except SwarmletError as error:
+        too_old = "this needs a newer swarmlet on the manager"
+        result = ReadResult(error=too_old if is_unknown_route(error) else describe_error(error))
+    return ReadFinished(read.path, result)
+
+
+def describe_error(error: SwarmletError) -> str:
+    return " · ".join(filter(None, (rewrite_docker_message(error.message), error.advice)))
+
+
+async def repeat_read(
+    subscription: BoardSubscription, read: ApiRead, send: trio.abc.SendChannel[DashboardMessage]
+) -> None:
+    """Repeat a read until cancelled, always at the manager that sends the board."""
+    while True:
+        address = subscription.address
+        # One client for all repetitions, since each new one would start an ssh.
+        with closing(Client(address, timeout=ANSWER_TIMEOUT)) as client:
+            while address == subscription.address:
+                fetch = partial(fetch_result, client, read)
+                await send.send(await trio.to_thread.run_sync(fetch, abandon_on_cancel=True))
+                await trio.sleep(read.every)
+
+
 # --- logs ---------------------------------------------------------------------------------------
 # Logs of services and tasks, for the dashboard.
 
 #: Earlier lines that a log begins with: of all tasks, and of each task from an older manager.
 LOG_LAST: Final = 1000
 LOG_TAIL: Final = 200
+#: The same with a filter: the most that a manager sends.
+LOG_SEARCHED: Final = 10_000
 
 #: Returns a task's name, given its ID and its node's ID.
 TaskNamer = Callable[[str, str], str]
@@ -180,12 +221,12 @@ TaskNamer = Callable[[str, str], str]
 async def follow_log(
     client: Client, effect: FollowLog, name: TaskNamer, send: trio.abc.SendChannel[DashboardMessage]
 ) -> None:
-    """Stream a service's or task's log to the dashboard; the last message says why it ended."""
+    """Stream a log to the dashboard; the last message says why it ended."""
     names: dict[str, str] = {}
 
     def use_merged(chunks: Iterator[bytes]) -> None:
         for part in log_lines.read_log_parts(chunks):
-            if effect.kind == "service":
+            if effect.kind != "task":
                 names.update((t["ID"], task_label(t["Name"], t["ID"])) for t in part.tasks)
             lines = [_pager_line(line, lambda task, _: names.get(task, "")) for line in part.lines]
             lines += (
@@ -199,16 +240,24 @@ async def follow_log(
             trio.from_thread.run(send.send, batch)
 
     async def follow() -> None:
-        query = {effect.kind: effect.id, "follow": "1", "last": str(LOG_LAST)}
+        last = LOG_SEARCHED if effect.is_filtered else LOG_LAST
+        query = {effect.kind: effect.id, "follow": "1", "last": str(last)}
+        if effect.text:
+            query |= {"grep": effect.text, "ignore-case": "1"}
         try:
             await consume_stream(client, log_lines.LOGS_PATH, query, use_merged)
         except SwarmletError as error:
             if not is_unknown_route(error):
                 raise
+            if effect.kind == "stack":
+                raise NotSupported(
+                    "the log of a stack needs swarmlet 0.3.0 on the manager"
+                ) from None
             source = await trio.to_thread.run_sync(
                 _log_source, client, effect, abandon_on_cancel=True
             )
-            query = {**log_lines.EVERYTHING, "follow": "1", "tail": str(LOG_TAIL)}
+            tail = "all" if effect.is_filtered else str(LOG_TAIL)
+            query = {**log_lines.EVERYTHING, "follow": "1", "tail": tail}
             await consume_stream(client, source.path, query, partial(use, source))
 
     try:
@@ -230,7 +279,9 @@ def _log_source(client: Client, effect: FollowLog) -> log_lines.LogSource:
 
 
 def _pager_line(line: log_lines.TaskLogLine, name: TaskNamer) -> PagerLine:
-    text = shown_text(line.text.decode(errors="replace")).expandtabs()
+    spans = coloured_spans(line.text.decode(errors="replace"))
+    text = "".join(span.text for span in spans)
+    coloured = spans if any(span.style for span in spans) else ()
     err = line.stream in (STDERR, SYSTEM_ERROR)
     source = name(line.task, line.node) if line.task else ""
-    return PagerLine(text, source, line.time.decode(errors="replace"), err)
+    return PagerLine(text, source, line.time.decode(errors="replace"), err, coloured)

@@ -13,6 +13,7 @@ from rich.style import Style
 
 from swarmlet.display.cells import LEVELS
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.tui.core.log_colours import HUES
 from swarmlet.tui.core.text import Line, display_width
 
 COLOURS: Final = {
@@ -39,6 +40,8 @@ COLOURS: Final = {
     "voice4": "magenta",
     "voice5": "blue",
     "voice6": "bright_cyan",
+    **{hue: hue for hue in HUES},
+    **{f"bold {hue}": f"bold {hue}" for hue in HUES},
 }
 PLAIN: Final = {
     **dict.fromkeys(COLOURS, ""),

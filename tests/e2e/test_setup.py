@@ -42,6 +42,7 @@ def test_setup_refuses_without_a_change_then_finishes_an_interrupted_run(make_la
     assert laptop.roles() == {"a": True, "b": True, "c": True, "d": False}
     assert "ssh://admin@b?sudo" in laptop.run("context", "ls")
     assert "Ready" in laptop.run("-H", "ssh://admin@b?sudo", "node", "ls")
+    assert " swarmlet  a " in laptop.run("-H", "ssh://c", "top", "--once")  # the cluster's name
 
     state = "systemctl show -p MainPID swarmletd; ls -lA --full-time /opt/* /etc/systemd/system"
     before = laptop.on_all(state)

@@ -95,7 +95,7 @@ def _next_attempt(view: StoreView, row: HostCertificate) -> Instant:
         return Instant(0)
     issuers = view.certificate_issuers.get(THE_ISSUERS)
     limit = certificate_orders.limited_until(row, issuers) if issuers else failure.limited_until
-    return max(failure.retry_at, limit)
+    return Instant(max(failure.retry_at, limit))
 
 
 def _describe_progress(view: StoreView, row: HostCertificate) -> str:

@@ -6,7 +6,7 @@ from typing import Final
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec
-from swarmlet.display.times import local_time
+from swarmlet.display.times import local_text, local_time
 from swarmlet.model.dashboard import BoardEvent, BoardRow
 
 
@@ -14,6 +14,10 @@ class EventRow(BoardRow, frozen=True):
     """An event as a table row, with an ID derived from its time and text."""
 
     event: BoardEvent
+
+
+def _text_cell(cluster: ClusterModel, row: EventRow) -> Span:
+    return Span(local_text(cluster, row.event.text), "bad" if row.event.bad else "")
 
 
 def event_rows(cluster: ClusterModel, _: ListScope) -> Sequence[EventRow]:
@@ -36,7 +40,7 @@ TABLE: Final[TableSpec] = TableSpec(
         ),
         ColumnSpec("KIND", lambda _, r: Span(r.event.kind, "dim"), 7, 8, 2),
         ColumnSpec("NAME", lambda _, r: Span(r.event.name, "bold"), 12, 60, 1, grows_first=True),
-        ColumnSpec("WHAT", lambda _, r: Span(r.event.text, "bad" if r.event.bad else ""), 16, 200),
+        ColumnSpec("WHAT", _text_cell, 16, 200),
     ),
     rows=event_rows,
     words=lambda _, r: f"{r.event.kind} {r.event.name} {r.event.text}",

@@ -33,6 +33,12 @@ def node_role(cluster: ClusterModel, row: NodeRow) -> Span:
     return Span(f"{row.role}{' ★' if row.leader else ''}", "accent" if row.leader else "")
 
 
+def _role_cell(cluster: ClusterModel, row: NodeRow) -> Span:
+    """The role in a narrow column. The note below a silent manager has the words."""
+    role = node_role(cluster, row)
+    return Span("manager ✗", role.style) if row.manager and not row.reachable else role
+
+
 def node_usage(cluster: ClusterModel, row: NodeRow) -> ResourceUsage:
     return cluster.sample.nodes.get(row.id, NOTHING)
 
@@ -69,7 +75,7 @@ TABLE: Final[TableSpec] = TableSpec(
     name="nodes",
     columns=(
         ColumnSpec("NODE", lambda _, r: Span(r.name, "bold"), 10, 40),
-        ColumnSpec("ROLE", node_role, 9, 15, 5),
+        ColumnSpec("ROLE", _role_cell, 9, rank=5),
         ColumnSpec("STATE", node_state, 8, 12, 1),
         count_column("TASKS", lambda c, r: c.task_counts.get(r.id, 0), 2),
         numeric_column(
@@ -85,8 +91,8 @@ TABLE: Final[TableSpec] = TableSpec(
             lambda c, r: node_usage(c, r).memory,
             rank=3,
         ),
-        usage_column("IN", "received", node_usage, 8),
-        usage_column("OUT", "sent", node_usage, 8),
+        usage_column("IN", "received", lambda c, r: c.sample.nodes.get(r.id), 8),
+        usage_column("OUT", "sent", lambda c, r: c.sample.nodes.get(r.id), 8),
         ColumnSpec("ADDRESS", lambda _, r: Span(r.addr), 11, 24, 9),
         ColumnSpec("ENGINE", lambda _, r: Span(r.engine, "dim"), 6, 12, 10),
         ColumnSpec("LABELS", lambda _, r: Span(node_labels(r), "dim"), 8, 60, 11, wide=True),

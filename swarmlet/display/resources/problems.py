@@ -6,6 +6,7 @@ from typing import Final
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
+from swarmlet.display.times import local_text
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.problem_groups import group_problems
 from swarmlet.model.problems import ClusterProblem, Severity
@@ -53,7 +54,7 @@ def _severity_cell(_: ClusterModel, row: ProblemRow) -> Span:
 TABLE: Final[TableSpec] = TableSpec(
     name="problems",
     columns=(
-        ColumnSpec("PROBLEM", lambda _, r: Span(r.problem.title, "bold"), 24, 120),
+        ColumnSpec("PROBLEM", lambda c, r: Span(local_text(c, r.problem.title), "bold"), 56, 120),
         ColumnSpec("SEVERITY", _severity_cell, 8, rank=1, key=lambda _, r: -r.problem.severity),
         ColumnSpec("STACK", lambda _, r: Span(r.problem.stack), 6, 20, 2),
         age_column("SINCE", lambda r: r.problem.since, 1),

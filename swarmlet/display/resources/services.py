@@ -37,6 +37,10 @@ def is_job(row: ServiceRow) -> bool:
     return row.mode.endswith("-job")
 
 
+def is_stopped(row: ServiceRow) -> bool:
+    return row.health is not None and row.health.stopped
+
+
 def ready_count(cluster: ClusterModel, row: ServiceRow) -> int:
     """The number of a service's running tasks or, for a job, its completed tasks."""
     summary = service_health(cluster, row)
@@ -56,12 +60,16 @@ def format_replicas(cluster: ClusterModel, row: ServiceRow) -> Span:
     """The cell for a service's ready and desired replicas, such as ``7/8``."""
     is_complete = is_converged(cluster, row)
     style = service_severity(cluster, row) or ("good" if is_complete else "busy")
+    if is_stopped(row):
+        style = "dim"
     return Span(f"{ready_count(cluster, row)}/{row.wanted}", style)
 
 
 def service_state(cluster: ClusterModel, row: ServiceRow) -> Span:
     """The cell for a service's update progress or problem; empty if it simply runs."""
     summary = service_health(cluster, row)
+    if summary.stopped:  # first, because its update stands still
+        return Span("stopped", "dim")
     if row.update in UPDATING:
         share = min(1.0, summary.updated / max(1, row.wanted))
         bar = "━" * int(BAR * share)

@@ -38,9 +38,21 @@ def stack_severity(cluster: ClusterModel, row: StackRow) -> str:
 
 
 def _services_cell(cluster: ClusterModel, row: StackRow) -> Span:
+    if all(map(services.is_stopped, row.services)):
+        return Span("stopped", "dim")
     converged = sum(services.is_converged(cluster, service) for service in row.services)
     style = stack_severity(cluster, row) or ("good" if converged == len(row.services) else "busy")
     return Span(f"{converged}/{len(row.services)}", style)
+
+
+def _stack_note(cluster: ClusterModel, row: StackRow) -> str:
+    stopped = [service.name for service in row.services if services.is_stopped(service)]
+    is_partly_stopped = 0 < len(stopped) < len(row.services)
+    notes = (
+        note_of(problems_of(cluster, "stack", row.id)),
+        f"stopped: {', '.join(sorted(stopped))}" if is_partly_stopped else "",
+    )
+    return " · ".join(filter(None, notes))
 
 
 def _tasks_cell(cluster: ClusterModel, row: StackRow) -> Span:
@@ -73,6 +85,6 @@ TABLE: Final[TableSpec] = TableSpec(
     rows=stack_rows,
     words=lambda _, r: f"{r.id} {' '.join(service.name for service in r.services)}",
     severity=stack_severity,
-    note=lambda c, r: note_of(problems_of(c, "stack", r.id)),
+    note=_stack_note,
     empty="no stacks yet: swarmlet stack deploy -c FILE NAME",
 )

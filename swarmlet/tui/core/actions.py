@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 from swarmlet.display.actions import ACTIONS
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.model.dashboard import BoardRow
+from swarmlet.display.resources import tasks
+from swarmlet.model.dashboard import BoardRow, TaskRow
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.state import Dialog
 
@@ -12,6 +13,14 @@ from swarmlet.tui.core.state import Dialog
 def row_name(row: BoardRow) -> str:
     """The display name of a row, or its ID if it has none."""
     return str(getattr(row, "name", row.id))
+
+
+def row_title(cluster: ClusterModel, row: BoardRow, *, unique: bool = False) -> str:
+    """The name of any row, also of a task. ``unique``: commands find exactly this row by it."""
+    if not isinstance(row, TaskRow):
+        return row_name(row)
+    name = tasks.task_name(cluster, row)
+    return f"{name}.{row.id}" if unique else name
 
 
 def build_dialog(action: str, cluster: ClusterModel, rows: Sequence[BoardRow]) -> Dialog | str:

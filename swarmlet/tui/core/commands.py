@@ -5,7 +5,7 @@ wrk-1``). Anything else runs as a swarmlet command, which gets the terminal.
 """
 
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from os.path import commonprefix
 from typing import Any, Final
 
@@ -15,20 +15,24 @@ from swarmlet.cli.tree import ROOT, GroupEntry
 from swarmlet.display.actions import ACTIONS
 from swarmlet.display.resources import tasks
 from swarmlet.display.resources.events import EventRow
+from swarmlet.display.resources.jobs import JobRow, RunRow
+from swarmlet.display.resources.problems import ProblemRow
 from swarmlet.display.table import ListScope
-from swarmlet.model.dashboard import BoardRow, RouteRow
-from swarmlet.model.problems import ClusterProblem
+from swarmlet.model.dashboard import BoardRow
+from swarmlet.model.problems import ProblemKind
 from swarmlet.tui.core import actions, keymap, lists, navigation
 from swarmlet.tui.core.navigation import UpdateResult
 from swarmlet.tui.core.state import (
     VIEW_NAMES,
     CaptureCommand,
     DashboardState,
+    EndForward,
     FollowLog,
     Page,
     Pager,
     Quit,
     RunInTerminal,
+    SwitchContext,
 )
 
 # --- command line -------------------------------------------------------------------------------
@@ -40,14 +44,19 @@ NOUNS: Final = {
     "task": "tasks",
     "stack": "stacks",
     "network": "networks",
+    "ctx": "contexts",
 }
 #: For each typed word: its action, and the table that it applies to.
 VERBS: Final = {
     "logs": ("logs", "services"),
     "scale": ("scale", "services"),
+    "edit": ("edit", "services"),
+    "forward": ("forward", "services"),
     "image": ("image", "services"),
     "rollback": ("back", "services"),
     "restart": ("force", "services"),
+    "stop": ("stop", "services"),
+    "start": ("start", "services"),
     "drain": ("drain", "nodes"),
     "activate": ("activate", "nodes"),
     "promote": ("promote", "nodes"),
@@ -56,6 +65,7 @@ VERBS: Final = {
     "why": ("why", "services"),
     "history": ("history", "services"),
 }
+_FOR_STACKS: Final = frozenset({"logs", "restart", "stop", "start"})
 _READS: Final = frozenset({"logs", "why", "history"})
 
 
@@ -78,6 +88,10 @@ def _execute(state: DashboardState, words: list[str]) -> UpdateResult:
             return state, (Quit(),)
         case [view] if view in VIEW_NAMES:
             return navigation.switch_view(state, view)
+        case ["ctx" | "context"]:
+            return navigation.switch_view(state, "contexts")
+        case ["ctx", name]:
+            return _switch_context(state, name)
         case [noun, name] if noun in NOUNS and (row := find_row(state, NOUNS[noun], name)):
             after, effects = navigation.switch_view(state, NOUNS[noun])
             final, more_effects = dispatch_action(after, "open", NOUNS[noun], (row,))
@@ -95,10 +109,21 @@ def _is_offered(state: DashboardState, word: str) -> bool:
 
 def _run_action(state: DashboardState, word: str, name: str) -> UpdateResult:
     verb, table = VERBS[word]
+    # The whole name of a stack must not be taken for the beginning of one service's name.
+    is_stack = name in rows_by_name(state, "stacks") and name not in rows_by_name(state, table)
+    if is_stack and word in _FOR_STACKS:
+        table = "stacks"
     row = find_row(state, table, name)
     if row is None:
         return _refuse(state, f"there is no {table[:-1]} {name}", "bad")
     return dispatch_action(state, verb, table, (row,))
+
+
+def _switch_context(state: DashboardState, name: str) -> UpdateResult:
+    # No prefix counts: a slip of the finger must not lead to another cluster.
+    if name not in rows_by_name(state, "contexts"):
+        return _refuse(state, f"there is no context {name}; C lists them", "bad")
+    return state, (SwitchContext(name),)
 
 
 def _external_command(state: DashboardState, words: list[str]) -> UpdateResult:
@@ -150,50 +175,79 @@ _PAGER_COMMANDS: Final = {
     ("nodes", "raw"): ("node", "inspect"),
     ("tasks", "raw"): ("task", "inspect"),
     ("networks", "raw"): ("network", "inspect"),
+    ("volumes", "raw"): ("volume", "inspect"),
+    ("secrets", "raw"): ("secret", "inspect"),
+    ("configs", "raw"): ("config", "inspect"),
+    ("secrets", "open"): ("secret", "inspect", "--pretty"),
+    ("configs", "open"): ("config", "inspect", "--pretty"),
 }
+
+_OF_VOLUMES: Final = frozenset({ProblemKind.VOLUME_UNPROTECTED, ProblemKind.WRITES_LOST})
 
 
 def dispatch_action(
     state: DashboardState, verb: str, table: str, rows: Sequence[Any]
 ) -> UpdateResult:
-    if table == "routes":  # its keys act on the route's service
-        table = "services"
-        rows = _services_of(state, rows)
     if not rows:
         return _refuse(state, "no row is selected")
+    if verb == "open" and table in _OPENERS:
+        return _OPENERS[table](state, rows[0])
+    if verb == "end":
+        return state, tuple(EndForward(row.id) for row in rows)
+    if table in keymap.OF_SERVICES:
+        rows = _services_of(state, table, rows)
+        table = "services"
+        if not rows:
+            return _refuse(state, "this row is about no service")
     first = rows[0]
-    if table == "events":
-        return _open_event(state, first)
-    if table == "problems":
-        return _open_problem(state, first.problem)
     if verb == "logs" or (verb == "open" and table == "tasks"):
         page = navigation.log_page(table, first, state.displayed_cluster, state.pager_count + 1)
         kind, ident, _ = page.scope
         return _open_pager(state, page, FollowLog(state.pager_count + 1, kind, ident))
-    if verb == "open":
-        return navigation.push_page(state, navigation.object_page(table, first))
     if (table, verb) in _PAGER_COMMANDS:
-        title = (
-            tasks.task_name(state.displayed_cluster, first)
-            if table == "tasks"
-            else actions.row_name(first)
-        )
-        return show_command_output(state, (*_PAGER_COMMANDS[table, verb], first.id), title)
-    return _start_action(state, verb, table, rows)
+        title = actions.row_title(state.displayed_cluster, first)
+        reference = first.name if table == "volumes" else first.id
+        return show_command_output(state, (*_PAGER_COMMANDS[table, verb], reference), title)
+    if verb != "open":
+        return _start_action(state, verb, table, rows)
+    if table not in navigation.INSIDE:  # a row was clicked twice
+        return state, ()
+    return navigation.push_page(state, navigation.object_page(table, first))
 
 
-def _services_of(state: DashboardState, routes: Sequence[RouteRow]) -> Sequence[Any]:
+def _services_of(state: DashboardState, table: str, rows: Sequence[Any]) -> Sequence[Any]:
+    """The services that rows stand for, each of them once."""
     services = state.displayed_cluster.services
-    return [services[route.service] for route in routes if route.service in services]
+    if table == "problems":
+        names = {row.problem.service for row in rows}
+        return [service for service in services.values() if service.name in names]
+    idents = dict.fromkeys(row.service if table == "routes" else row.id for row in rows)
+    return [services[ident] for ident in idents if ident in services]
 
 
-def _open_problem(state: DashboardState, problem: ClusterProblem) -> UpdateResult:
-    """Open the page of a problem's service, stack or node."""
+def _open_problem(state: DashboardState, row: ProblemRow) -> UpdateResult:
+    """Open the page of a problem's volume, service, stack or node."""
+    problem = row.problem
+    if problem.kind in _OF_VOLUMES:
+        volume = BoardRow(id=problem.object)
+        return navigation.push_page(state, navigation.object_page("volumes", volume))
     names = {"services": problem.service, "stacks": problem.stack, "nodes": problem.object}
     for table, name in names.items():
-        if name and (row := find_row(state, table, name)):
-            return dispatch_action(state, "open", table, (row,))
+        if name and (found := find_row(state, table, name)):
+            return dispatch_action(state, "open", table, (found,))
     return _refuse(state, f"{problem.object} has no page here")
+
+
+def _open_job(state: DashboardState, row: JobRow) -> UpdateResult:
+    """Open the runs of a scheduled job, or the tasks of any other."""
+    return navigation.push_page(
+        state, navigation.object_page("jobs" if row.job else "services", row)
+    )
+
+
+def _open_run(state: DashboardState, row: RunRow) -> UpdateResult:
+    command = ("job", "history", "--log", row.id, row.job_id)
+    return show_command_output(state, command, f"run {row.id}")
 
 
 def _open_event(state: DashboardState, row: EventRow) -> UpdateResult:
@@ -209,10 +263,20 @@ def _open_event(state: DashboardState, row: EventRow) -> UpdateResult:
     return dispatch_action(state, "open", table, (target,))
 
 
+#: What Enter does in the lists whose rows have no page of their own.
+_OPENERS: Final[dict[str, Callable[[DashboardState, Any], UpdateResult]]] = {
+    "problems": _open_problem,
+    "events": _open_event,
+    "jobs": _open_job,
+    "runs": _open_run,
+    "contexts": lambda state, row: _switch_context(state, row.id),
+}
+
+
 def show_command_output(
     state: DashboardState, command: tuple[str, ...], title: str
 ) -> UpdateResult:
-    pager = Pager(number=state.pager_count + 1)
+    pager = Pager(number=state.pager_count + 1, wrap=True)
     page = Page(name=command[1], title=title, pager=pager)
     return _open_pager(state, page, CaptureCommand(pager.number, command))
 
@@ -230,8 +294,12 @@ def _start_action(
     if state.is_offline:
         return _refuse(state, "actions are disabled until the managers answer again")
     if verb == "shell":
-        return state, (RunInTerminal(("exec", rows[0].id), pause=False),)
-    action = verb if verb in ACTIONS else f"{verb} {table}"
+        # By name, so that an error says which service it is about.
+        name = actions.row_title(state.displayed_cluster, rows[0], unique=True)
+        return state, (RunInTerminal(("exec", name), pause=False),)
+    if verb == "edit":
+        return state, (RunInTerminal(("service", "edit", "--detach", actions.row_name(rows[0]))),)
+    action = f"{verb} {table}" if f"{verb} {table}" in ACTIONS else verb
     dialog = actions.build_dialog(action, state.displayed_cluster, rows)
     if isinstance(dialog, str):
         return _refuse(state, dialog)

@@ -42,6 +42,11 @@ def text_filter(query: str) -> TextPredicate:
     return fits
 
 
+def plain_words(query: str) -> list[str]:
+    """The words of a filter that each matching text contains as they are."""
+    return [word for word in query.split() if word[0] not in "!~"]
+
+
 def _predicate_for(word: str) -> TextPredicate:
     """Compile one word of a filter into a predicate on lower-case text."""
     if word.startswith("!") and len(word) > 1:

@@ -1,5 +1,6 @@
 """The dashboard's key bindings. The help page and the docs are generated from them."""
 
+from string import digits
 from typing import Final, NamedTuple
 
 from swarmlet.model.access.roles import ClientRole
@@ -24,10 +25,42 @@ class KeyBinding(NamedTuple):
     changes: bool = False
 
 
+#: The lists whose rows stand for a service.
+OF_SERVICES: Final = ("services", "routes", "jobs", "problems")
+_RUNNABLE: Final = ("services", "stacks")
+_FILES: Final = ("secrets", "configs")
+_WITHOUT_PAGE: Final = ("backups", "images", "contexts", "forwards")
+
+#: A narrow footer leaves out the later hints.
 KEYS: Final = (
-    KeyBinding("open", ("enter",), "open the selected row", "open", LISTS),
-    KeyBinding("logs", ("l",), "show the logs", "logs", ("services", "tasks", "routes")),
+    KeyBinding(
+        "open",
+        ("enter",),
+        "open the selected row",
+        "open",
+        tuple(name for name in LISTS if name not in _WITHOUT_PAGE),
+    ),
+    KeyBinding("open", ("enter",), "show the cluster of this context", "switch", ("contexts",)),
+    KeyBinding("logs", ("l",), "show the logs", "logs", (*OF_SERVICES, "tasks", "stacks")),
+    KeyBinding(
+        "why", ("W",), "explain why it does not run as asked", "why", (*OF_SERVICES, "tasks")
+    ),
+    KeyBinding(
+        "shell",
+        ("e",),
+        "open a shell in the task, on any node",
+        "shell",
+        ("tasks", "services"),
+        changes=True,
+    ),
     KeyBinding("scale", ("s",), "set the number of replicas", "scale", ("services",), changes=True),
+    KeyBinding(
+        "edit", ("E",), "change it in your editor", "edit", ("services", "jobs"), changes=True
+    ),
+    KeyBinding(
+        "forward", ("F",), "bring a port to this computer", "forward", ("services",), changes=True
+    ),
+    KeyBinding("end", ("x", "ctrl-d"), "close the local port", "end", ("forwards",)),
     KeyBinding("image", ("u",), "update to another image", "update", ("services",), changes=True),
     KeyBinding(
         "back",
@@ -37,16 +70,16 @@ KEYS: Final = (
         ("services",),
         changes=True,
     ),
-    KeyBinding("force", ("f",), "restart all tasks", "", ("services",), changes=True),
-    KeyBinding("restart", ("f",), "replace the task with a new one", "", ("tasks",), changes=True),
+    KeyBinding("force", ("f",), "restart all tasks", "restart", _RUNNABLE, changes=True),
     KeyBinding(
-        "shell",
-        ("e",),
-        "open a shell in the task, on any node",
-        "shell",
-        ("tasks", "services"),
-        changes=True,
+        "stop", ("x",), "stop all tasks, until it is started", "stop", _RUNNABLE, changes=True
     ),
+    KeyBinding("start", ("X",), "start it again", "start", _RUNNABLE, changes=True),
+    KeyBinding("restart", ("f",), "replace the task with a new one", "", ("tasks",), changes=True),
+    KeyBinding("run", ("R",), "run the job now", "run", ("jobs",), changes=True),
+    KeyBinding("suspend", ("P",), "suspend the schedule", "suspend", ("jobs",), changes=True),
+    KeyBinding("resume", ("A",), "resume the schedule", "resume", ("jobs",), changes=True),
+    KeyBinding("backup", ("b",), "back up the volume now", "back up", ("volumes",), changes=True),
     KeyBinding("drain", ("D",), "move all tasks to other nodes", "drain", ("nodes",), changes=True),
     KeyBinding(
         "activate", ("A",), "let the node run new tasks again", "activate", ("nodes",), changes=True
@@ -56,24 +89,21 @@ KEYS: Final = (
     KeyBinding(
         "lead", ("T",), "make the manager the leader", "lead", ("members", "nodes"), changes=True
     ),
-    KeyBinding(
-        "why",
-        ("W",),
-        "explain why it does not run as asked",
-        "why",
-        ("services", "tasks", "routes"),
-    ),
     KeyBinding("describe", ("d",), "show the details", "describe", ("services", "nodes")),
     KeyBinding("history", ("h",), "show the changes, and who made them", "", ("services",)),
     KeyBinding(
-        "raw", ("y",), "show everything as JSON", "", ("services", "nodes", "tasks", "networks")
+        "raw",
+        ("y",),
+        "show everything as JSON",
+        "",
+        ("services", "nodes", "tasks", "networks", "volumes", *_FILES),
     ),
     KeyBinding(
         "remove",
         ("ctrl-d",),
         "remove the selected object",
         "",
-        ("services", "nodes", "stacks", "networks"),
+        ("services", "nodes", "stacks", "networks", "images", *_FILES),
         changes=True,
     ),
     KeyBinding("past", ("h",), "show or hide ended tasks", "history", ("tasks",)),
@@ -88,8 +118,9 @@ KEYS: Final = (
     KeyBinding("sort", ("o",), "sort by the next column", "sort", LISTS),
     KeyBinding("reverse", ("O",), "reverse the sort order", "", LISTS),
     KeyBinding("wide", ("w",), "show more columns", "", LISTS),
-    KeyBinding("command", (":",), "type a command: services, task web.1, scale web", "command"),
-    KeyBinding("view", tuple(VIEWS), "show the view with this number"),
+    KeyBinding("command", (":",), "type a command: configs, forwards, task web.1, ctx prod", "cmd"),
+    KeyBinding("view", tuple(VIEWS), "show the view with this key"),
+    KeyBinding("details", ("i",), "show all details above the list, if some are left out"),
     KeyBinding("pane", ("tab",), "go to the next list on the page"),
     KeyBinding("leave", ("esc", "backspace"), "go back"),
     KeyBinding("left", ("left",), "show the beginning of long lines", "", ("text",)),
@@ -110,9 +141,8 @@ KEYS: Final = (
 
 
 def format_keys(bind: KeyBinding) -> str:
-    """Format a binding's keys for the help; three or more become ``first to last``."""
-    keys = bind.keys
-    return " ".join(keys) if len(keys) < 3 else f"{keys[0]} to {keys[-1]}"
+    """Format a binding's keys for the help; the digits become ``0 to 9``."""
+    return " ".join(bind.keys).replace(" ".join(digits), "0 to 9")
 
 
 def may_change(role: ClientRole, context: str) -> bool:

@@ -8,18 +8,22 @@ from msgspec.structs import replace
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import (
     events,
+    images,
+    jobs,
     managers,
     networks,
     nodes,
     problems,
     routes,
+    secrets,
     services,
     stacks,
     tasks,
+    volumes,
 )
 from swarmlet.display.table import ColumnSpec, TableSpec
 from swarmlet.model.dashboard import BoardRow
-from swarmlet.tui.core import filters
+from swarmlet.tui.core import filters, local_lists
 from swarmlet.tui.core.state import Pane
 from swarmlet.tui.core.table import content_widths
 
@@ -35,6 +39,15 @@ TABLES: Final[dict[str, TableSpec]] = {
         managers.TABLE,
         routes.TABLE,
         problems.TABLE,
+        volumes.TABLE,
+        volumes.BACKUPS,
+        jobs.TABLE,
+        jobs.RUNS,
+        images.TABLE,
+        secrets.file_table("secret"),
+        secrets.file_table("config"),
+        local_lists.CONTEXT_TABLE,
+        local_lists.FORWARD_TABLE,
     )
 }
 

@@ -105,6 +105,8 @@ INSIDE: Final = {
     "stacks": ("stack", "services"),
     "networks": ("network", "services"),
     "members": ("node", "tasks"),
+    "volumes": ("volume", "backups"),
+    "jobs": ("job", "runs"),
 }
 
 
@@ -119,7 +121,7 @@ def view_page(view_name: str) -> Page:
 
 def object_page(table: str, row: BoardRow) -> Page:
     kind, inner = INSIDE[table]
-    scope = ListScope(kind, row.id)
+    scope = ListScope(kind, row_name(row) if kind == "volume" else row.id)
     return Page(
         name=kind, scope=scope, title=row_name(row), panes=(Pane(table=inner, scope=scope),)
     )
@@ -127,7 +129,7 @@ def object_page(table: str, row: BoardRow) -> Page:
 
 def log_page(table: str, row: Any, cluster: ClusterModel, number: int) -> Page:  # noqa: ANN401 - two kinds
     kind = table.removesuffix("s")
-    title = tasks.unique_name(cluster, row) if table == "tasks" else row.name
+    title = tasks.unique_name(cluster, row) if table == "tasks" else row_name(row)
     pager = Pager(number=number, top=-1)
     return Page(name="log", scope=ListScope(kind, row.id), title=title, pager=pager)
 
@@ -141,5 +143,5 @@ def help_page(context: str, role: ClientRole) -> Page:
     ]
     lines = (*page_keys, PagerLine(""), *global_keys)
     sources = tuple(dict.fromkeys(line.source for line in lines))
-    pager = Pager(lines=lines, sources=sources, ended="esc: back")
+    pager = Pager(lines=lines, sources=sources, wrap=True, ended="esc: back")
     return Page(name="keys", title=f"keys for {context}", pager=pager)

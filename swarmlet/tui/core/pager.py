@@ -8,6 +8,9 @@ from msgspec.structs import replace
 from rich.cells import chop_cells
 
 from swarmlet.display.cells import Span
+from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.times import local_text, local_time
+from swarmlet.model.logs.lines import instant_of
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import filters
 from swarmlet.tui.core.lists import position_after
@@ -48,6 +51,14 @@ def visible_lines(pager: Pager) -> Sequence[PagerLine]:
         return pager.lines
     fits = filters.text_filter(pager.query)
     return [line for line in pager.lines if fits(f"{line.source} {line.text}")]
+
+
+def search_word(pager: Pager) -> str:
+    """The word of the filter for which the nodes search the whole log; "" if none is of use."""
+    # A word may mean the name of a task, which is not in the text that the nodes search.
+    names = " ".join(pager.sources).lower()
+    words = (word for word in filters.plain_words(pager.searched) if word.lower() not in names)
+    return max(words, key=len, default="")
 
 
 def scroll(pager: Pager, key: str) -> Pager:
@@ -91,7 +102,7 @@ class RenderedText(NamedTuple):
     number: int
 
 
-def draw_text(pager: Pager, width: int, height: int) -> RenderedText:
+def draw_text(pager: Pager, cluster: ClusterModel, width: int, height: int) -> RenderedText:
     """Draw the part of a pager's text that fits: from ``top`` on, or its end if following."""
     visible = visible_lines(pager)
     styles = {
@@ -102,7 +113,7 @@ def draw_text(pager: Pager, width: int, height: int) -> RenderedText:
     if pager.top >= 0:
         count = 0
         for line in visible[pager.top : pager.top + height]:
-            drawn += _screen_lines(pager, line, styles[line.source], (names, width))
+            drawn += _screen_lines(pager, cluster, line, styles[line.source], (names, width))
             count += 1
             if len(drawn) >= height:
                 break
@@ -111,25 +122,50 @@ def draw_text(pager: Pager, width: int, height: int) -> RenderedText:
     while first > 0 and len(drawn) < height:
         first -= 1
         line = visible[first]
-        drawn[:0] = _screen_lines(pager, line, styles[line.source], (names, width))
+        drawn[:0] = _screen_lines(pager, cluster, line, styles[line.source], (names, width))
     return RenderedText(drawn[-height:], first, len(visible) - first)
 
 
 def _screen_lines(
-    pager: Pager, line: PagerLine, source_style: str, widths: tuple[int, int]
+    pager: Pager, cluster: ClusterModel, line: PagerLine, source_style: str, widths: tuple[int, int]
 ) -> Iterator[Line]:
     """Draw one line of a pager, as several screen lines if wrapping is on."""
     names, width = widths
-    head = [Span(" ")]
+    # Many programs write all their lines to stderr, and yellow is hard to read on a light terminal.
+    head = [Span("│", "warn") if line.err else Span(" ")]
     if pager.times and line.time:
-        head.append(Span(f"{line.time[11:23]} ", "dim"))
+        time = local_time(cluster, instant_of(line.time.encode()), millis=True)
+        head.append(Span(f"{time} ", "dim"))
     if names:
         head.append(Span(f"{fit_text(keep_end(line.source, names), names)} │ ", source_style))
     text_width = max(8, width - sum(display_width(span.text) for span in head) - 1)
-    text = one_line(line.text)
-    style = "warn" if line.err else ""
+    # A line with a time is a task's own, and must stay as it was written.
+    text = one_line(line.text if line.time else local_text(cluster, line.text))
+    spans = line.coloured or (Span(text),)
     if not pager.wrap:
-        yield (*head, Span(text[pager.left :], style))
+        yield (*head, *_between(spans, pager.left, len(text)))
         return
-    for piece in chop_cells(text, text_width) or [""]:
-        yield (*head, Span(piece, style))
+    for start, end in _wrapped(text, text_width):
+        yield (*head, *_between(spans, start, end))
+
+
+def _wrapped(text: str, width: int) -> Iterator[tuple[int, int]]:
+    """Where the screen lines of a text start and end. A line ends after a word if it can."""
+    start = 0
+    while True:
+        end = start + len(next(iter(chop_cells(text[start : start + width], width)), ""))
+        if end == len(text):
+            yield start, end
+            return
+        end = text.rfind(" ", start + width // 2, end) + 1 or end
+        yield start, end
+        start = end
+
+
+def _between(spans: Sequence[Span], start: int, end: int) -> Iterator[Span]:
+    """The part of a line from one character up to another."""
+    offset = 0
+    for text, style in spans:
+        if part := text[max(0, start - offset) : max(0, end - offset)]:
+            yield Span(part, style)
+        offset += len(text)

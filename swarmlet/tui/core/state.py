@@ -4,15 +4,19 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.reads import ReadResult
 from swarmlet.display.table import ListScope
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.cluster_name import UNNAMED
 from swarmlet.model.dashboard import Board, BoardRow
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.table import Viewport
 
 #: The views, by the key that opens them.
 VIEWS: Final = {
+    "0": "problems",
     "1": "overview",
     "2": "nodes",
     "3": "services",
@@ -22,8 +26,13 @@ VIEWS: Final = {
     "7": "events",
     "8": "raft",
     "9": "routes",
+    "V": "volumes",
+    "J": "jobs",
+    "I": "images",
+    "S": "secrets",
+    "C": "contexts",
 }
-VIEW_NAMES: Final = (*VIEWS.values(), "problems")
+VIEW_NAMES: Final = (*VIEWS.values(), "configs", "forwards")
 
 
 class Pane(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +62,8 @@ class PagerLine(msgspec.Struct, frozen=True):
     source: str = ""
     time: str = ""
     err: bool = False
+    #: ``text`` in the colours that its program has chosen; empty if it has chosen none.
+    coloured: tuple[Span, ...] = ()
 
 
 class Pager(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +77,8 @@ class Pager(msgspec.Struct, frozen=True, kw_only=True):
     lines: tuple[PagerLine, ...] = ()
     sources: tuple[str, ...] = ()
     query: str = ""
+    #: The filter with which the lines of a log were requested.
+    searched: str = ""
     top: int = 0
     left: int = 0
     first: int = 0
@@ -136,6 +149,17 @@ class DashboardState(msgspec.Struct, frozen=True, kw_only=True):
     hidden: bool = False
     readonly: bool = False
     pager_count: int = 0
+    #: The saved context by which the cluster is reached, if any; and the machine that is asked.
+    context: str = ""
+    host: str = ""
+
+    @property
+    def cluster_title(self) -> str:
+        """What tells this cluster from others: its context and its name, or else its machine."""
+        name = "" if self.cluster.name == UNNAMED else self.cluster.name
+        if self.context and name not in ("", self.context):
+            return f"{self.context} ({name})"
+        return self.context or name or self.host
 
     @property
     def page(self) -> Page:
@@ -211,6 +235,13 @@ class LinesReceived(msgspec.Struct, frozen=True):
     ended: str = ""
 
 
+class ReadFinished(msgspec.Struct, frozen=True):
+    """The message with the result of a read besides the board."""
+
+    path: str
+    result: ReadResult
+
+
 DashboardMessage = (
     KeyPressed
     | Pasted
@@ -222,6 +253,7 @@ DashboardMessage = (
     | Rendered
     | ActionFinished
     | LinesReceived
+    | ReadFinished
 )
 
 
@@ -258,9 +290,16 @@ class CaptureCommand(msgspec.Struct, frozen=True):
 
 
 class FollowLog(msgspec.Struct, frozen=True):
+    """The effect that streams a log. With a filter, it goes further back.
+
+    ``text`` is a word of the filter, for which the nodes search the whole log.
+    """
+
     number: int
     kind: str
     id: str
+    is_filtered: bool = False
+    text: str = ""
 
 
 class StopLog(msgspec.Struct, frozen=True):
@@ -282,6 +321,23 @@ class Reconnect(msgspec.Struct, frozen=True):
     """The effect that retries the connection to the daemon at once."""
 
 
+class StartForward(msgspec.Struct, frozen=True):
+    """The effect that runs ``swarmlet forward`` to a service until it is ended."""
+
+    service: str
+    command: tuple[str, ...]
+
+
+class EndForward(msgspec.Struct, frozen=True):
+    id: str
+
+
+class SwitchContext(msgspec.Struct, frozen=True):
+    """The effect that leaves this cluster, and shows the cluster of a context."""
+
+    name: str
+
+
 class Quit(msgspec.Struct, frozen=True):
     """The effect that ends the dashboard."""
 
@@ -295,5 +351,8 @@ Effect = (
     | SaveFile
     | Redraw
     | Reconnect
+    | StartForward
+    | EndForward
+    | SwitchContext
     | Quit
 )

@@ -1,15 +1,15 @@
 """Draws tables: which columns fit, and which rows are visible."""
 
 from collections.abc import Iterator, Sequence
-from textwrap import wrap
 from typing import Final, NamedTuple
 
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ColumnSpec, TableSpec
+from swarmlet.display.times import local_text
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.tui.core.text import Line, display_width, fit_line, fit_text, keep_end, truncate
+from swarmlet.tui.core.text import Line, display_width, fit_line, fit_text, keep_end, wrap_text
 
 
 class Viewport(NamedTuple):
@@ -28,8 +28,8 @@ class Viewport(NamedTuple):
 #: Cells between columns, and before the first one: the cursor, a mark or a warning, a blank.
 GAP: Final = 2
 MARGIN: Final = 3
-#: Lines of the note below the row under the cursor; other rows get one line.
-MAX_NOTE_LINES: Final = 4
+#: Lines of the note below the row under the cursor. Other rows get what there is room for.
+MAX_NOTE_LINES: Final = 6
 #: The size of the evenly spread sample of rows that determines the column widths.
 MEASURED: Final = 200
 
@@ -53,6 +53,8 @@ class TableContent(NamedTuple):
     width: int
     #: Of the last column, once the columns are laid out.
     last_width: int = 0
+    #: Lines of the note of each row that is not under the cursor.
+    note_lines: int = 1
 
 
 def content_widths(
@@ -98,6 +100,7 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
             [head, fit_line((Span(" " * MARGIN + table.empty, "dim"),), width)], 0, []
         )
     content = content._replace(last_width=columns[-1][1])
+    content = _with_longest_notes(content, height - 1)
     top = _first_visible_row(content, height - 1)
     lines = [head]
     numbers = []
@@ -109,6 +112,21 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
         lines += row_lines
         numbers += [number] * len(row_lines)
     return RenderedTable(lines, top, numbers)
+
+
+def _with_longest_notes(content: TableContent, height: int) -> TableContent:
+    """Give all notes as many lines as leave room for all rows."""
+    count = len(content.rows)
+    if count < height:
+        for lines in range(MAX_NOTE_LINES, 1, -1):
+            longer = content._replace(note_lines=lines)
+            if _line_count(longer, 0, count) <= height:
+                return longer
+    return content
+
+
+def _line_count(content: TableContent, first: int, end: int) -> int:
+    return sum(1 + len(_draw_note(content, number)) for number in range(first, end))
 
 
 def _title_spans(columns: ColumnLayout, viewport: Viewport) -> Iterator[Span]:
@@ -124,17 +142,13 @@ def _first_visible_row(content: TableContent, height: int) -> int:
     """The first row to show: the previous one, adjusted to keep the cursor visible."""
     viewport = content.viewport
     count = len(content.rows)
-
-    def line_count(first: int, end: int) -> int:
-        return sum(1 + len(_draw_note(content, number)) for number in range(first, end))
-
     top = min(viewport.top, count - 1)
     if viewport.cursor >= 0:
         top = min(max(top, viewport.cursor - height + 1), viewport.cursor)
-        while top < viewport.cursor and line_count(top, viewport.cursor + 1) > height:
+        while top < viewport.cursor and _line_count(content, top, viewport.cursor + 1) > height:
             top += 1
     # No blank lines below the last row while there are rows above the first.
-    while top > 0 and count - top < height and line_count(top - 1, count) <= height:
+    while top > 0 and count - top < height and _line_count(content, top - 1, count) <= height:
         top -= 1
     return top
 
@@ -162,7 +176,7 @@ def _fit_cell(text: str, width: int, column: ColumnSpec) -> str:
 
 
 def _draw_note(content: TableContent, number: int) -> list[Line]:
-    """Draw the note below a row: one line, or several for the row under the cursor."""
+    """Draw the note below a row."""
     row = content.rows[number]
     selected = number == content.viewport.cursor
     note = one_line(content.table.note(content.cluster, row))
@@ -171,11 +185,15 @@ def _draw_note(content: TableContent, number: int) -> list[Line]:
     )
     if not note or is_redundant:
         return []
-    style = content.table.severity(content.cluster, row) or "dim"
-    text_width = max(1, content.width - MARGIN - 2)
-    texts = wrap(note, text_width)[:MAX_NOTE_LINES] if selected else [truncate(note, text_width)]
+    # Only the branch has the colour: sentences in yellow cannot be read on a light terminal.
+    level = content.table.severity(content.cluster, row)
+    style = "" if level else "dim"
+    max_lines = MAX_NOTE_LINES if selected else content.note_lines
+    texts = wrap_text(local_text(content.cluster, note), content.width - MARGIN - 2, max_lines)
     branches = ["└", *" " * (MAX_NOTE_LINES - 1)]
     return [
-        fit_line((Span(f"{' ' * MARGIN}{branch} {text}", style),), content.width)
+        fit_line(
+            (Span(f"{' ' * MARGIN}{branch} ", level or "dim"), Span(text, style)), content.width
+        )
         for branch, text in zip(branches, texts, strict=False)
     ]

@@ -4,6 +4,7 @@ Control characters in text from the cluster never reach the terminal.
 """
 
 from collections.abc import Iterable, Sequence
+from textwrap import wrap
 from typing import Final
 
 from rich.cells import cell_len, set_cell_size
@@ -40,6 +41,14 @@ def keep_end(text: str, width: int) -> str:
     while text and display_width(text) >= width:
         text = text[1:]
     return CUT + text
+
+
+def wrap_text(text: str, width: int, max_lines: int) -> list[str]:
+    """Break a text between words. If it needs more lines, the last one ends with an ellipsis."""
+    lines = wrap(one_line(text), max(1, width), break_on_hyphens=False)
+    if len(lines) > max_lines:
+        lines[max_lines - 1 :] = [truncate(" ".join(lines[max_lines - 1 :]), width)]
+    return lines
 
 
 def fit_text(text: str, width: int, *, right: bool = False) -> str:

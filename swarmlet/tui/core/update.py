@@ -9,7 +9,8 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.tui.core import actions, commands, keymap, line_editor, lists, navigation
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.navigation import UpdateResult
-from swarmlet.tui.core.pager import append_lines, export_text, scroll, scroll_sideways
+from swarmlet.tui.core.pager import append_lines, export_text, scroll, scroll_sideways, search_word
+from swarmlet.tui.core.screen import details
 from swarmlet.tui.core.state import (
     VIEWS,
     ActionFinished,
@@ -18,12 +19,17 @@ from swarmlet.tui.core.state import (
     DashboardState,
     Dialog,
     Disconnected,
+    Effect,
+    FollowLog,
     KeyPressed,
     LinesReceived,
+    Page,
     Pager,
+    PagerLine,
     Pane,
     Pasted,
     Quit,
+    ReadFinished,
     Reconnect,
     Redraw,
     Rendered,
@@ -31,6 +37,7 @@ from swarmlet.tui.core.state import (
     RowClicked,
     RunCommands,
     SaveFile,
+    StartForward,
     Ticked,
 )
 
@@ -49,7 +56,7 @@ def init(cluster: ClusterModel, view: str, *, readonly: bool) -> DashboardState:
 def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:
     match message:
         case KeyPressed(name=name):
-            return _on_key(state, name)
+            return _with_search(*_on_key(state, name))
         case RowClicked():
             return _on_click(state, message)
         case Pasted(text=text):
@@ -69,6 +76,8 @@ def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:
             return navigation.with_notice(state, text, "good" if ok else "bad"), ()
         case LinesReceived():
             return _on_lines(state, message), ()
+        case ReadFinished():
+            return _on_read(state, message), ()
     assert_never(message)
 
 
@@ -80,6 +89,34 @@ def _on_board(state: DashboardState, message: BoardReceived) -> DashboardState:
     if not cluster.stale_reason:
         after = replace(after, hidden=False)
     return after if state.frozen else navigation.refresh_state(after)
+
+
+def _on_read(state: DashboardState, message: ReadFinished) -> DashboardState:
+    def with_result(cluster: ClusterModel) -> ClusterModel:
+        result = message.result
+        if result.error and message.path in cluster.results:  # old rows say more than none
+            result = replace(result, value=cluster.results[message.path].value)
+        return replace(cluster, results={**cluster.results, message.path: result})
+
+    after = replace(state, cluster=with_result(state.cluster))
+    if state.frozen and message.path not in state.frozen.results:
+        after = replace(after, frozen=with_result(state.frozen))
+    return navigation.refresh_state(after)
+
+
+def _with_search(state: DashboardState, effects: tuple[Effect, ...]) -> UpdateResult:
+    """Request a log again once its filter is typed or cleared: older lines may match too."""
+    page = state.page
+    pager = page.pager
+    if page.name != "log" or pager is None or state.prompt or pager.query == pager.searched:
+        return state, effects
+    number = state.pager_count + 1
+    pager = replace(pager, number=number, searched=pager.query, lines=(), top=-1, ended="")
+    follow = FollowLog(
+        number, page.scope.kind, page.scope.id, bool(pager.query), search_word(pager)
+    )
+    after = navigation.with_page(replace(state, pager_count=number), replace(page, pager=pager))
+    return after, (*effects, follow)
 
 
 def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
@@ -204,6 +241,15 @@ def _open_help(state: DashboardState, _: str) -> UpdateResult:
     )
 
 
+def _open_details(state: DashboardState, _: str) -> UpdateResult:
+    if state.page.pager or not state.page.scope.kind:
+        return state, ()
+    drawn = details.detail_lines(state.page.scope, state.displayed_cluster, state.size[0] - 2)
+    lines = tuple(PagerLine("".join(span.text for span in line), coloured=line) for line in drawn)
+    pager = Pager(lines=lines, sources=("",), ended="esc: back")
+    return navigation.push_page(state, Page(name="details", title="details", pager=pager))
+
+
 def _save(state: DashboardState, _: str) -> UpdateResult:
     page = state.page
     name = "-".join(filter(None, (page.name, page.title)))
@@ -218,6 +264,7 @@ _GLOBAL_ACTIONS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]]
     "filter": lambda state, _: (open_prompt(state, "/"), ()),
     "command": lambda state, _: (open_prompt(state, ":"), ()),
     "help": _open_help,
+    "details": _open_details,
     "save": _save,
     "redraw": lambda state, _: (state, (Redraw(),)),
     "retry": lambda state, _: (state, (Reconnect(),)),
@@ -303,7 +350,10 @@ def handle_dialog_key(state: DashboardState, dialog: Dialog, key: str) -> Update
 def _submit(state: DashboardState, dialog: Dialog) -> UpdateResult:
     closed = replace(_without_marks(state), dialog=None)
     after = navigation.with_notice(closed, f"{actions.dialog_title(dialog)} …", "busy")
-    return after, (RunCommands(actions.action_commands(dialog)),)
+    lines = actions.action_commands(dialog)
+    if dialog.action == "forward":
+        return after, tuple(map(StartForward, map(actions.row_name, dialog.rows), lines))
+    return after, (RunCommands(lines),)
 
 
 def _without_marks(state: DashboardState) -> DashboardState:

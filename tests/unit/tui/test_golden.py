@@ -2,6 +2,7 @@
 
 import os
 from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 from msgspec.structs import replace
@@ -10,7 +11,7 @@ from swarmlet.tui.core import keymap
 from swarmlet.tui.core.state import Disconnected, Ticked
 from swarmlet.tui.theme import Theme
 
-from tests.fakes import boards
+from tests.fakes import boards, trouble
 from tests.unit.tui.user import User
 
 ROOT = Path(__file__).parents[3]
@@ -27,7 +28,7 @@ KEYS_BY_SCREEN = {
     "events": ("7",),
     "raft": ("8",),
     "routes": ("9",),
-    "problems": (":problems", "enter"),
+    "problems": ("0",),
     "service-of-route": ("9", "G", "enter"),
     "service": ("3", "/api", "enter", "enter"),
     "node": ("2", "enter"),
@@ -53,6 +54,18 @@ def test_each_screen_matches_its_golden_file(name, keys, size):
     user = User(boards.shop(), size=size)
     user.press(*keys)
     _assert_golden(f"{name}-{size[0]}x{size[1]}", f"{user.text}\n")
+
+
+@pytest.mark.parametrize("size", [(160, 50), (80, 24)], ids=lambda size: f"{size[0]}x{size[1]}")
+def test_the_screens_of_a_cluster_in_trouble_match_their_golden_file(size):
+    screens = []
+    for keys in ("1", "0", "2 enter", "3 enter", "V", "V enter", "J", "J G enter", "I", "S"):
+        user = User(trouble.board(), size=size, zone=ZoneInfo("America/New_York"))
+        for key in keys.split():
+            user.press(key)
+            user.answer(trouble.ANSWERS)
+        screens.append("".join(f"{line}\n" for line in user.lines if line))
+    _assert_golden(f"trouble-{size[0]}x{size[1]}", "\n".join(screens))
 
 
 def test_the_screen_without_a_quorum_matches_its_golden_file():
@@ -100,4 +113,5 @@ def test_the_keys_in_the_manual_exist():
     shown = {key for row in table.splitlines()[2:] for key in row.split("|")[1].split("`")[1::2]}
     bound = {keymap.format_keys(bind) for bind in keymap.KEYS}
     assert "?" in shown
+    bound.add("0 to 9")
     assert shown <= bound | {key for keys in bound for key in keys.split()}

@@ -1,5 +1,6 @@
 """The dashboard as a process on a real terminal (pty)."""
 
+import json
 import os
 import re
 import signal
@@ -10,9 +11,10 @@ from itertools import count, islice
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 from swarmlet.cli.contexts import ContextStore
 
-from tests.fakes import boards, swarm
+from tests.fakes import boards, swarm, trouble
 from tests.fakes.api_server import Pieces, serve
 from tests.fakes.terminal import PATIENCE, Seat, seat
 from tests.unit.tui.conftest import Daemon
@@ -43,7 +45,7 @@ def test_the_dashboard_shows_every_view_follows_a_resize_and_quits(socket, daemo
             user.press(key)
             user.sees(word)
         user.resize(80, 24)
-        user.sees("3 Serv ")
+        user.until(lambda text: text.splitlines()[2].startswith(" 7 Events"))
         daemon.publish(boards.without_quorum(boards.shop()))
         user.sees("NO QUORUM")
         user.press("\x1b")
@@ -78,6 +80,51 @@ def test_the_dashboard_fails_over_to_another_manager_of_the_context(tmp_path):
             user.sees("prod-eu", "quit")
             first.end()
         user.sees("NO QUORUM")
+
+
+def test_the_dashboard_switches_to_a_context_and_stays_if_that_does_not_answer(
+    socket, daemon, tmp_path
+):
+    staging, other_socket = Daemon(), tmp_path / "staging.sock"
+    staging._boards[0] = replace(trouble.board(), cluster="default")
+    staging.on("GET /secrets", trouble.ANSWERS["/secrets"])
+    store = ContextStore(tmp_path / "swarmlet")
+    for name, path in (("staging", other_socket), ("gone", tmp_path / "gone.sock")):
+        store.create(name, [f"unix://{path}"], "", {})
+    with ExitStack() as until:
+        until.enter_context(serve(staging, other_socket))
+        until.callback(staging.end)
+        options = ("-H", f"unix://{socket}", "top")
+        user = until.enter_context(seat(*options, XDG_CONFIG_HOME=str(tmp_path)))
+        user.sees("prod-eu", "quit")
+        user.press(":ctx gone\r")
+        user.sees("prod-eu", "gone: cannot reach")
+        user.press(":ctx staging\r")
+        user.sees("swarmlet  staging", "wiki_app")
+        user.press("S")
+        user.sees("shop_old_key")
+        user.press(":ctx default\r")
+        user.sees("prod-eu", "mon_graf")
+        user.press("q")
+        assert user.end() == 0
+        _assert_restored(user)
+    assert not daemon.sent("GET /secrets")
+    assert store.current() == "default"
+
+
+def test_the_filter_of_a_stacks_log_is_sent_to_the_nodes(socket, daemon):
+    def log(request):
+        text = "an old \x1b[31mtimeout" if request.query.get("grep") == "timeout" else "a new line"
+        line = {"Stream": 1, "Time": "2026-03-14T14:01:00.000000000Z", "Task": "t", "Text": text}
+        return Pieces([json.dumps({"Lines": [line]}).encode() + b"\n"])
+
+    daemon.on("GET /swarmlet/logs", log)
+    with dashboard(socket) as user:
+        user.press(":logs shop\r")
+        user.sees("a new line")
+        user.press("/timeout\r")
+        user.sees("an old timeout", "in the whole log")
+    assert {request.query["stack"] for request in daemon.sent("GET /swarmlet/logs")} == {"shop"}
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])

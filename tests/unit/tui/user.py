@@ -1,8 +1,11 @@
 """Drives the dashboard without a terminal: presses keys, and reads the screen."""
 
+import datetime as dt
 from typing import Final
 
+import msgspec
 from swarmlet.display.cluster import ClusterModel, apply_board
+from swarmlet.display.reads import ReadResult
 from swarmlet.model.dashboard import Board
 from swarmlet.tui.core import update
 from swarmlet.tui.core.screen import render
@@ -12,6 +15,7 @@ from swarmlet.tui.core.state import (
     DashboardMessage,
     Effect,
     KeyPressed,
+    ReadFinished,
     Rendered,
     Resized,
 )
@@ -33,8 +37,10 @@ class User:
         size: tuple[int, int] = (120, 40),
         *,
         readonly: bool = False,
+        zone: dt.tzinfo = dt.UTC,
     ) -> None:
-        self.state = update.init(apply_board(ClusterModel(), board), view, readonly=readonly)
+        cluster = apply_board(ClusterModel(zone=zone), board)
+        self.state = update.init(cluster, view, readonly=readonly)
         self.effects: list[Effect] = []
         self.screen = Block([])
         self.send(Resized(*size))
@@ -48,6 +54,12 @@ class User:
 
     def receive_board(self, board: Board, clock: float = 0.0) -> None:
         self.send(BoardReceived(board, clock))
+
+    def answer(self, answers: dict[str, object]) -> None:
+        """Answer the reads of the open pages; ``answers`` has JSON by path."""
+        for read in render.page_reads(self.state):
+            value = msgspec.convert(answers[read.path], read.kind)
+            self.send(ReadFinished(read.path, ReadResult(value)))
 
     def press(self, *keys: str) -> None:
         for key in keys:

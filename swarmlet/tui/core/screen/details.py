@@ -2,9 +2,10 @@
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from operator import attrgetter
-from textwrap import wrap
+from functools import partial
 from typing import Final, NamedTuple
+
+from msgspec.structs import astuple
 
 from swarmlet.display import amounts
 from swarmlet.display.amounts import format_cpu, format_percent, short_bytes
@@ -18,8 +19,10 @@ from swarmlet.display.cluster import (
     is_update_the_problem,
     trend,
 )
-from swarmlet.display.resources import networks, nodes, routes, services, tasks
+from swarmlet.display.reads import ApiRead
+from swarmlet.display.resources import networks, nodes, routes, services, tasks, volumes
 from swarmlet.display.table import ListScope
+from swarmlet.display.times import from_stamp, local_text, local_time
 from swarmlet.model.dashboard import (
     NetworkRow,
     NodeRow,
@@ -29,70 +32,122 @@ from swarmlet.model.dashboard import (
     image_version,
 )
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.tui.core.text import Line, fit_line, join_columns, keep_end, line_width, rule
+from swarmlet.tui.core.screen import history
+from swarmlet.tui.core.screen.history import Detail
+from swarmlet.tui.core.text import (
+    Line,
+    fit_line,
+    join_columns,
+    keep_end,
+    line_width,
+    rule,
+    wrap_text,
+)
 
 # --- details ------------------------------------------------------------------------------------
 
-Detail = tuple[str, Span]
-
 #: Cells before the value of a fact, and lines that a reason may take.
 _INDENT: Final = 10
-_REASON_LINES: Final = 3
+_REASON_LINES: Final = 6
 #: The most routes in a service's details.
 _ROUTE_LINES: Final = 4
 
 
+def reads(scope: ListScope, cluster: ClusterModel) -> Iterator[ApiRead]:
+    """What the details of an object show besides the board."""
+    if scope.kind == "volume":
+        yield volumes.VOLUMES
+    yield from history.reads(scope, cluster)
+
+
 def detail_lines(scope: ListScope, cluster: ClusterModel, width: int) -> list[Line]:
-    """Render the details of a task or network, or of a service or node with usage charts."""
+    """Render the details of an object; those of a service or node have usage charts.
+
+    What is wrong comes first, since a low screen has no room for all lines.
+    """
     kind, ident, _ = scope
     half = (width - 2) // 2
     notes: list[Detail] = []
     if kind == "service" and (service := cluster.services.get(ident)):
+        reasons = list(_service_reasons(cluster, service))
         facts = list(_service_facts(cluster, service, half))
-        notes = [*_service_reasons(cluster, service, width)]
         notes += _route_facts(cluster, scope)
         notes += [(one_line(topic), Span(line)) for topic, line in service.notes]
         usage = usage_lines(
-            *(cluster, services.service_usage(cluster, service)),
+            *(cluster, cluster.sample.services.get(ident)),
             lambda period: period.services.get(ident, NOTHING),
             half,
         )
     elif kind == "node" and (node := cluster.nodes.get(ident)):
+        reason = nodes.node_note(cluster, node) or node.message
+        reasons = [("why", Span(reason, nodes.node_severity(cluster, node)))]
         facts = list(_node_facts(cluster, node))
+        notes += history.disk_facts(cluster, ident)
         usage = usage_lines(
-            *(cluster, nodes.node_usage(cluster, node)),
+            *(cluster, cluster.sample.nodes.get(ident)),
             lambda period: period.nodes.get(ident, NOTHING),
             *(half, ResourceUsage(cpu=node.nano_cpus, memory=node.memory)),
         )
-    elif kind == "task" and (task := cluster.tasks.get(ident)):
-        return _format_facts(_task_facts(cluster, task, width), width)
-    elif kind == "network" and (network := cluster.networks.get(ident)):
-        return _format_facts(_network_facts(cluster, network), width)
     else:
-        return []
-    columns = join_columns([(_format_facts(facts, half), half), (usage, half)])
-    return [*columns, *_format_facts(notes, width)]
-
-
-def _format_facts(facts: Iterable[Detail], width: int) -> list[Line]:
+        return _format_facts(cluster, _plain_facts(cluster, scope), width)
+    peaks, peak_notes = history.peak_lines(scope, cluster, width)
     return [
-        fit_line((Span(f" {key:<9}", "dim"), Span(one_line(value.text), value.style)), width)
-        for key, value in facts
+        *_format_facts(cluster, reasons, width),
+        *join_columns([(_format_facts(cluster, facts, half), half), (usage, half)]),
+        *(fit_line(line, width) for line in peaks),
+        *_format_facts(cluster, (*peak_notes, *notes), width),
     ]
 
 
-def _wrapped_detail(key: str, value: Span, width: int) -> Iterator[Detail]:
-    texts = wrap(one_line(value.text), width - _INDENT, max_lines=_REASON_LINES, placeholder="…")
-    for number, text in enumerate(texts):
-        yield "" if number else key, Span(text, value.style)
+def _plain_facts(cluster: ClusterModel, scope: ListScope) -> Iterable[Detail]:
+    """The facts of an object that has no charts; none if it does not exist."""
+    kind, ident, _ = scope
+    if kind == "task" and (task := cluster.tasks.get(ident)):
+        return _task_facts(cluster, task)
+    if kind == "network" and (network := cluster.networks.get(ident)):
+        return _network_facts(cluster, network)
+    if kind == "job" and (job := cluster.services.get(ident)):
+        notes = ((one_line(topic), Span(line)) for topic, line in job.notes)
+        return (*_service_reasons(cluster, job), *notes)
+    if kind == "volume":
+        rows = (row for row in volumes.volume_rows(cluster, scope) if row.name == ident)
+        return [fact for row in rows for fact in _volume_facts(cluster, row)]
+    return ()
 
 
-def _service_reasons(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterator[Detail]:
+def _format_facts(cluster: ClusterModel, facts: Iterable[Detail], width: int) -> list[Line]:
+    """Render facts, each in as many lines as it needs. An empty one is left out."""
+    lines = []
+    for key, value in facts:
+        texts = wrap_text(local_text(cluster, value.text), width - _INDENT, _REASON_LINES)
+        for number, text in enumerate(texts):
+            label = f" {'' if number else key:<9}"
+            if key == "why":  # sentences in yellow cannot be read on a light terminal
+                line = (Span(label, value.style or "dim"), Span(text))
+            else:
+                line = (Span(label, "dim"), Span(text, value.style))
+            lines.append(fit_line(line, width))
+    return lines
+
+
+def _service_reasons(cluster: ClusterModel, row: ServiceRow) -> Iterator[Detail]:
     """Yield the lines ``why`` (the problem) and ``update`` of a service's detail page."""
-    reason = services.service_note(cluster, row)
-    yield from _wrapped_detail("why", Span(reason, services.service_severity(cluster, row)), width)
+    yield "why", Span(services.service_note(cluster, row), services.service_severity(cluster, row))
     if not is_update_the_problem(cluster, row):
-        yield from _wrapped_detail("update", Span(row.message), width)
+        yield "update", Span(row.message)
+
+
+def _volume_facts(cluster: ClusterModel, row: volumes.VolumeRow) -> Iterator[Detail]:
+    volume = row.volume
+    users = " ".join(volume.services) or "no service"
+    yield "data", Span(f"on {volume.node} ({volume.role}), for {users}")
+    yield "state", volumes.volume_protection(cluster, volume)
+    yield "why", Span(volumes.volume_note(cluster, row), volumes.volume_severity(cluster, volume))
+    for copy in row.copies:
+        data_at = from_stamp(copy.updated_at)
+        place = f"on {copy.node} with the data of {local_time(cluster, data_at)}"
+        age = f"{amounts.age(data_at, cluster.at)} old"
+        yield "copy", Span(", ".join(filter(None, (place, age, copy.status))))
 
 
 def _route_facts(cluster: ClusterModel, scope: ListScope) -> Iterator[Detail]:
@@ -120,8 +175,6 @@ def _service_facts(cluster: ClusterModel, row: ServiceRow, width: int) -> Iterat
 
 def _node_facts(cluster: ClusterModel, row: NodeRow) -> Iterator[Detail]:
     yield "state", nodes.node_state(cluster, row)
-    if reason := nodes.node_note(cluster, row) or row.message:
-        yield "why", Span(reason, nodes.node_severity(cluster, row))
     yield "role", nodes.node_role(cluster, row)
     yield "address", Span(row.addr)
     yield (
@@ -140,15 +193,14 @@ def _network_facts(cluster: ClusterModel, row: NetworkRow) -> Iterator[Detail]:
         yield "kind", Span(kind)
 
 
-def _task_facts(cluster: ClusterModel, task: TaskRow, width: int) -> Iterator[Detail]:
+def _task_facts(cluster: ClusterModel, task: TaskRow) -> Iterator[Detail]:
     state = tasks.task_state(cluster, task)
     location = f" on {tasks.task_node(cluster, task)}" if task.node else ""
     yield (
         "state",
         Span(f"{state.text}{location} for {amounts.age(task.since, cluster.at)}", state.style),
     )
-    if error := tasks.task_error(cluster, task):
-        yield from _wrapped_detail("why", Span(error, tasks.task_severity(cluster, task)), width)
+    yield "why", Span(tasks.task_error(cluster, task), tasks.task_severity(cluster, task))
     usage = tasks.task_usage(cluster, task)
     limit = f" of {short_bytes(task.memory)}" if task.memory else ""
     yield (
@@ -173,7 +225,7 @@ class Gauge(NamedTuple):
     """A resource in the cluster's charts: its long and short label, and its limit (or 0)."""
 
     title: str
-    value: Callable[[ResourceUsage], float]
+    value: Callable[[UsagePeriod], float]
     label: str
     short: str
     limit: float = 0
@@ -187,20 +239,30 @@ def _disk_bytes(usage: ResourceUsage) -> int:
     return usage.read + usage.written
 
 
+def _capacity(cluster: ClusterModel, reporting: Iterable[str]) -> ResourceUsage:
+    """The cores and the memory of the nodes that report. A lost node would look like free room."""
+    rows = [cluster.nodes[ident] for ident in reporting if ident in cluster.nodes]
+    return ResourceUsage(sum(row.nano_cpus for row in rows), sum(row.memory for row in rows))
+
+
 def _cluster_gauges(cluster: ClusterModel) -> tuple[Gauge, ...]:
+    def share(field: str, period: UsagePeriod) -> float:
+        capacity = getattr(_capacity(cluster, period.nodes), field)
+        return float(getattr(period.total, field) / capacity) if capacity else 0
+
     usage = cluster.used
-    nodes = cluster.nodes.values()
-    cpus = sum(n.nano_cpus for n in nodes)
-    memory = sum(n.memory for n in nodes)
-    busy = format_percent(usage.cpu, cpus)
-    full = format_percent(usage.memory, memory)
+    cpus, memory, *_ = astuple(_capacity(cluster, cluster.sample.nodes))
+    busy = format_percent(usage.cpu, cpus) or "–"
+    full = format_percent(usage.memory, memory) or "–"
     flow = f"↓{short_bytes(usage.received)} ↑{short_bytes(usage.sent)}/s"
     disk = f"r {short_bytes(usage.read)} w {short_bytes(usage.written)}/s"
+    all_flow = f"{short_bytes(_network_bytes(usage))}/s"
+    all_disk = f"{short_bytes(_disk_bytes(usage))}/s"
     return (
-        Gauge("CPU", attrgetter("cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, cpus),
-        Gauge("Memory", attrgetter("memory"), f"{full} of {short_bytes(memory)}", full, memory),
-        Gauge("Network", _network_bytes, flow, f"{short_bytes(_network_bytes(usage))}/s"),
-        Gauge("Disk", _disk_bytes, disk, f"{short_bytes(_disk_bytes(usage))}/s"),
+        Gauge("CPU", partial(share, "cpu"), f"{busy} of {cpus / 1e9:g} cores", busy, 1),
+        Gauge("Memory", partial(share, "memory"), f"{full} of {short_bytes(memory)}", full, 1),
+        Gauge("Network", lambda period: _network_bytes(period.total), flow, all_flow),
+        Gauge("I/O", lambda period: _disk_bytes(period.total), disk, all_disk),
     )
 
 
@@ -227,7 +289,7 @@ def _area_chart(cluster: ClusterModel, gauge: Gauge, width: int, height: int) ->
 
 
 def _gauge_values(cluster: ClusterModel, gauge: Gauge, cells: int) -> list[float]:
-    return trend(cluster, lambda period: gauge.value(period.total), cells)
+    return trend(cluster, gauge.value, cells)
 
 
 def cluster_line(cluster: ClusterModel, width: int) -> Line:
@@ -249,20 +311,24 @@ _TITLES: Final = {"cpu": "CPU", "received": "in", "sent": "out"}
 
 def usage_lines(
     cluster: ClusterModel,
-    current: ResourceUsage,
+    current: ResourceUsage | None,
     usage_of: Callable[[UsagePeriod], ResourceUsage],
     width: int,
     limits: ResourceUsage = NOTHING,
 ) -> list[Line]:
-    """Sparklines of one object's recent usage, with its current and peak values."""
+    """Sparklines of one object's recent usage, with its current and peak values.
+
+    ``current`` is None while nothing is reported.
+    """
     cells = max(1, min(PERIODS, width - 30))
 
     def line(field: str) -> Line:
         values = trend(cluster, lambda period: getattr(usage_of(period), field), cells)
+        now = amounts.format_usage(field, getattr(current, field)) if current else "–"
         spans = (
             Span(f" {_TITLES.get(field, field):<8}", "dim"),
             Span(sparkline(values, getattr(limits, field) or max(values)), "busy"),
-            Span(f" {amounts.format_usage(field, getattr(current, field)):>8}"),
+            Span(f" {now:>8}"),
             Span(f"  max {amounts.format_usage(field, int(max(values)))}", "dim"),
         )
         return fit_line(spans, width)

@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Iterator, Sequence
-from textwrap import wrap
 from typing import Final
 
 from swarmlet.display.actions import ACTIONS
@@ -16,6 +15,7 @@ from swarmlet.model.quantities import format_age
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import actions, commands, keymap, navigation
 from swarmlet.tui.core.line_editor import TextInput
+from swarmlet.tui.core.local_lists import FORWARDS
 from swarmlet.tui.core.state import VIEWS, ClickTarget, DashboardState, Dialog, KeyPressed
 from swarmlet.tui.core.text import (
     Line,
@@ -25,6 +25,7 @@ from swarmlet.tui.core.text import (
     justify,
     line_width,
     overlay,
+    wrap_text,
 )
 
 # --- frame --------------------------------------------------------------------------------------
@@ -32,18 +33,21 @@ from swarmlet.tui.core.text import (
 #: Seconds without an update after which the data is marked as old. Updates come every two.
 STALE: Final = 5.0
 
-#: Names of views on a narrow screen.
-_SHORT_TITLES: Final = {"overview": "over", "services": "serv", "networks": "net", "events": "ev"}
+#: A lower screen shows only the line of tabs that has the open view.
+_HEIGHT_FOR_ALL_TABS: Final = 20
 
-#: Hints at the end of the footer that are never left out: help and quit.
-_FIXED_HINTS: Final = 2
+#: The hints that are never left out of the footer.
+_FIXED_HINTS: Final = frozenset({"filter", "command", "help", "quit"})
+
+#: The most lines of a notice, or of one sentence of a banner or a dialog.
+_SENTENCE_LINES: Final = 4
 
 
 def header(state: DashboardState) -> Line:
     """The header line: the cluster's name and health, and the age of the data."""
     width = state.size[0]
     right = (*freshness(state), Span(" "))
-    left = [Span(" swarmlet ", "tab"), Span(f" {one_line(state.displayed_cluster.name)} ", "bold")]
+    left = [Span(" swarmlet ", "tab"), Span(f" {one_line(state.cluster_title)} ", "bold")]
     for part in _header_facts(state.displayed_cluster):
         if line_width(left) + line_width(right) + display_width(part.text) + 3 > width:
             break
@@ -58,19 +62,26 @@ def _header_facts(cluster: ClusterModel) -> Iterator[Span]:
         yield Span(format_count(len(found), "problem"), problems.problem_severity(worst))
     if cluster.has_list and not cluster.problems.is_complete:
         yield Span("not all checked", "warn")
+    ready = [node for node in cluster.nodes.values() if node.state == "ready"]
+    yield _share(len(ready), len(cluster.nodes), "nodes")
+    if forwards := cluster.answer(FORWARDS):
+        yield Span(format_count(len(forwards), "forward"), "accent")
     managers = [node for node in cluster.nodes.values() if node.manager]
-    reachable = sum(node.reachable for node in managers)
+    yield _share(sum(node.reachable for node in managers), len(managers), "managers")
     leader = cluster.nodes.get(cluster.raft.leader)
     yield Span(f"★ {one_line(leader.name)}", "accent") if leader else Span("no leader", "bad")
-    yield Span(f"{reachable}/{len(managers)} managers")
-    ready = [node for node in cluster.nodes.values() if node.state == "ready"]
-    not_ready = len(cluster.nodes) - len(ready)
-    yield Span(format_count(len(ready), "node"))
-    if not_ready:
-        yield Span(f"{not_ready} not ready")
     for availability, word in (("drain", "drained"), ("pause", "paused")):
         if inactive := sum(node.availability == availability for node in ready):
             yield Span(f"{inactive} {word}")
+
+
+def _share(count: int, total: int, noun: str) -> Span:
+    return Span(f"{count}/{total} {noun}", "warn" if count < total else "")
+
+
+def _sentence(text: str, width: int, style: str = "") -> list[Line]:
+    """A text inside a box that is ``width`` cells wide."""
+    return [(Span(piece, style),) for piece in wrap_text(text, width - 4, _SENTENCE_LINES)]
 
 
 def freshness(state: DashboardState) -> tuple[Span, ...]:
@@ -90,9 +101,9 @@ def freshness(state: DashboardState) -> tuple[Span, ...]:
     return (Span("● ", "good"), Span(time_text))
 
 
-def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
-    """The line of view tabs, or the breadcrumbs of a nested page, with its click targets."""
-    width = state.size[0]
+def tabs(state: DashboardState) -> tuple[list[Line], list[ClickTarget]]:
+    """The lines of view tabs, or the breadcrumbs of a nested page, with their click targets."""
+    width, height = state.size
     root = state.pages[0]
     if len(state.pages) > 1:
         names = [root.name.capitalize(), *(page.title for page in state.pages[1:])]
@@ -100,32 +111,54 @@ def tabs(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
             Span(f" {one_line(' › '.join(names[:-1]))} › ", "dim"),
             Span(one_line(names[-1]), "bold"),
         ]
-        return fit_line(crumbs, width), [
+        return [fit_line(crumbs, width)], [
             ClickTarget(0, 0, line_width(crumbs[:1]), KeyPressed("esc"))
         ]
-    spans: list[Span] = []
+    rows = _tab_rows(width)
+    if height < _HEIGHT_FOR_ALL_TABS:
+        rows = [row for row in rows if root.name in map(VIEWS.get, row)] or rows[:1]
+    lines = []
     targets = []
-    is_narrow = width < 100
-    for key, name in VIEWS.items():
-        word = _SHORT_TITLES.get(name, name) if is_narrow else name
-        text = f" {key} {word.capitalize()} "
-        start = line_width(spans)
-        targets.append(ClickTarget(0, start, start + len(text), KeyPressed(key)))
-        spans.append(Span(text, "tab" if name == root.name else "dim"))
-    return fit_line(spans, width), targets
+    for y, keys in enumerate(rows):
+        spans: list[Span] = []
+        for key in keys:
+            start = line_width(spans)
+            text = _tab_text(key)
+            if VIEWS[key] == root.name:
+                spans.append(Span(text, "tab"))
+            else:
+                spans += (Span(text[:2], "quiet"), Span(text[2:], "dim"))
+            targets.append(ClickTarget(y, start, line_width(spans), KeyPressed(key)))
+        lines.append(fit_line(spans, width))
+    return lines, targets
 
 
-def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
-    """The footer line (a prompt, a notice or key hints), with its click targets."""
+def _tab_text(key: str) -> str:
+    return f" {key} {VIEWS[key].capitalize()} "
+
+
+def _tab_rows(width: int) -> list[list[str]]:
+    """The keys of the views, in as many rows as their tabs need."""
+    rows: list[list[str]] = [[]]
+    for key in VIEWS:
+        if sum(len(_tab_text(other)) for other in (*rows[-1], key)) > width:
+            rows.append([])
+        rows[-1].append(key)
+    return rows
+
+
+def footer(state: DashboardState) -> tuple[list[Line], list[ClickTarget]]:
+    """The footer (a prompt, a notice or key hints), with its click targets."""
     width = state.size[0]
     if state.prompt:
-        return _prompt_line(state), []
+        return [_prompt_line(state)], []
     if state.notice:
-        return fit_line((Span(f" {one_line(state.notice.text)}", state.notice.style),), width), []
+        texts = wrap_text(state.notice.text, width - 1, _SENTENCE_LINES) or [""]
+        return [fit_line((Span(f" {text}", state.notice.style),), width) for text in texts], []
     role = ClientRole.VIEWER if state.is_offline else state.role
     binds = [bind for bind in keymap.bindings_for(navigation.key_context(state), role) if bind.hint]
-    page_binds = binds[:-_FIXED_HINTS]
-    global_binds = binds[-_FIXED_HINTS:]
+    page_binds = [bind for bind in binds if bind.action not in _FIXED_HINTS]
+    global_binds = [bind for bind in binds if bind.action in _FIXED_HINTS]
     available = width - sum(map(_hint_length, global_binds))
     while sum(map(_hint_length, page_binds)) > available:
         page_binds.pop()
@@ -135,7 +168,7 @@ def footer(state: DashboardState) -> tuple[Line, list[ClickTarget]]:
         start = line_width(spans)
         spans += [Span(f" {bind.keys[0]}", "key"), Span(f" {bind.hint} ", "dim")]
         targets.append(ClickTarget(0, start, line_width(spans), KeyPressed(bind.keys[0])))
-    return fit_line(spans, width), targets
+    return [fit_line(spans, width)], targets
 
 
 def _hint_length(bind: keymap.KeyBinding) -> int:
@@ -163,7 +196,7 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
     as_of = format_age(int((state.clock - state.received_at) * 1e9))
     if state.lost:
         lines = [
-            (Span(one_line(state.lost.why)),),
+            *_sentence(state.lost.why, state.size[0]),
             (
                 Span(
                     f"This data is {as_of} old. The cluster continues without the dashboard.", "dim"
@@ -174,7 +207,7 @@ def outage_banner(state: DashboardState) -> tuple[str, list[Line]] | None:
         return "No connection", lines
     if not state.cluster.stale_reason or state.hidden:
         return None
-    lines = [(Span(one_line(state.cluster.stale_reason)),), ()]
+    lines = [*_sentence(state.cluster.stale_reason, state.size[0]), ()]
     lines += [
         _member_line(state.cluster, node.id)
         for node in state.cluster.nodes.values()
@@ -213,19 +246,17 @@ def overlay_dialog(state: DashboardState, screen: Sequence[Line]) -> list[Line]:
     if state.dialog is None:
         return list(screen)
     width, height = state.size
-    panel = _dialog_panel(state.dialog, min(MAX_PANEL_WIDTH, width - 4))
+    panel = _dialog_panel(state.dialog, state.cluster_title, min(MAX_PANEL_WIDTH, width - 4))
     left = (width - line_width(panel[0])) // 2
     top = max(0, (height - len(panel)) // 2)
     return overlay(screen, panel[:height], top, max(0, left))
 
 
-def _dialog_panel(dialog: Dialog, width: int) -> list[Line]:
+def _dialog_panel(dialog: Dialog, cluster_title: str, width: int) -> list[Line]:
     definition = ACTIONS[dialog.action]
-    lines: list[Line] = [
-        (Span(piece, "warn" if text[:1] == "!" else ""),)
-        for text in dialog.consequences
-        for piece in wrap(one_line(text), width - 4, break_on_hyphens=False)
-    ]
+    lines: list[Line] = [(Span("In the cluster "), Span(one_line(cluster_title), "bold"))]
+    for text in dialog.consequences:
+        lines += _sentence(text, width, "warn" if text[:1] == "!" else "")
     lines.append(())
     if dialog.field:
         label = (
@@ -234,10 +265,8 @@ def _dialog_panel(dialog: Dialog, width: int) -> list[Line]:
         lines.append((Span(f"{label}: "), *input_line(dialog.field)))
         lines.append((Span(dialog.error, "bad"),))
     commands = actions.action_commands(dialog)
-    lines += [
-        (Span(f"$ swarmlet {one_line(shlex.join(command))}", "dim"),)
-        for command in commands[:MAX_COMMANDS_SHOWN]
-    ]
+    for command in commands[:MAX_COMMANDS_SHOWN]:
+        lines += _sentence(f"$ swarmlet {shlex.join(command)}", width, "dim")
     if len(commands) > MAX_COMMANDS_SHOWN:
         lines.append((Span(f"  … and {len(commands) - MAX_COMMANDS_SHOWN} more", "dim"),))
     keys = (

@@ -8,15 +8,16 @@ from msgspec.structs import replace
 from swarmlet.display import amounts
 from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
-from swarmlet.display.resources import services
+from swarmlet.display.reads import ApiRead
 from swarmlet.display.resources.nodes import node_severity, node_state
-from swarmlet.display.times import local_time
+from swarmlet.display.table import TableSpec
+from swarmlet.display.times import local_text, local_time
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.lists import TABLES
 from swarmlet.tui.core.navigation import with_page
-from swarmlet.tui.core.pager import draw_text
+from swarmlet.tui.core.pager import draw_text, search_word
 from swarmlet.tui.core.screen import details, frame
 from swarmlet.tui.core.state import (
     ClickTarget,
@@ -28,7 +29,7 @@ from swarmlet.tui.core.state import (
     RowClicked,
 )
 from swarmlet.tui.core.table import TableContent, draw_table
-from swarmlet.tui.core.text import EMPTY, Line, boxed, fit_line, join_columns, rule
+from swarmlet.tui.core.text import EMPTY, Line, boxed, fit_line, join_columns, rule, wrap_text
 
 # --- layouts ------------------------------------------------------------------------------------
 # How the parts of a page share its room.
@@ -36,7 +37,7 @@ from swarmlet.tui.core.text import EMPTY, Line, boxed, fit_line, join_columns, r
 #: From this width and height on, the overview has nodes and events below its services.
 WIDE: Final = 100
 TALL: Final = 28
-#: Lines that a list has at least, whatever is above it.
+#: Lines that a list gets if it needs them, whatever is above it.
 MIN_LIST_LINES: Final = 8
 #: Lines of the overview's charts, and events that it shows, if there is room.
 CHART_HEIGHT: Final = 6
@@ -49,6 +50,8 @@ TICKER: Final = 3
 _SERVICES: Final = 0
 _NODES: Final = 1
 _LIST_HEAD: Final = 2
+#: The most lines that say why a list may be wrong.
+_DOUBT_LINES: Final = 3
 
 #: The first visible row of a list, and the number of visible rows.
 Window = tuple[int, int]
@@ -75,13 +78,29 @@ def layout_page(state: DashboardState, width: int, height: int) -> Block:
         if current.name == "raft"
         else details.detail_lines(current.scope, state.displayed_cluster, width)
     )
-    if current.scope.kind and not head and not current.panes[0].rows:
+    is_read = TABLES[current.panes[0].table].source(current.scope) is not None
+    if current.scope.kind and not (head or current.panes[0].rows or is_read):
         head = [(Span(f" This {current.scope.kind} does not exist any more.", "warn"),)]
-    if head and height > TALL:
+    needed = len(_render_list(state, 0, width, MIN_LIST_LINES).lines)
+    room = max(0, height - needed)
+    if len(head) > room:
+        hint = (Span(" i", "key"), Span(f" shows {len(head) - room + 1} more lines", "dim"))
+        head = [*head[: room - 1], hint] if room else []
+    elif head and height > TALL and len(head) < room:
         head = [*head, EMPTY]
-    head = head[: max(0, height - MIN_LIST_LINES)]
     list_block = _render_list(state, 0, width, height - len(head))
     return _with_header(head, list_block)
+
+
+def page_reads(state: DashboardState) -> set[ApiRead]:
+    """What the open pages show besides the board."""
+    # Those below the visible page count too, or each way back would repeat a costly read.
+    reads: set[ApiRead] = set()
+    for page in state.pages:
+        if not page.pager:
+            reads.update(filter(None, (TABLES[p.table].source(p.scope) for p in page.panes)))
+            reads.update(details.reads(page.scope, state.cluster))
+    return reads
 
 
 def _with_header(head: list[Line], block: Block) -> Block:
@@ -98,16 +117,39 @@ def _render_list(state: DashboardState, number: int, width: int, height: int) ->
     pane = current.panes[number]
     focused = number == current.focus
     viewport = pane.viewport if focused else pane.viewport._replace(cursor=-1)
-    content = TableContent(TABLES[pane.table], state.displayed_cluster, pane.rows, viewport, width)
-    drawn = draw_table(content, pane.widths, max(2, height - 1))
+    table, doubts = _with_doubts(pane, state.displayed_cluster)
+    warnings = [
+        (Span(" ! ", "warn"), Span(text))
+        for text in wrap_text(" · ".join(doubts), width - 3, _DOUBT_LINES)
+    ]
+    content = TableContent(table, state.displayed_cluster, pane.rows, viewport, width)
+    drawn = draw_table(content, pane.widths, max(2, height - 1 - len(warnings)))
     style = "title" if focused or len(current.panes) == 1 else "quiet"
     head = rule(
         pane.table.capitalize(), _list_summary(pane, state.displayed_cluster), width, style=style
     )
     targets = (
-        ClickTarget(y, 0, width, RowClicked(number, row)) for y, row in enumerate(drawn.rows, 2)
+        ClickTarget(y, 0, width, RowClicked(number, row))
+        for y, row in enumerate(drawn.rows, _LIST_HEAD + len(warnings))
     )
-    return Block([head, *drawn.lines], ((drawn.top, len(set(drawn.rows))),), tuple(targets))
+    lines = [head, *warnings, *drawn.lines]
+    return Block(lines, ((drawn.top, len(set(drawn.rows))),), tuple(targets))
+
+
+def _with_doubts(pane: Pane, cluster: ClusterModel) -> tuple[TableSpec, list[str]]:
+    """A pane's table, and why its rows may be wrong. Only an answer may say that there are none."""
+    table = TABLES[pane.table]
+    read = table.source(pane.scope)
+    if read is None:
+        return table, []
+    result = cluster.results.get(read.path)
+    if result is None:
+        return table._replace(empty="loading …"), []
+    if result.value is None:
+        return table._replace(empty=""), [result.error]
+    if result.error:
+        return table, [f"this may be old: {result.error}"]
+    return table, list(getattr(result.value, "warnings", ()))
 
 
 def _list_summary(pane: Pane, cluster: ClusterModel) -> str:
@@ -135,9 +177,7 @@ def _list_summary(pane: Pane, cluster: ClusterModel) -> str:
 def _render_overview(state: DashboardState, width: int, height: int) -> Block:
     """Render the large overview: charts, services, nodes beside events, and the task bar."""
     cluster = state.displayed_cluster
-    services_need = 3 + sum(
-        2 if services.service_note(cluster, row) else 1 for row in cluster.services.values()
-    )
+    services_need = 1 + len(_render_list(state, _SERVICES, width, height).lines)
     lower_need = max(len(cluster.nodes), EVENTS) + 3
     spare = height - 4 - services_need - lower_need
     head = [*details.cluster_charts(cluster, width, max(2, min(CHART_HEIGHT, spare))), EMPTY]
@@ -170,7 +210,7 @@ def _small_overview(state: DashboardState, width: int, height: int) -> Block:
     block = Block([details.cluster_line(cluster, width)])
     foot = [*_ticker_lines(cluster), details.task_state_bar(cluster, width)] if height > 14 else []
     room = height - 1 - len(foot)
-    lists = {_SERVICES: _render_list(state, _SERVICES, width, room)}
+    lists = {_SERVICES: _render_list(state, _SERVICES, width, room - 1)}  # one for the nodes
     rest = room - len(lists[_SERVICES].lines)
     if focus == _SERVICES and rest > _LIST_HEAD:
         lists[_NODES] = _render_list(_scrolled_to_trouble(state), _NODES, width, rest)
@@ -212,7 +252,7 @@ def _ticker_lines(cluster: ClusterModel) -> list[Line]:
     lines: list[Line] = []
     for event in islice(reversed(cluster.events), TICKER):
         time_text = local_time(cluster, event.at)
-        text = one_line(f"{event.name} {event.text}")
+        text = one_line(f"{event.name} {local_text(cluster, event.text)}")
         lines.append(
             (Span("! " if event.bad else "  ", "bad"), Span(f"{time_text} ", "dim"), Span(text))
         )
@@ -241,16 +281,24 @@ def _render_pager(state: DashboardState, pager: Pager, width: int, height: int) 
         if current.scope.kind == "task"
         else []
     )
-    drawn = draw_text(pager, width, height - len(head) - 1)
+    drawn = draw_text(pager, state.displayed_cluster, width, height - len(head) - 1)
     parts = [amounts.format_count(len(pager.lines), "line")]
     if pager.query:
         parts.append(f"filter {one_line(pager.query)}")
+    if pager.query and current.name == "log":
+        parts.append(_search_range(pager))
     parts.append(pager.ended or ("following" if pager.top < 0 else "paused: f to follow"))
     title = "Log" if current.name == "log" else current.name.capitalize()
     lines = [*head, rule(title, " · ".join(filter(None, parts)), width), *drawn.lines]
     if not pager.lines and not pager.ended:
         lines.append((Span("   nothing yet", "dim"),))
     return Block(lines, ((drawn.first, drawn.number),))
+
+
+def _search_range(pager: Pager) -> str:
+    if pager.query != pager.searched:
+        return "enter: search further back"
+    return "in the whole log" if search_word(pager) else "in the last 10 000 lines"
 
 
 # --- screen -------------------------------------------------------------------------------------
@@ -270,9 +318,9 @@ def render_screen(state: DashboardState) -> Block:
         return Block([fit_line(line, width) for line in lines])
     tabs, tab_targets = frame.tabs(state)
     foot, foot_targets = frame.footer(state)
-    top: list[Line] = [frame.header(state), tabs]
+    top: list[Line] = [frame.header(state), *tabs]
     if problem := frame.outage_banner(state):
-        top += boxed(*problem, width, style="bad")[: height - MIN_SCREEN_SIZE[1]]
+        top += boxed(*problem, width, style="bad")[: max(0, height - len(top) - 6)]
     body_height = height - len(top) - 1
     body = layout_page(state, width, body_height)
     lines = [fit_line(line, width) for line in body.lines[:body_height]]
@@ -281,7 +329,9 @@ def render_screen(state: DashboardState) -> Block:
         lines = [tuple(Span(span.text, "dim") for span in line) for line in lines]
     groups = ((1, tab_targets), (height - 1, foot_targets), (len(top), body.targets))
     targets = [t._replace(y=t.y + offset) for offset, group in groups for t in group]
-    return Block(frame.overlay_dialog(state, [*top, *lines, foot]), body.windows, tuple(targets))
+    # A long notice covers the last rows, so that the page does not jump.
+    screen = [*top, *lines][: height - len(foot)] + foot
+    return Block(frame.overlay_dialog(state, screen), body.windows, tuple(targets))
 
 
 def render_full_page(state: DashboardState, width: int) -> list[Line]:

@@ -66,7 +66,7 @@ def test_enter_opens_nested_pages_and_esc_returns_through_them(user):
     assert user.effects == [FollowLog(1, "task", user.state.page.scope.id)]
     user.press("esc", "esc", "esc", "esc", "esc")
     assert user.effects[1:] == [StopLog()]
-    assert user.lines[1].startswith(" 1 Overview")
+    assert user.lines[1].startswith(" 0 Problems  1 Overview")
 
 
 def test_esc_clears_marks_then_the_filter_then_goes_back(user):
@@ -273,8 +273,10 @@ def test_a_log_follows_new_lines_until_the_user_scrolls_back(user):
     assert "line 100" not in user.text
     user.press("f")
     assert "line 100" in user.text
-    user.press("/4", "enter")
+    user.press("/4")
     assert "line 50" not in user.text
+    user.press("enter")
+    user.send(LinesReceived(2, tuple(PagerLine(f"line {n}", "web.1") for n in range(101))))
     user.press("ctrl-s")
     assert user.effects[-1] == SaveFile(
         "log-batch_nightly", "".join(f"web.1 | line {n}\n" for n in range(101) if "4" in str(n))
@@ -332,7 +334,7 @@ def test_control_characters_in_cluster_data_never_reach_the_screen():
     rows = replace(board.rows, services=services, tasks=tasks, nodes=nodes)
     events = tuple(replace(row, name=evil, text=evil) for row in board.events)
     user = User(replace(board, rows=rows, cluster=evil, events=events))
-    for view in "12345678":
+    for view in "012345678":
         user.press(view, "enter")
         _is_proper(user)
         user.press("esc", "d", "esc", "D")
@@ -345,7 +347,7 @@ def test_control_characters_in_cluster_data_never_reach_the_screen():
 )
 def test_every_view_renders_at_any_terminal_size(size):
     user = User(boards.shop())
-    for view in ("1", "2", "3", "4", "5", "6", "7", "8", "?"):
+    for view in "012345678VJC?":
         user.send(Resized(120, 40))
         user.press(view)
         user.send(Resized(*size))

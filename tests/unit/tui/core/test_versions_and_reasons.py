@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.display.cells import Span
+from swarmlet.display.cluster import ClusterModel
 from swarmlet.model.dashboard import Board, BoardEvent, BoardRows, HealthSummary
 from swarmlet.tui.core.pager import append_lines, draw_text
 from swarmlet.tui.core.state import LinesReceived, Pager, PagerLine
@@ -94,7 +95,7 @@ def test_a_paused_log_keeps_its_scroll_position_when_older_lines_arrive():
 
 def test_long_task_names_in_a_log_are_truncated_at_the_beginning():
     pager = append_lines(Pager(), lines(f"{'long_' * 8}web.1.q3x0f8c", 1))
-    assert "web.1.q3x0f8c │" in draw_text(pager, 80, 5).lines[0][1].text
+    assert "web.1.q3x0f8c │" in draw_text(pager, ClusterModel(), 80, 5).lines[0][1].text
 
 
 @pytest.mark.parametrize("services", [1, 12, 16, 17])

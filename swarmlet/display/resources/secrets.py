@@ -1,0 +1,68 @@
+"""The dashboard's tables of secrets and of configs. They never show any data. Pure."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import msgspec
+
+from swarmlet.display.cells import NO_VALUE, Span
+from swarmlet.display.cluster import ClusterModel
+from swarmlet.display.reads import ApiRead
+from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
+from swarmlet.display.times import from_stamp
+from swarmlet.model.dashboard import BoardRow
+
+
+class ListedFileSpec(msgspec.Struct, frozen=True, rename="pascal"):
+    name: str
+    labels: dict[str, str] | None = None
+
+
+class ListedFile(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """An entry of ``/secrets`` or ``/configs``."""
+
+    id: str = msgspec.field(name="ID")
+    created_at: str
+    spec: ListedFileSpec
+
+
+class FileRow(BoardRow, frozen=True):
+    name: str
+    file: ListedFile
+    #: The names of the services that have it.
+    users: tuple[str, ...]
+
+
+def _users_cell(_: ClusterModel, row: FileRow) -> Span:
+    return Span(" ".join(row.users)) if row.users else NO_VALUE
+
+
+def file_table(noun: str) -> TableSpec:
+    """The table of each ``secret`` or each ``config``."""
+    read = ApiRead(f"/{noun}s", list[ListedFile])
+
+    def file_rows(cluster: ClusterModel, _: ListScope) -> Sequence[FileRow]:
+        users = defaultdict[str, set[str]](set)
+        for service in cluster.services.values():
+            for file_id in service.files:
+                users[file_id].add(service.name)
+        rows = (
+            FileRow(id=file.id, name=file.spec.name, file=file, users=tuple(sorted(users[file.id])))
+            for file in cluster.answer(read) or ()
+        )
+        return sorted(rows, key=lambda row: row.name)
+
+    return TableSpec(
+        name=f"{noun}s",
+        columns=(
+            ColumnSpec(noun.upper(), lambda _, r: Span(r.name, "bold"), 16, 64),
+            age_column("AGE", lambda r: from_stamp(r.file.created_at), 1),
+            ColumnSpec("USED BY", _users_cell, 16, 120, 2),
+        ),
+        rows=file_rows,
+        words=lambda _, r: " ".join((r.name, *r.users)),
+        severity=lambda *_: "",
+        labels=lambda r: r.file.spec.labels or {},
+        empty=f"no {noun}s: swarmlet {noun} create NAME FILE",
+        source=lambda _: read,
+    )

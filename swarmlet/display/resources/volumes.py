@@ -1,0 +1,213 @@
+"""The dashboard's tables of volumes with their copies, and of a volume's backups. Pure."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+from urllib.parse import quote
+
+import msgspec
+
+from swarmlet.display import amounts
+from swarmlet.display.cells import NO_VALUE, Span
+from swarmlet.display.cluster import ClusterModel, problems_of
+from swarmlet.display.reads import ONCE, ApiRead
+from swarmlet.display.resources.problems import mark_of
+from swarmlet.display.table import ColumnSpec, ListScope, TableSpec, age_column
+from swarmlet.display.times import from_stamp, local_time
+from swarmlet.model.dashboard import BoardRow
+from swarmlet.model.problems import ProblemKind
+
+# --- volumes ------------------------------------------------------------------------------------
+
+
+class ListedRisk(msgspec.Struct, frozen=True, rename="pascal"):
+    message: str
+    advice: str = ""
+
+
+class ListedProtection(msgspec.Struct, frozen=True, rename="pascal"):
+    copied_at: str = ""
+    backed_up_at: str = ""
+    verified_at: str = ""
+    problems: tuple[ListedRisk, ...] = ()
+
+
+class ListedVolume(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """An entry of ``/swarmlet/volumes``: a volume, or its copy, on one node."""
+
+    name: str
+    node: str = ""
+    node_id: str = msgspec.field(default="", name="NodeID")
+    role: str = ""
+    status: str = ""
+    services: tuple[str, ...] = ()
+    updated_at: str = ""
+    protection: ListedProtection | None = None
+
+
+class VolumeListing(msgspec.Struct, frozen=True, rename="pascal"):
+    volumes: tuple[ListedVolume, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+#: Without sizes, for which each engine would walk through all its volumes.
+VOLUMES: Final = ApiRead("/swarmlet/volumes", VolumeListing)
+
+
+class VolumeRow(BoardRow, frozen=True):
+    name: str
+    volume: ListedVolume
+    copies: tuple[ListedVolume, ...] = ()
+
+
+def volume_rows(cluster: ClusterModel, _: ListScope) -> Sequence[VolumeRow]:
+    """A row for each volume on each node. A copy is a part of its primary's row, if it has one."""
+    listed = (cluster.answer(VOLUMES) or VolumeListing()).volumes
+    primaries = {volume.name for volume in listed if volume.role == "primary"}
+    copies = defaultdict[str, list[ListedVolume]](list)
+    others = []
+    for volume in sorted(listed, key=lambda v: (v.name, v.role != "primary", v.node)):
+        if volume.role == "copy" and volume.name in primaries:
+            copies[volume.name].append(volume)
+        else:
+            others.append(volume)
+    return [
+        VolumeRow(
+            id=f"{volume.name} {volume.node_id} {volume.role}",
+            name=volume.name,
+            volume=volume,
+            copies=tuple(copies[volume.name]) if volume.role == "primary" else (),
+        )
+        for volume in others
+    ]
+
+
+def volume_severity(cluster: ClusterModel, volume: ListedVolume) -> str:
+    if volume.protection is None:
+        return ""
+    own = problems_of(cluster, ProblemKind.VOLUME_UNPROTECTED, volume.name)
+    return mark_of(own or problems_of(cluster, "node", volume.node_id))
+
+
+def _is_at_risk(cluster: ClusterModel, volume: ListedVolume) -> bool:
+    is_listed = problems_of(cluster, ProblemKind.VOLUME_UNPROTECTED, volume.name)
+    return bool(is_listed or (volume.protection and volume.protection.problems))
+
+
+def volume_protection(cluster: ClusterModel, volume: ListedVolume) -> Span:
+    """The protection status of a volume. Only existing copies count."""
+    protection = volume.protection
+    if protection is None:
+        return Span("none" if volume.role == "local" else volume.role, "dim")
+    mark = volume_severity(cluster, volume)
+    if _is_at_risk(cluster, volume):
+        return Span("at risk", mark)
+    kinds = {"copied": protection.copied_at, "backed up": protection.backed_up_at}
+    words = [word for word, stamp in kinds.items() if stamp]
+    return Span(", ".join(words), mark or "good") if words else Span("no copy", "dim")
+
+
+def volume_note(_: ClusterModel, row: VolumeRow) -> str:
+    risks = row.volume.protection.problems if row.volume.protection else ()
+    texts = ("; ".join(filter(None, (risk.message, risk.advice))) for risk in risks)
+    return " · ".join(filter(None, (row.volume.status, *texts)))
+
+
+def _state_cell(cluster: ClusterModel, row: VolumeRow) -> Span:
+    """The protection in one word, since other columns have the copies and the backup."""
+    cell = volume_protection(cluster, row.volume)
+    protection = row.volume.protection or ListedProtection()
+    if (protection.copied_at or protection.backed_up_at) and not _is_at_risk(cluster, row.volume):
+        return Span("protected", cell.style)
+    return cell
+
+
+def _copies_cell(cluster: ClusterModel, row: VolumeRow) -> Span:
+    """The node of each copy, with the age of its data."""
+    texts = [f"{c.node} {amounts.age(from_stamp(c.updated_at), cluster.at)}" for c in row.copies]
+    return Span(", ".join(texts)) if texts else NO_VALUE
+
+
+def _protection_column(title: str, field: str, rank: int) -> ColumnSpec:
+    """A column with the age of a volume's last backup or verification."""
+
+    def stamp_of(row: VolumeRow) -> str:
+        return str(getattr(row.volume.protection or ListedProtection(), field))
+
+    def cell(cluster: ClusterModel, row: VolumeRow) -> Span:
+        if row.volume.protection is None:
+            return NO_VALUE
+        return Span(amounts.age(from_stamp(stamp_of(row)), cluster.at) or "never")
+
+    return age_column(title, lambda row: from_stamp(stamp_of(row)), rank)._replace(cell=cell)
+
+
+TABLE: Final[TableSpec] = TableSpec(
+    name="volumes",
+    columns=(
+        ColumnSpec("VOLUME", lambda _, r: Span(r.name, "bold"), 18, 64, grows_first=True),
+        ColumnSpec("NODE", lambda _, r: Span(r.volume.node), 6, 24, 1),
+        ColumnSpec("PROTECTION", _state_cell, 10, 10, 3),
+        ColumnSpec("COPIES", _copies_cell, 22, 60, 2),
+        _protection_column("BACKUP", "backed_up_at", 2),
+        _protection_column("VERIFIED", "verified_at", 4),
+        ColumnSpec("SERVICES", lambda _, r: Span(" ".join(r.volume.services), "dim"), 12, 60, 5),
+    ),
+    rows=volume_rows,
+    words=lambda _, r: " ".join((r.name, r.volume.node, r.volume.role, *r.volume.services)),
+    severity=lambda c, r: volume_severity(c, r.volume),
+    note=volume_note,
+    empty="no volumes",
+    source=lambda _: VOLUMES,
+)
+
+# --- backups ------------------------------------------------------------------------------------
+
+
+class ListedSnapshot(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    id: str = msgspec.field(name="ID")
+    created_at: str
+    volumes: tuple[str, ...] = ()
+    verified_at: str = ""
+
+
+class BackupListing(msgspec.Struct, frozen=True, rename="pascal"):
+    backups: tuple[ListedSnapshot, ...] = ()
+
+
+class BackupRow(BoardRow, frozen=True):
+    backup: ListedSnapshot
+
+
+def _backups_of(scope: ListScope) -> ApiRead:
+    # Each answer reads the repository, whose provider may charge for that.
+    return ApiRead(f"/swarmlet/volumes/{quote(scope.id, safe='')}/backups", BackupListing, ONCE)
+
+
+def _backup_rows(cluster: ClusterModel, scope: ListScope) -> Sequence[BackupRow]:
+    """The backups of the volume named in ``scope``, the newest first."""
+    listing = cluster.answer(_backups_of(scope)) or BackupListing()
+    return [BackupRow(id=backup.id, backup=backup) for backup in reversed(listing.backups)]
+
+
+BACKUPS: Final[TableSpec] = TableSpec(
+    name="backups",
+    columns=(
+        ColumnSpec("BACKUP", lambda _, r: Span(r.id[:8], "bold"), 8),
+        ColumnSpec(
+            "TIME",
+            lambda c, r: Span(local_time(c, from_stamp(r.backup.created_at))),
+            8,
+            20,
+            key=lambda _, r: r.backup.created_at,
+        ),
+        age_column("AGE", lambda r: from_stamp(r.backup.created_at), 1),
+        age_column("VERIFIED", lambda r: from_stamp(r.backup.verified_at), 1),
+        ColumnSpec("VOLUMES", lambda _, r: Span(" ".join(r.backup.volumes)), 12, 80, 2),
+    ),
+    rows=_backup_rows,
+    words=lambda _, r: f"{r.id} {' '.join(r.backup.volumes)}",
+    severity=lambda *_: "",
+    empty="no backups",
+    source=_backups_of,
+)
