@@ -6,7 +6,7 @@ from typing import Final
 import jinja2
 import trio
 
-from swarmlet.display import amounts, changes
+from swarmlet.display import amounts, changes, disks, times
 from swarmlet.display.cells import format_mode
 from swarmlet.display.cluster import ClusterModel, problems_of
 from swarmlet.display.resources import events, nodes, problems, routes, services, stacks, tasks
@@ -47,7 +47,7 @@ class PageRenderer:
         vars(self._environment)["globals"].update(
             amounts=amounts, changes=changes, charts=charts, facts=facts, nodes=nodes,
             events=events, problems=problems, problems_of=problems_of,
-            shown_text=shown_text, format_mode=format_mode,
+            shown_text=shown_text, format_mode=format_mode, times=times, disks=disks,
             routes=routes, services=services, stacks=stacks, tasks=tasks, link=link,
             scope=ListScope, image_version=image_version, shell=shlex.join, periods=LOG_PERIODS,
         )  # fmt: skip

@@ -220,7 +220,8 @@ class WebServer:
         with self._feeds.subscribe(visitor.api, Wakeup()) as feed:
             await feed.wait_loaded()
             plan = await actions.plan_action(visitor.api, feed.cluster, request)
-        return ApiResponse({"html": await self._renderer.render("dialog", plan=plan)})
+        html = await self._renderer.render("dialog", plan=plan, cluster=feed.cluster)
+        return ApiResponse({"html": html})
 
     async def _perform_action(self, exchange: Exchange, visitor: _Visitor) -> ApiResponse:
         request = await self._action_request(exchange, visitor)

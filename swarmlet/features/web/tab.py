@@ -59,7 +59,9 @@ def _source(place: PagePlace) -> _Source | None:
         "jobs": _Source("/swarmlet/jobs"),
         "job": _Source(api_path("/swarmlet/jobs/{}", place.name), 0.8),
         "notifications": _Source("/swarmlet/notifications", follows_rows=False),
-        # These two call all nodes.
+        "node": _Source(api_path("/swarmlet/disks", node=place.name), 30.0, follows_rows=False),
+        # These call all nodes.
+        "nodes": _Source("/swarmlet/disks", 30.0, follows_rows=False),
         "volumes": _Source("/swarmlet/volumes", 5.0, follows_rows=False),
         "audit": _Source(audit, 3.0, follows_rows=False, has_lines=True),
     }.get(place.view)

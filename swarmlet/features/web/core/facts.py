@@ -2,17 +2,21 @@
 
 import datetime as dt
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from typing import Any, Final, NamedTuple
 
+import msgspec
+
 from swarmlet.display.cells import ENDED, UPDATING, Span
-from swarmlet.display.cluster import ClusterModel, problems_of, service_health
-from swarmlet.display.resources import nodes, services, tasks
-from swarmlet.display.resources.problems import mark_of
+from swarmlet.display.cluster import ClusterModel, service_health
+from swarmlet.display.resources import nodes, services, tasks, volumes
 from swarmlet.display.table import ListScope, TableSpec
+from swarmlet.display.times import split_at_times
 from swarmlet.features.web.core.places import PAGE_ROWS, PagePlace, link, log_span
 from swarmlet.model.access.roles import Caller, Permission
+from swarmlet.model.cluster_name import UNNAMED
 from swarmlet.model.dashboard import NodeRow, ServiceRow, TaskRow
+from swarmlet.model.disks import DiskReport, DiskSpace
 from swarmlet.model.problem_groups import ProblemGroup, group_problems
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.runtime.clock import SECOND
@@ -23,6 +27,17 @@ MAX_TILES: Final = 400
 
 def is_allowed(caller: Caller, action: str) -> bool:
     return caller.has(Permission.ADMIN if action in {"drain", "activate"} else Permission.DEPLOY)
+
+
+def has_name(cluster: ClusterModel) -> bool:
+    return cluster.name not in {"", UNNAMED}
+
+
+def cluster_title(cluster: ClusterModel) -> str:
+    """The cluster's name; without one, that of its first manager."""
+    if has_name(cluster):
+        return cluster.name
+    return min((node.name for node in cluster.nodes.values() if node.manager), default="")
 
 
 def find_service(cluster: ClusterModel, name: str) -> ServiceRow | None:
@@ -45,7 +60,7 @@ def service_status(cluster: ClusterModel, row: ServiceRow) -> Span:
     """A service's state as on the dashboard, with text in place of a progress bar or a blank."""
     state = services.service_state(cluster, row)
     severity = services.service_severity(cluster, row)
-    if row.update in UPDATING:
+    if row.update in UPDATING and not services.is_stopped(row):
         verb = "rolling back" if row.update == "rollback_started" else "updating"
         updated = service_health(cluster, row).updated
         return Span(f"{verb} {updated}/{row.wanted}", severity or state.style)
@@ -160,17 +175,17 @@ def _tiles(cluster: ClusterModel, rows: list[TaskRow], *, is_merged: bool) -> li
 
 
 def volume_protection(cluster: ClusterModel, volume: Mapping[str, Any]) -> Span:
-    """The protection status of a ``/swarmlet/volumes`` entry. Only existing copies count."""
-    protection = volume["Protection"]
-    if protection is None:
-        return Span("none" if volume["Role"] == "local" else volume["Role"], "dim")
-    own = problems_of(cluster, ProblemKind.VOLUME_UNPROTECTED, volume["Name"])
-    mark = mark_of(own or problems_of(cluster, "node", volume["NodeID"]))
-    if own or protection["Problems"]:
-        return Span("at risk", mark)
-    kinds = {"CopiedAt": "copied", "BackedUpAt": "backed up"}
-    words = [word for field, word in kinds.items() if protection[field]]
-    return Span(", ".join(words), mark or "good") if words else Span("no copy", "dim")
+    """The protection status of a ``/swarmlet/volumes`` entry."""
+    return volumes.volume_protection(cluster, msgspec.convert(volume, volumes.ListedVolume))
+
+
+def disk_spaces(report: Mapping[str, Any] | None) -> dict[str, list[DiskSpace]]:
+    """The disks in an answer of ``/swarmlet/disks`` by node ID, the one with least room first."""
+    nodes_disks = msgspec.convert(report or {}, DiskReport).nodes
+    return {
+        node.id: sorted((disk.space for disk in node.disks), key=lambda space: space.free)
+        for node in nodes_disks
+    }
 
 
 def log_command(place: PagePlace) -> list[str]:
@@ -187,3 +202,15 @@ def log_command(place: PagePlace) -> list[str]:
 def iso_time(instant: int) -> str:
     """An instant as the browser reads it. The browser shows it in its own time zone."""
     return dt.datetime.fromtimestamp(instant // SECOND, dt.UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def sentence_parts(cluster: ClusterModel, text: str, length: int) -> Iterator[str | int]:
+    """The words and the instants of a sentence, shortened to about ``length`` characters."""
+    # Shortened first, a time could lose its zone and would then not be recognised.
+    for part in split_at_times(cluster, text):
+        if isinstance(part, str):
+            if len(part) > length:
+                yield f"{part[:length]} …"
+                return
+            length -= len(part)
+        yield part

@@ -134,7 +134,8 @@ function setBanner(reason) {
 function showTitle() {
   const heading = $("h1", page)?.textContent, problems = $("[data-problems]")?.textContent;
   const prefix = `${banner.hidden ? "" : "Not live · "}${problems ? `(${problems}) ` : ""}`;
-  if (heading) document.title = `${prefix}${heading} · swarmlet`;
+  const cluster = $("[data-cluster]")?.textContent;
+  if (heading) document.title = `${prefix}${heading} · ${cluster ?? "swarmlet"}`;
 }
 
 function receive(message) {

@@ -21,7 +21,7 @@ from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.dashboard import RouteRow, ServiceRow
 from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
 
-from tests.fakes import boards
+from tests.fakes import boards, trouble
 from tests.unit.api.access.stacks import DEPLOYER, VALUE, VIEWER, service_body
 from tests.unit.api.http_client import ask
 from tests.unit.features.web.rig import HOST
@@ -139,6 +139,7 @@ async def test_views_show_only_the_sessions_stacks_and_actions(browser, ids, cal
         "/services/shop_web": "Details",
         "/services/shop_web/history": "Env",
         "/nodes": "ready",
+        "/nodes/n1": "Disk",
         "/audit": "Only admins",
     }
     async with browser.tab() as tab:
@@ -301,6 +302,35 @@ async def test_scaling_shows_its_command_and_is_recorded_under_the_client(browse
     assert (await browser.call("act", **request, value="3")).status == 200
     assert backend.store.service(ids["shop_web"]).spec.mode.replicated.replicas == 3
     assert backend.store.histories[ids["shop_web"]][-1].author.client == "ci"
+
+
+async def test_the_page_and_its_dialogs_name_the_cluster(browser, api, ids):
+    swarm = (await ask(api, "GET", "/swarm")).json
+    path = f"/swarm/update?version={swarm['Version']['Index']}"
+    await ask(api, "POST", path, swarm["Spec"] | {"Name": "prod"})
+    await browser.log_in()
+    dialog = (await browser.call("plan", action="force", target=ids["shop_web"])).json["html"]
+    assert "In the cluster <b>prod</b>" in dialog
+    async with browser.tab() as tab:
+        await tab.view("/", "<span data-cluster>prod</span>")
+
+
+@pytest.mark.parametrize(
+    ("address", "read", "expected"),
+    [
+        ("/", "", '"2026-03-14T14:07:08Z" data-form="time"></time> (in 5 minutes)'),
+        ("/volumes", "/swarmlet/volumes", "(in 5 minutes)"),
+        ("/nodes", "/swarmlet/disks?node=id-mgr-a", ">2.0G<"),
+        ("/nodes/mgr-a", "/swarmlet/disks?node=id-mgr-a", "2GiB free of 40GiB"),
+    ],
+)
+async def test_a_page_shows_deadlines_and_free_space(address, read, expected):
+    cluster, data = apply_board(ClusterModel(), trouble.board()), trouble.ANSWERS.get(read)
+    html = await PageRenderer().render_view(
+        parse_place(address), cluster, DEPLOYER, data=data, error="", is_stale=False
+    )
+    assert expected in html
+    assert "2026-03-14 " not in html  # also no beginning of a time in UTC
 
 
 async def test_a_rollback_that_is_confirmed_twice_happens_once(browser, backend, ids):
