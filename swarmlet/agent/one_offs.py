@@ -90,7 +90,7 @@ async def serve_one_off(
             await client.serve(partial(one_off.serve, client))
             await one_off.stop_without_client()
         finally:
-            await one_off.remove()
+            await one_off.remove()  # noqa: ASYNC102 - it shields itself
 
 
 class _OneOff:
