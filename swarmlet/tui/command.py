@@ -35,7 +35,11 @@ MIN_REFRESH = 0.05
     )
 )
 @click.option(
-    "--view", type=click.Choice(VIEW_NAMES), default="overview", help="View to start with."
+    "--view",
+    type=click.Choice(VIEW_NAMES),
+    default="overview",
+    metavar="VIEW",
+    help=f"View to start with: {', '.join(VIEW_NAMES)}.",
 )
 @click.option(
     "--refresh", default=0.25, metavar="SECONDS", help="Shortest time between two redraws."

@@ -433,6 +433,7 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     assert set(formats.dropped_fields(group, 6)) == {
         "stamp",
         "backups",
+        "data_at",
         "verified_id",
         "verified_at",
     }
