@@ -11,18 +11,17 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from scripts.benchmarks import laptop, line
 from scripts.benchmarks.distribution import LAYERS, MIB, write_layers
 from scripts.benchmarks.figures import Figure, at_most, ratio
-from scripts.benchmarks.lab import PATIENCE, TooLate, say
-from scripts.benchmarks.peers.deploy import POLL, page
+from scripts.benchmarks.lab import say
+from scripts.benchmarks.peers.deploy import page, time_until_seen
 from swarmlet.errors import SwarmletError
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.playground.progress import ConsoleStepReporter
@@ -155,18 +154,9 @@ class _Race:
         (self._context / "index.html").write_text(text)
         address = self._playground.host(host).address
         os.sync()
-        began = time.monotonic()
-        with ThreadPoolExecutor(1) as pool:
-            running = pool.submit(release, is_first)
-            while page(address, _PORT) != text:
-                if running.done():
-                    running.result()
-                if time.monotonic() > began + 5 * PATIENCE:
-                    raise TooLate(f"the page did not become {text!r}")
-                time.sleep(POLL)
-            took = time.monotonic() - began
-            running.result()
-        return took
+        return time_until_seen(
+            partial(release, is_first), lambda: page(address, _PORT) == text, f"the page is {text}"
+        )
 
     def _deploy(self, _is_first: bool) -> None:  # noqa: FBT001 - both sides are called alike
         swarmlet = (sys.executable, "-m", "swarmlet", "-H", self._url(_OURS[0]))

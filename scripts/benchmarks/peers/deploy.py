@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from scripts.benchmarks.guestbook import DOMAIN, STACK_FILE, Guestbook
-from scripts.benchmarks.lab import PATIENCE, TooLate
+from scripts.benchmarks.lab import PATIENCE, until
 from scripts.benchmarks.peers.systems import System
 from scripts.benchmarks.peers.table import ENGINES, SWARMLET, Sample
 from scripts.practice_hosts import images
@@ -52,15 +52,21 @@ def _time_change(
     """Deploy a new page title, and return the seconds until a client first sees it."""
     source, tag = (STACK_FILE.parent / "app.py").read_text(), f"<title>{title}<"
     (folder / "app.py").write_text(source.replace("<title>Guestbook<", tag))
+    return time_until_seen(command, lambda: tag in fetch(), f"the page has the title {title}")
+
+
+def time_until_seen(command: Callable[[], None], is_seen: Callable[[], bool], what: str) -> float:
+    """The seconds from a command's start until a client sees its effect. Raises its error."""
     began = time.monotonic()
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(command)
-        while tag not in fetch():
+
+        def probe() -> bool:
             if running.done():
                 running.result()
-            if time.monotonic() > began + 3 * PATIENCE:
-                raise TooLate(f"the page did not get the title {title}")
-            time.sleep(POLL)
+            return is_seen()
+
+        until(probe, what, poll=POLL, patience=5 * PATIENCE)
         took = time.monotonic() - began
         running.result()
     return took
