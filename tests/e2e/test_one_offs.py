@@ -181,8 +181,16 @@ def test_cp_copies_folders_in_and_out_of_a_task_without_a_shell(shop, tmp_path):
     assert missing.returncode == 3, missing.stderr
 
 
-def echo(port: int, data: bytes) -> bytes:
-    with socket.create_connection(("127.0.0.1", port), timeout=60) as connection:
+def accepted(port: int) -> socket.socket:
+    """A connection that nc has accepted. Its queue holds two, and the kernel may reset more."""
+    connection = socket.create_connection(("127.0.0.1", port), timeout=60)
+    connection.sendall(b"?")
+    assert connection.recv(1) == b"?"
+    return connection
+
+
+def echo(connection: socket.socket, data: bytes) -> bytes:
+    with connection:
         connection.sendall(data)
         connection.shutdown(socket.SHUT_WR)
         return connection.makefile("rb").read()
@@ -192,12 +200,13 @@ def test_forward_carries_many_connections_and_follows_a_new_task(shop):
     with running(shop, "forward", "shop_db", "0:7") as (_, line):
         port = int(line.split()[0].removeprefix("127.0.0.1:"))
         messages = [b"%d " % number * 1000 for number in range(20)]
+        connections = [accepted(port) for _ in messages]
         with ThreadPoolExecutor(len(messages)) as pool:
-            assert list(pool.map(lambda data: echo(port, data), messages)) == messages
+            assert list(pool.map(echo, connections, messages)) == messages
         [old] = shop.running("shop_db")
         shop.swarmlet("m1", "service", "update", "--force", "shop_db")
         assert shop.running("shop_db")[0]["ID"] != old["ID"]
-        assert echo(port, b"again") == b"again"
+        assert echo(accepted(port), b"again") == b"again"
 
 
 def test_a_deployer_runs_one_offs_within_its_quota_and_all_are_in_the_audit_log(shop, tmp_path):

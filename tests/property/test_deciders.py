@@ -7,7 +7,14 @@ from swarmlet.control.nodeset import NodeSet
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model.objects import Node, NodeState, Task, TaskState
 from swarmlet.model.specs import Availability, Placement, PlacementPreference, SpreadOver
-from swarmlet.state.commands import AnyCommand, CreateTasks, DeleteTasks, NewTask, PutService
+from swarmlet.state.commands import (
+    AnyCommand,
+    CreateTasks,
+    DeleteTasks,
+    NewTask,
+    PutService,
+    UpdateSchedule,
+)
 from swarmlet.state.store import SlotKey
 
 from tests.examples import given_shared
@@ -25,14 +32,20 @@ def world_of(log: Log, later: int) -> World:
     return world
 
 
+def needs_further_decisions(command: AnyCommand) -> bool:
+    """A rollback is a new spec. A service that has lost its schedule gets tasks only afterwards."""
+    drops_schedule = isinstance(command, UpdateSchedule) and command.cursor is None
+    return drops_schedule or isinstance(command, PutService)
+
+
 @given(logs, seconds, st.integers(0, 3))
 def test_a_control_loop_issues_no_more_commands_once_its_commands_are_applied(log, later, which):
     world = world_of(log, later)
     decide = world.deciders()[which]
     commands = decide().commands
     world.do(*commands)
-    if not any(isinstance(command, PutService) for command in commands):
-        assert decide().commands == ()  # a rollback is a new spec, which needs further decisions
+    if not any(map(needs_further_decisions, commands)):
+        assert decide().commands == ()
 
 
 @given_shared(logs, seconds)

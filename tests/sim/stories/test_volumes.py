@@ -153,6 +153,9 @@ async def test_a_new_volume_goes_elsewhere_if_its_node_returns_without_it(world,
 async def test_a_drained_node_is_switched_off_after_its_last_copy_and_nothing_is_lost(world, n2):
     account = await start_database(world, n2, COPIES)
     await world.keeper.maintain()
+    while not world.counts["last copy"]:  # a regular copy was under way, so nothing was checked
+        await wait_for_write(world, account)
+        await world.keeper.maintain()
     await wait_for_write(world, account)
     await world.admin.edit_node(n2.node_id, Availability="drain")
     await world.until(lambda: not world.running("store"))
