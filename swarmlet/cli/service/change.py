@@ -117,18 +117,19 @@ def update(app: App, /, service: str, **given: Json) -> None:
 def edit_by_hand(app: App, name: str, timeout: str, *, detach: bool) -> None:
     """Change SERVICE in your editor ($EDITOR), and wait until the change is complete."""
     limit = parse_timeout(timeout)
-    service = services.get_service(app, name)
+    opened = services.get_service(app, name)
 
-    def write(spec: Json) -> None:
+    def write(edited: Json) -> None:
+        service = services.get_service(app, opened["ID"])
+        spec = editor.merge(opened["Spec"], edited, service["Spec"])
         require_support(app, spec, service["Spec"].get("Labels") or {})
         secret.resolve_references(app, spec)
         if (image := edit.image_of(spec)) != edit.image_of(service["Spec"]):
             pin = _image_pinner(app, {"image": image})
             pin(spec, service)
-        # A conflict is not retried: the whole spec would undo what another user has changed.
         print_warnings(app, services.write_service(app, service, spec, registryAuthFrom="spec"))
 
-    if not editor.edit_spec(service["Spec"], write):
+    if not editor.edit_spec(opened["Spec"], lambda spec: retry_on_conflict(partial(write, spec))):
         app.note("Nothing was changed.")
         return
     app.out(name)

@@ -8,7 +8,7 @@ import click
 import msgspec
 from msgspec import inspect
 
-from swarmlet.cli.errors import BadValue, rewrite_docker_message
+from swarmlet.cli.errors import BadValue, CliError, rewrite_docker_message
 from swarmlet.display.cells import short_image
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
@@ -19,6 +19,12 @@ _HEAD: Final = """\
 # Save and leave to update the service. Without a change, nothing happens.
 # Times are nanoseconds, and sizes are bytes. A deployment of its stack undoes what you change here.
 """
+
+
+class EditConflict(CliError):
+    """A field has got another value in the cluster than in the editor."""
+
+    code, exit_status = "conflict", 4
 
 
 def edit_spec(stored: Json, write: Callable[[Json], None]) -> bool:
@@ -50,6 +56,25 @@ def edit_spec(stored: Json, write: Callable[[Json], None]) -> bool:
             head = f"# Not saved: {reason}\n# To give up, leave without a change.\n"
         else:
             return True
+
+
+def merge(opened: Json, edited: Json, current: Json, path: str = "") -> Json:
+    """Apply an edit to a spec that may have changed since it was opened. Raises EditConflict.
+
+    The edited spec alone would undo what another user or the autoscaler has done meanwhile.
+    """
+    if edited in (opened, current):
+        return copy.deepcopy(current)
+    if current == opened:
+        return copy.deepcopy(edited)
+    if not (isinstance(edited, dict) and isinstance(current, dict)):
+        raise EditConflict(f"{path} has changed meanwhile; to save the rest, undo your edit of it")
+    before = opened or {}
+    merged = {
+        key: merge(before.get(key), edited.get(key), current.get(key), f"{path}.{key}".lstrip("."))
+        for key in {**current, **edited}
+    }
+    return {key: value for key, value in merged.items() if value is not None}
 
 
 def _run_editor(text: str) -> str:

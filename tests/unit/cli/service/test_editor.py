@@ -5,13 +5,15 @@ import pytest
 from tests.fakes import swarm
 
 OLD, NEW = (f"sha256:{letter * 64}" for letter in "ab")
+READ_AGAIN = f"GET /services/{swarm.service('web')['ID']}"
 UPDATE = f"POST /services/{swarm.service('web')['ID']}/update"
 
 
 @pytest.fixture
 def editor(api, tmp_path, monkeypatch):
     """Serves the service web. Sets an editor that runs one command of sed at each start."""
-    api.on("GET /services/web", swarm.service("web", image=f"nginx:1.29@{OLD}"))
+    for route in ("GET /services/web", READ_AGAIN):
+        api.on(route, swarm.service("web", image=f"nginx:1.29@{OLD}"))
     api.on(UPDATE, {"Warnings": None})
 
     def set_edits(*edits):
@@ -72,8 +74,32 @@ def test_a_corrected_mistake_loses_no_other_change(api, cli, editor):
     assert api.sent(UPDATE)[0].body["Mode"] == {"Replicated": {"Replicas": 3}}
 
 
-def test_a_change_that_came_first_is_not_overwritten(api, cli, editor):
-    api.refuse(UPDATE, 500, "update out of sequence", code="conflict")
+def changed_meanwhile(api, **changes):
+    service = swarm.service("web", **{"image": f"nginx:1.29@{OLD}"} | changes)
+    api.on(READ_AGAIN, service | {"Version": {"Index": 12}})
+
+
+@pytest.mark.parametrize("image", [f"nginx:1.29@{OLD}", f"nginx:1.30@{NEW}"])
+def test_an_edit_joins_a_change_of_another_field_or_of_the_status(api, cli, editor, image):
+    changed_meanwhile(api, image=image)
     editor("s/Replicas: 1/Replicas: 3/")
-    assert cli("service", "edit", "-d", "web").status != 0
-    assert len(api.sent(UPDATE)) == 1
+    assert cli("service", "edit", "-d", "web").status == 0
+    [sent] = api.sent(UPDATE)
+    assert sent.body == swarm.service("web", replicas=3, image=image)["Spec"]
+    assert sent.query["version"] == "12"
+
+
+def test_a_change_that_came_first_is_not_overwritten(api, cli, editor):
+    changed_meanwhile(api, replicas=2)
+    editor("s/Replicas: 1/Replicas: 3/")
+    result = cli("service", "edit", "-d", "web")
+    assert (result.status, api.sent(UPDATE)) == (4, [])
+    assert "Mode.Replicated.Replicas has changed" in result.err
+
+
+def test_the_rest_of_an_edit_is_saved_after_a_conflict(api, cli, editor):
+    changed_meanwhile(api, image=f"nginx:1.31@{NEW}")
+    editor("s/Replicas: 1/Replicas: 3/; s/1.29/1.30/", "s/1.30/1.29/")
+    assert cli("service", "edit", "-d", "web").status == 0
+    [sent] = api.sent(UPDATE)
+    assert sent.body == swarm.service("web", replicas=3, image=f"nginx:1.31@{NEW}")["Spec"]
