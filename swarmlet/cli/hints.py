@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from difflib import get_close_matches
 from typing import Final
 
-from swarmlet.cli.tree import ROOT, GroupEntry, entry_at
+from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, GroupEntry, entry_at
 from swarmlet.cli.ways import SYNONYMS, WAYS, Way
 
 #: More would bury the likely one.
@@ -29,6 +29,8 @@ def advise(path: Sequence[str], typed: Sequence[str]) -> str:
     """The advice for ``typed``, whose first word is no command of the group at ``path``."""
     if ways := _find_ways(path, typed):
         return _describe(ways)
+    if " ".join([*path, typed[0]]) in NOT_SUPPORTED:  # Docker's "rename" is no mistyped "renew"
+        return _see_help(path)
     group = entry_at(" ".join(path))
     tree = group.verbs if isinstance(group, GroupEntry) else ROOT
     if similar := get_close_matches(typed[0], tree, n=2, cutoff=_LIKENESS):
@@ -36,6 +38,10 @@ def advise(path: Sequence[str], typed: Sequence[str]) -> str:
     for word in get_close_matches(typed[0], _known_words(), n=1, cutoff=_LIKENESS):
         if ways := _find_ways(path, [word, *typed[1:]]):
             return _describe(ways)
+    return _see_help(path)
+
+
+def _see_help(path: Sequence[str]) -> str:
     return f"{' '.join(['swarmlet', *path])} --help lists the commands"
 
 

@@ -110,6 +110,8 @@ def test_a_known_word_leads_to_our_command_and_does_nothing(cli, api, line, expe
         ("secret scale a", "swarmlet secret --help lists the commands"),
         ("system restart", "did you mean restore?"),
         ("service help", "swarmlet service --help lists the commands"),
+        ("rename a b", "swarmlet --help lists the commands"),
+        ("plugin install a", "swarmlet --help lists the commands"),
         ("docker", "swarmlet --help lists the commands"),
         ("/", "swarmlet --help lists the commands"),
     ],
