@@ -43,7 +43,10 @@ _OTHER_LINES: Final = 3
     )
 )
 @click.argument(
-    "names", nargs=-1, metavar="[SERVICE|TASK]...", type=ObjectNameType("service", "task")
+    "names",
+    nargs=-1,
+    metavar="[SERVICE|STACK|TASK]...",
+    type=ObjectNameType("service", "stack", "task"),
 )
 @click.option("--no-stream", is_flag=True, help="Show the usage once, and end.")
 @click.option(
@@ -99,7 +102,8 @@ def _running_tasks(cluster: ClusterModel, names: Sequence[str]) -> list[TaskRow]
 
 def _names(cluster: ClusterModel, task: TaskRow) -> set[str]:
     service = cluster.services.get(task.service)
-    return {task_name(cluster, task), task.id, task.service, service.name if service else task.id}
+    owners = (service.name, service.stack) if service else ()
+    return {task_name(cluster, task), task.id, task.service, *owners}
 
 
 def _row(cluster: ClusterModel, task: TaskRow) -> TableRow:

@@ -32,7 +32,7 @@ FIRST: Json = {
             {"id": "n1", "name": "w1", "role": "worker", "state": "ready", "availability": ""}
         ],
         "services": [
-            {"id": "s1", "name": "web", **SERVICE},
+            {"id": "s1", "name": "web", "stack": "shop", **SERVICE},
             {"id": "s2", "name": "agent", **SERVICE},
         ],
         "tasks": [
@@ -79,6 +79,10 @@ def test_stats_prints_a_table_for_each_sample(cli):
 )
 def test_stats_filters_by_service_or_task(cli, name, shown):
     assert cli("stats", "--no-stream", "--format", "{{.Name}}", name).out.splitlines() == shown
+
+
+def test_stats_filters_by_stack(cli):
+    assert cli("stats", "--no-stream", "--format", "{{.Name}}", "shop").out == "web.1\nweb.2\n"
 
 
 def test_stats_fails_for_an_unknown_name(cli):
