@@ -81,7 +81,7 @@ _ADVICE: Final = {
 }
 
 #: People type the name from their Compose file. exec and cp look for a container last.
-_FULL_NAME: Final = "a service's name begins with its stack (shop_web); see swarmlet service ls"
+FULL_NAME: Final = "a service's name begins with its stack (shop_web); see swarmlet service ls"
 
 
 def parse_option(flag: str, parse: Callable[[str], T], text: str) -> T:
@@ -102,7 +102,7 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
     # A usage error with a cause, such as an unreadable file, needs no advice about syntax.
     fix = error.advice or ("" if error.why and code == UsageError.code else _ADVICE.get(code, ""))
     if code == NoSuchObject.code and error.about and error.about.kind in ("service", "container"):
-        fix = error.advice or _FULL_NAME
+        fix = error.advice or FULL_NAME
     if is_unknown_route(error):
         fix = "if this swarmletd is an older release than the command, upgrade and restart it"
     head = console.style("error:", "red", bold=True) if color else "error:"

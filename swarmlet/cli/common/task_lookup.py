@@ -1,11 +1,12 @@
 """Finds a task by slot (``web.1``), service, identifier, full name or container."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
-from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.errors import FULL_NAME, NoSuchObject
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.model.json_types import Json
 
@@ -29,6 +30,17 @@ def find_latest_task(app: App, reference: str) -> Json:
             f"there is no task {reference}", advice="swarmlet task ls lists the tasks"
         )
     return task
+
+
+@contextmanager
+def advising_full_name() -> Generator[None]:
+    """An engine that finds no container cannot know that the name may be one of a Compose file."""
+    try:
+        yield
+    except RemoteError as error:
+        if error.status == 404:
+            error.advice = error.advice or FULL_NAME
+        raise
 
 
 def running_tasks(app: App, service: str) -> list[Json]:

@@ -6,7 +6,7 @@ import os
 import posixpath
 import stat
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -21,6 +21,7 @@ from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.cli.task import archives
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.client.duplex import CHUNK
+from swarmlet.model.json_types import Json
 from swarmlet.runtime import console
 
 #: In place of a local path: a tar archive on stdin or stdout.
@@ -108,6 +109,17 @@ def _in_container(task: str, container: str, path: str) -> _RemotePath:
     return _RemotePath(task, f"/containers/{quote_segment(container)}/archive", path)
 
 
+def _container_of(app: App, task: str, running: Json | None) -> str:
+    """The ID of a task, or else of a plain container. Raises RemoteError if there is none.
+
+    Later, a missing container could not be told from a missing path.
+    """
+    if running:
+        return str(running["ID"])
+    with task_lookup.advising_full_name():
+        return str(app.client.get(f"/containers/{quote_segment(task)}/json")["Id"])
+
+
 def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
     """The path that a task's path leads to, and its mode; None if nothing is there."""
     path = _absolute(remote.path)
@@ -135,7 +147,7 @@ def copy_out(app: App, task: str, source: str, destination: str, options: CopyOp
     if destination == STREAM and app.is_terminal():
         raise UsageError("an archive is not written to a terminal", advice="redirect stdout")
     running = task_lookup.find_running_task(app, task)
-    remote = _in_container(task, running["ID"] if running else task, source)
+    remote = _in_container(task, _container_of(app, task, running), source)
     path = _absolute(source)
     name = posixpath.basename(path)
     if options.follows_link or _must_be_folder(source):
@@ -143,11 +155,10 @@ def copy_out(app: App, task: str, source: str, destination: str, options: CopyOp
     if _means_contents(source):
         name = ""
     if destination == STREAM:
-        query = {"path": path if name else posixpath.join(path, ".")}
-        for chunk in app.client.stream(remote.route, query):
+        for chunk in _download(app, remote, path if name else posixpath.join(path, ".")):
             console.write_raw(chunk)
         return
-    with archives.open_archive(app.client.stream(remote.route, {"path": path})) as archive:
+    with archives.open_archive(_download(app, remote, path)) as archive:
         first = archive.next()
         if first is None:
             raise CliError(f"the archive of {remote} is empty")
@@ -159,6 +170,16 @@ def copy_out(app: App, task: str, source: str, destination: str, options: CopyOp
             folder, name, is_named=path != "/", keeps_owners=options.keeps_owners, warn=app.warn
         )
         unpacker.unpack(archive)
+
+
+def _download(app: App, remote: _RemotePath, path: str) -> Iterator[bytes]:
+    try:
+        yield from app.client.stream(remote.route, {"path": path})
+    except RemoteError as error:
+        if error.status != 404 or error.about:
+            raise
+        advice = "check the path: it begins at /, and * is not expanded"
+        raise NoSuchObject(f"there is no file or folder {remote}", advice=advice) from error
 
 
 def _local_place(destination: str, name: str, *, is_folder: bool) -> tuple[Path, str]:
@@ -185,7 +206,7 @@ def copy_in(app: App, source: str, task: str, destination: str, options: CopyOpt
     if source == STREAM and sys.stdin.isatty():
         raise UsageError("an archive is not read from a terminal", advice="redirect stdin")
     running = task_lookup.find_running_task(app, task)
-    remote = _in_container(task, running["ID"] if running else task, destination)
+    remote = _in_container(task, _container_of(app, task, running), destination)
     archive: Iterable[bytes]
     if source == STREAM:
         _require_folder(app, remote)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup, terminal
 from swarmlet.cli.common.options import ObjectNameType
-from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.errors import FULL_NAME, NoSuchObject
 from swarmlet.cli.task import streams
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import quote_segment
@@ -90,15 +90,17 @@ def run_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool 
         body["ConsoleSize"] = streams.terminal_size()  # engines before 23.0 need a resize too
     running_task = task_lookup.find_running_task(app, task)
     exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
-    path = f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
+    with task_lookup.advising_full_name():
+        path = f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
     try:
         _run(app, path, interactive=interactive, tty=tty)
     except KeyboardInterrupt:
         _warn_if_running(app, path, task)
         raise
     status = _exit_status(app, path, may_detach=interactive and tty)
-    if status in _NOT_STARTED and not command.words:
-        app.note(f"if the image has no shell, bring one: swarmlet exec --image busybox {task}")
+    if status in _NOT_STARTED:
+        missing = "such program" if command.words else "shell"
+        app.note(f"if the image has no {missing}, bring one: swarmlet exec --image busybox {task}")
     return status
 
 
@@ -111,7 +113,7 @@ def run_beside(
     interactive, tty = _streams(app, command)
     running_task = task_lookup.find_running_task(app, task)
     if running_task is None:
-        raise NoSuchObject(f"there is no task {task}", advice="swarmlet task ls lists the tasks")
+        raise NoSuchObject(f"there is no task {task}", advice=FULL_NAME)
     # As with a plain exec, no entry point of the image comes between.
     request = replace(
         command.as_one_off(tty=tty),

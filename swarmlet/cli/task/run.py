@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE
-from swarmlet.cli.errors import parse_option
+from swarmlet.cli.errors import FULL_NAME, parse_option
 from swarmlet.cli.task import one_off, streams
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import RemoteError, quote_segment
@@ -78,5 +78,5 @@ def run_one_off(
         return one_off.attend(app, path, request, passes_input=passes_input)
     except RemoteError as error:
         if error.missing_name("service", [name]):  # docker run takes an image here
-            error.advice = "swarmlet service ls lists them; swarmlet service create runs an image"
+            error.advice = f"{FULL_NAME}; swarmlet service create runs an image"
         raise

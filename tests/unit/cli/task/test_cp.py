@@ -191,3 +191,18 @@ def test_a_copy_into_one_of_several_replicas_says_so(api, cli, uploads, here):
     api.on("GET /tasks", [swarm.task(web, 1), swarm.task(web, 2)])
     assert "only one got the copy" in cli("cp", "old", "web:/srv").err
     assert cli("cp", "old", "web.2:/srv").err == ""
+
+
+def test_an_unknown_task_is_not_taken_for_a_missing_folder(api, cli, uploads, here):
+    api.refuse("GET /containers/wbe/json", 404, "No such container: wbe")
+    done = cli("cp", "old", "wbe:/missing/a")
+    assert (done.status, uploads) == (3, [])
+    assert "No such container: wbe" in done.err
+
+
+def test_a_missing_source_is_named_as_it_was_typed(cli, sends, here, api):
+    task = swarm.task(swarm.service("web"), 1)
+    api.refuse(f"GET /containers/{task['ID']}/archive", 404, "Could not find the file in 1fecb0c6")
+    done = cli("cp", "web:/www/*.html", ".")
+    assert done.status == 3
+    assert "there is no file or folder web:/www/*.html" in done.err

@@ -43,6 +43,22 @@ def test_output_errors_and_exit_status_are_those_of_the_command(commands, tmp_pa
     assert commands.config["Tty"] is False
 
 
+def test_a_program_that_is_missing_leads_to_another_image(commands, tmp_path):
+    status, _, errors = _run(tmp_path, "web", "sh", "-c", "no-such-program")
+    assert status == 127
+    assert b"swarmlet exec --image busybox web" in errors
+
+
+@pytest.mark.parametrize(
+    "line", ["exec db ls", "exec --image busybox db ls", "run db ls", "cp db:/a .", "cp . db:/"]
+)
+def test_a_name_without_its_stack_leads_to_the_full_name(api, cli, line):
+    api.refuse("POST /swarmlet/services/db/run", 404, "service db not found")
+    done = cli(*line.split())
+    assert done.status == 3
+    assert "begins with its stack" in done.err
+
+
 def test_task_restart_takes_a_task_and_refuses_a_service_name(api, web, cli):
     route = f"POST /swarmlet/tasks/{web['ID']}/restart"
     api.on(route, None)
