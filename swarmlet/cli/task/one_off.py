@@ -73,7 +73,7 @@ class _Session:
         with self._raw_keys, trio.open_signal_receiver(*_signals()) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._connection.run)
-                nursery.start_soon(self._pass_output)
+                nursery.start_soon(self._pass_output, nursery.cancel_scope)
                 nursery.start_soon(self._follow_signals, signals, nursery.cancel_scope)
                 ended = await self._follow_reports(nursery)
                 await self._output_ended.wait()
@@ -110,12 +110,17 @@ class _Session:
             if not self._tty:  # with a terminal, the engine would end the output
                 await self._command.send_eof()
 
-    async def _pass_output(self) -> None:
+    async def _pass_output(self, scope: trio.CancelScope) -> None:
         deliver = streams.output_writer(tty=self._tty)
-        with suppress(trio.BrokenResourceError):
-            async for data in self._command:
-                # In a thread, or a pager would hold up the pings, and the node would give up.
-                await trio.to_thread.run_sync(deliver, bytes(data), abandon_on_cancel=True)
+        try:
+            with suppress(trio.BrokenResourceError):
+                async for data in self._command:
+                    # In a thread, or a pager would hold up the pings, and the node would give up.
+                    await trio.to_thread.run_sync(deliver, bytes(data), abandon_on_cancel=True)
+        except BrokenPipeError:
+            # A list that head cuts short has succeeded. A migration has not.
+            self._signal = self._signal or signal.SIGPIPE
+            scope.cancel()
         self._command.close()
         self._output_ended.set()
 
@@ -144,7 +149,9 @@ class _Session:
     def _after_signal(self, ended: OneOffEnded | None) -> OneOffEnded:
         if self._signal != signal.SIGHUP:  # there is no terminal any more
             fate = "was stopped and removed" if ended else "is being stopped and removed"
-            self._app.warn(f"interrupted: the one-off {fate}; it does not go on")
+            cause = "its output was closed" if self._signal == signal.SIGPIPE else "interrupted"
+            with suppress(BrokenPipeError):  # stderr may be the same pipe
+                self._app.warn(f"{cause}: the one-off {fate}; it does not go on")
         return OneOffEnded(128 + self._signal)
 
 
