@@ -100,10 +100,15 @@ def written_mounts(spec: ContainerSpec) -> list[Mount]:
 
 
 def runs_own_program(spec: ContainerSpec, request: OneOffRequest, image_cmd: Sequence[str]) -> bool:
-    """Whether a one-off starts what the service's tasks start."""
+    """Whether a one-off starts what the service's tasks start, perhaps with more options.
+
+    ``mysqld --skip-grant-tables`` is a second database too. Options alone go to the entry point.
+    """
     if request.entrypoint:
         return False
-    return request.cmd in {(), spec.args or tuple(image_cmd)}
+    own = spec.args or tuple(image_cmd)
+    rest = request.cmd[len(own) :] if request.cmd[: len(own)] == own else request.cmd
+    return not rest or rest[0].startswith("-")
 
 
 def is_image_data(mount: Mount, declared: Collection[str]) -> bool:

@@ -47,7 +47,9 @@ async def plan_mounts(
     if guarded:
         notes.append(_guard_warning(start, guarded))
     if shared:
-        notes.append(OneOffNote(f"this one-off writes to {_sources(shared)} beside the service"))
+        # No hint, which --quiet would hide: an image need not declare a database's files.
+        text = f"this one-off can write to {_sources(shared)} beside the service"
+        notes.append(OneOffNote(text, is_warning=True))
     mounts = tuple(replace(m, read_only=True) if m in guarded else m for m in spec.mounts)
     return MountPlan(mounts, len(data) > len(guarded), notes)
 

@@ -41,7 +41,7 @@ def read_only(planned):
     return [mount.source for mount in planned.mounts if mount.read_only]
 
 
-@pytest.mark.parametrize("cmd", [(), ("db",)])
+@pytest.mark.parametrize("cmd", [(), ("db",), ("db", "--repair"), ("--repair",)])
 async def test_the_services_own_command_can_write_nothing_beside_a_task(cmd):
     planned = await plan(cmd=cmd)
     assert (read_only(planned), planned.owns_data) == (["data", "/srv/files"], False)
@@ -51,11 +51,12 @@ async def test_the_services_own_command_can_write_nothing_beside_a_task(cmd):
 
 
 async def test_another_command_writes_all_but_the_images_data_and_the_user_hears_of_both():
-    planned = await plan(cmd=("db", "--repair"))
+    planned = await plan(cmd=("db", "dump"))
     assert (read_only(planned), planned.owns_data) == (["data"], False)
     guarded, shared = planned.notes
     assert "data" in guarded.text
     assert "/srv/files" in shared.text
+    assert shared.is_warning
 
 
 @pytest.mark.parametrize("how", [{"has_tasks": False}, {"write_volumes": True}])
