@@ -38,9 +38,9 @@ def advising_full_name() -> Generator[None]:
     try:
         yield
     except RemoteError as error:
-        if error.status == 404:
-            error.advice = error.advice or FULL_NAME
-        raise
+        if error.status != 404:
+            raise
+        raise NoSuchObject(error.message, advice=error.advice or FULL_NAME) from error
 
 
 def running_tasks(app: App, service: str) -> list[Json]:

@@ -194,7 +194,7 @@ def test_a_copy_into_one_of_several_replicas_says_so(api, cli, uploads, here):
 
 
 def test_an_unknown_task_is_not_taken_for_a_missing_folder(api, cli, uploads, here):
-    api.refuse("GET /containers/wbe/json", 404, "No such container: wbe")
+    api.refuse("GET /containers/wbe/json", 404, "No such container: wbe", code="engine-error")
     done = cli("cp", "old", "wbe:/missing/a")
     assert (done.status, uploads) == (3, [])
     assert "No such container: wbe" in done.err
