@@ -110,6 +110,8 @@ class ServiceRow(BoardRow, frozen=True):
     main: str = ""
     #: The IDs of its secrets and configs; managers up to version 0.4 do not send them.
     files: tuple[str, ...] = ()
+    #: The name or ID of the secret that opens its backups. No task has that one.
+    backup_secret: str = ""
     #: The instants that sentences about the service may name, each by its spelling there. With
     #: them, a client shows these times in its reader's zone (:mod:`swarmlet.display.times`).
     times: dict[str, Instant] = {}

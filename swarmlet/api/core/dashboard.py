@@ -45,6 +45,7 @@ from swarmlet.model.objects import Network, Node, Service, Task, TaskState, Upda
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, Role
+from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.events import ClusterEvent
 from swarmlet.state.store import ChangeSet, StoreView, task_batches
@@ -329,6 +330,7 @@ def service_row(
             *(secret.secret_id for secret in container.secrets),
             *(config.config_id for config in container.configs),
         ),
+        backup_secret=BACKUP_SECRET.get(spec.labels, ""),
     )
 
 

@@ -46,10 +46,12 @@ def file_table(noun: str) -> TableSpec:
         for service in cluster.services.values():
             for file_id in service.files:
                 users[file_id].add(service.name)
-        rows = (
-            FileRow(id=file.id, name=file.spec.name, file=file, users=tuple(sorted(users[file.id])))
-            for file in cluster.answer(read) or ()
-        )
+            if noun == "secret":  # if it looked unused, the backups' password would be removed
+                users[service.backup_secret].add(service.name)
+        rows = []
+        for file in cluster.answer(read) or ():
+            names = tuple(sorted(users[file.id] | users[file.spec.name]))
+            rows.append(FileRow(id=file.id, name=file.spec.name, file=file, users=names))
         return sorted(rows, key=lambda row: row.name)
 
     return TableSpec(

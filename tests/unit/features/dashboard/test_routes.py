@@ -367,6 +367,13 @@ async def test_the_loss_of_a_node_causes_no_events_for_its_tasks(
     assert "task" not in {event.kind for event in line.events}
 
 
+def test_the_row_of_a_service_names_the_secret_of_its_backups(backend):
+    web = service(backend)
+    health = result_of(evaluate_health(backend.store, web))
+    saved = replace(web, spec=replace(web.spec, labels={"swarmlet.backup.secret": "restic"}))
+    assert api_board.service_row(saved, health).backup_secret == "restic"
+
+
 def test_the_row_of_a_sidecar_names_its_main_service(backend):
     web = service(backend)
     health = result_of(evaluate_health(backend.store, web))

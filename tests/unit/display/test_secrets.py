@@ -1,0 +1,20 @@
+"""The dashboard shows no secret as unused that backups need."""
+
+from unittest import mock
+
+import msgspec
+import pytest
+from swarmlet.display.resources.secrets import ListedFile, file_table
+from swarmlet.model.dashboard import ServiceRow
+
+
+@pytest.mark.parametrize(("noun", "users"), [("secret", ("db",)), ("config", ())])
+@pytest.mark.parametrize("reference", ["restic", "id-restic"])
+def test_the_secret_of_backups_is_used_by_their_service(noun, users, reference):
+    fields = {"mode": "replicated", "wanted": 1, "image": "db", "version": 1, "created": 1}
+    db = msgspec.convert(fields | {"id": "s", "name": "db", "backup_secret": reference}, ServiceRow)
+    listed = {"ID": "id-restic", "CreatedAt": "", "Spec": {"Name": "restic"}}
+    cluster = mock.Mock(services={"s": db})
+    cluster.answer.return_value = [msgspec.convert(listed, ListedFile)]
+    [row] = file_table(noun).rows(cluster, None)
+    assert row.users == users
