@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.errors import Unavailable
 from swarmlet.model.access.roles import LOCAL_ADMIN
+from swarmlet.model.specs import Mount
 from swarmlet.rpc import one_offs as streams
 from swarmlet.state import formats
 
@@ -50,6 +51,16 @@ async def test_a_service_beyond_the_grants_has_neither_one_offs_nor_forwarded_po
 async def test_tools_have_neither_a_foreign_image_nor_privileges(api, ids, offered, body):
     assert (await post(api, tools(ids), body)).status == 403
     assert offered() == []
+
+
+async def test_no_tools_run_beside_a_task_beyond_the_grants(api, backend, ids, offered):
+    task = backend.store.task(tools(ids).split("/")[-2])
+    mounts = (Mount(type="bind", source="/srv", target="/srv"),)
+    spec = replace(task.spec, container_spec=replace(task.spec.container, mounts=mounts))
+    backend.store.put_task(replace(task, spec=spec))
+    reply = await post(api, tools(ids), {"Image": "busybox"})
+    assert (reply.status, offered()) == (403, [])
+    assert "may not enter" in reply.message
 
 
 async def test_the_start_of_a_services_id_names_no_service(api, ids):

@@ -141,6 +141,7 @@ def uploads(sends, monkeypatch):
         return base64.b64encode(json.dumps({"mode": mode, "linkTarget": target}).encode())
 
     def upload(_path, query, chunks):
+        assert query["noOverwriteDirNonDir"] == "true"  # or a file could replace a whole folder
         with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as tar:
             got.append((query["path"], tar.getnames()))
 
