@@ -8,7 +8,7 @@ import stat
 import sys
 from collections.abc import Iterable, Iterator
 from functools import partial
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import click
@@ -32,6 +32,9 @@ _STAT_HEADER: Final = "X-Docker-Container-Path-Stat"
 #: The bits of a file's mode in that header (Go's ``fs.FileMode``).
 _IS_FOLDER: Final = 1 << 31
 _IS_LINK: Final = 1 << 27
+
+#: Every container has these mounts, whose files are only in memory.
+_KERNEL_FOLDERS: Final = ("/dev", "/proc", "/sys")
 
 
 class CopyOptions(NamedTuple):
@@ -139,6 +142,20 @@ def _resolve(app: App, remote: _RemotePath) -> tuple[str, int | None]:
     return path, None
 
 
+def _require_on_disk(running: Json | None, task: str, path: str, way_out: str) -> None:
+    """Docker would copy to or from the folder that a tmpfs hides, and report success."""
+    mounts = (running["Spec"]["ContainerSpec"].get("Mounts") or ()) if running else ()
+    in_memory = dict.fromkeys(_KERNEL_FOLDERS, True)
+    in_memory |= {_absolute(mount["Target"]): mount.get("Type") == "tmpfs" for mount in mounts}
+    folders = (path, *map(str, PurePosixPath(path).parents))
+    nearest = next((folder for folder in folders if folder in in_memory), None)
+    if nearest and in_memory[nearest]:
+        raise CliError(
+            f"cp cannot reach {task}:{path}, because the files of {nearest} are only in memory",
+            advice=way_out,
+        )
+
+
 # --- out of a task ------------------------------------------------------------------------------
 
 
@@ -152,6 +169,7 @@ def copy_out(app: App, task: str, source: str, destination: str, options: CopyOp
     name = posixpath.basename(path)
     if options.follows_link or _must_be_folder(source):
         path, _ = _resolve(app, remote)
+    _require_on_disk(running, task, path, f"swarmlet exec {task} cat PATH > FILE reads a file")
     if _means_contents(source):
         name = ""
     if destination == STREAM:
@@ -210,10 +228,12 @@ def copy_in(app: App, source: str, task: str, destination: str, options: CopyOpt
     archive: Iterable[bytes]
     if source == STREAM:
         _require_folder(app, remote)
-        folder = _absolute(destination)
+        folder, name = _absolute(destination), ""
         archive = iter(partial(os.read, sys.stdin.fileno(), CHUNK), b"")
     else:
-        folder, archive = _pack_for(app, source, remote, options)
+        folder, name, archive = _pack_for(app, source, remote, options)
+    way_out = f"swarmlet exec {task} sh -c 'cat > PATH' < FILE writes a file"
+    _require_on_disk(running, task, _absolute(f"{folder}/{name}"), way_out)
     # Without this, a file would replace a whole folder of the same name.
     app.client.upload(remote.route, {"path": folder, "noOverwriteDirNonDir": "true"}, archive)
     if running and "." not in task and task != running["ID"]:
@@ -222,8 +242,8 @@ def copy_in(app: App, source: str, task: str, destination: str, options: CopyOpt
 
 def _pack_for(
     app: App, source: str, remote: _RemotePath, options: CopyOptions
-) -> tuple[str, Iterable[bytes]]:
-    """The task's folder that gets a local file or folder, and the archive to unpack there."""
+) -> tuple[str, str, Iterable[bytes]]:
+    """The task's folder that gets a local file or folder, the copy's name, and the archive."""
     path = Path(os.path.abspath(source))  # noqa: PTH100 - a link keeps its name
     name = "" if _means_contents(source) else path.name
     if options.follows_link or _must_be_folder(source):
@@ -235,7 +255,8 @@ def _pack_for(
     if stat.S_IFMT(mode) not in {stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK}:
         raise CliError(f"{source} is no file, folder or link", advice="- reads an archive")
     folder, name = _remote_place(app, remote, name, is_folder=stat.S_ISDIR(mode))
-    return folder, archives.pack(path, name, keeps_owners=options.keeps_owners, warn=app.warn)
+    archive = archives.pack(path, name, keeps_owners=options.keeps_owners, warn=app.warn)
+    return folder, name, archive
 
 
 def _remote_place(app: App, remote: _RemotePath, name: str, *, is_folder: bool) -> tuple[str, str]:

@@ -207,3 +207,37 @@ def test_a_missing_source_is_named_as_it_was_typed(cli, sends, here, api):
     done = cli("cp", "web:/www/*.html", ".")
     assert done.status == 3
     assert "there is no file or folder web:/www/*.html" in done.err
+
+
+def mount(api, **types):
+    """Give the task mounts of these types; ``a_b`` is at /a/b."""
+    web = swarm.service("web")
+    web["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = [
+        {"Type": kind, "Target": "/" + name.replace("_", "/")} for name, kind in types.items()
+    ]
+    api.on("GET /tasks", [swarm.task(web, 1)])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("old", "web:/srv"),
+        ("old", "web:/link"),
+        ("dir/.", "web:/srv"),
+        ("web:/srv/file", "dir"),
+        ("web:srv", "dir"),
+        ("web:/dev/shm/a", "dir"),
+    ],
+)
+def test_files_in_memory_are_refused_as_the_engine_would_miss_them(api, cli, uploads, here, words):
+    mount(api, srv="tmpfs")
+    done = cli("cp", *words)
+    assert (done.status, uploads, files(here)) == (1, [], {"old": "old"})
+    assert "only in memory" in done.err
+    assert "swarmlet exec web" in done.err
+
+
+def test_a_volume_inside_a_tmpfs_is_on_disk(api, cli, uploads, here):
+    mount(api, srv="tmpfs", srv_dir="volume")
+    assert cli("cp", "dir", "web:/srv").status == 0
+    assert uploads == [("/srv", ["dir"])]
