@@ -6,6 +6,7 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -25,6 +26,10 @@ from swarmlet.model.one_offs import (
 )
 from swarmlet.rpc.channel import Channel, ConnectionLost
 from swarmlet.rpc.multiplex import Multiplexer
+
+#: The key, and what a terminal shows when it was pressed twice and nothing has answered.
+_CTRL_C: Final = b"\x03"
+_IGNORED_TWICE: Final = b"^C^C"
 
 
 class OneOffLost(Unavailable):
@@ -67,6 +72,7 @@ class _Session:
         #: The first signal that has asked for the end; 0 without one.
         self._signal = 0
         self._output_ended = trio.Event()
+        self._last_output = b""
 
     async def run(self) -> OneOffEnded:
         ended = None
@@ -106,15 +112,23 @@ class _Session:
                 if self._tty:
                     self._raw_keys.enter_context(terminal.raw_keys(source))
                 while data := await _in_thread(partial(os.read, source, CHUNK)):
+                    if self._is_ignored_interrupt(data):
+                        signal.raise_signal(signal.SIGINT)
+                        return
                     await self._command.send_all(data)
             if not self._tty:  # with a terminal, the engine would end the output
                 await self._command.send_eof()
+
+    def _is_ignored_interrupt(self, keys: bytes) -> bool:
+        """Process 1 ignores Ctrl-C unless it has a handler, so no key would end a ``sleep``."""
+        return self._tty and _CTRL_C in keys and self._last_output == _IGNORED_TWICE
 
     async def _pass_output(self, scope: trio.CancelScope) -> None:
         deliver = streams.output_writer(tty=self._tty)
         try:
             with suppress(trio.BrokenResourceError):
                 async for data in self._command:
+                    self._last_output = (self._last_output + data)[-len(_IGNORED_TWICE) :]
                     # In a thread, or a pager would hold up the pings, and the node would give up.
                     await trio.to_thread.run_sync(deliver, bytes(data), abandon_on_cancel=True)
         except BrokenPipeError:
