@@ -231,6 +231,8 @@ def _why_move_waits(view: StoreView, group: VolumeGroup) -> DrainWait:
     """Why volumes that must leave a drained node are not on their way."""
     if held := _budget_line(view, group):
         return DrainWait(held)
+    if volumes.has_one_off(view, group):
+        return DrainWait("waiting for the end of a one-off (swarmlet run) that may write to it")
     last = group.result(OperationKind.MOVE)
     if last and last.failures:
         return DrainWait(last.message)

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control import forwarding, one_offs
+from swarmlet.control.volumes import notes
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Placement
@@ -104,6 +105,15 @@ def test_a_drain_moves_the_volumes_only_after_the_one_off(world):
     world.ok(DetachContainers(node_id=home, ids=(IDENT,)))
     world.rest()
     assert world.group().primary != home
+
+
+def test_a_drain_says_that_it_waits_for_the_one_off_and_not_for_a_node(world):
+    home = database(world, volumes_policy="move")
+    world.ok(attach(world, home))
+    world.availability(home, Availability.DRAIN)
+    world.rest()
+    [wait] = notes.drain_waits(world.store, home)
+    assert ("one-off" in wait.message, wait.lacks_target) == (True, False)
 
 
 def test_a_one_off_is_a_member_of_its_service_that_never_serves_and_goes_with_it(world):
