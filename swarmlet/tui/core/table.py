@@ -115,14 +115,24 @@ def draw_table(content: TableContent, preferred: Sequence[int], height: int) -> 
 
 
 def _with_longest_notes(content: TableContent, height: int) -> TableContent:
-    """Give all notes as many lines as leave room for all rows."""
-    count = len(content.rows)
+    """Give all notes as many lines as leave room for the rows that must be seen."""
+    count = _rows_to_see(content, height)
     if count < height:
         for lines in range(MAX_NOTE_LINES, 1, -1):
             longer = content._replace(note_lines=lines)
             if _line_count(longer, 0, count) <= height:
                 return longer
     return content
+
+
+def _rows_to_see(content: TableContent, height: int) -> int:
+    """The number of rows up to the first screen's last problem; without one, of all rows.
+
+    Healthy rows below it give way, or a long list would cut off the reasons.
+    """
+    first_screen = enumerate(content.rows[:height], 1)
+    troubled = [n for n, row in first_screen if content.table.severity(content.cluster, row)]
+    return max(troubled, default=len(content.rows))
 
 
 def _line_count(content: TableContent, first: int, end: int) -> int:

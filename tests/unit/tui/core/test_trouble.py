@@ -71,6 +71,16 @@ def test_a_deadline_is_whole_and_in_the_readers_zone_also_away_from_the_cursor(u
     assert "…" not in text
 
 
+@pytest.mark.parametrize("keys", ["1 down", "3 down"])
+def test_healthy_services_give_way_to_the_reason_of_a_failing_one(keys):
+    board = trouble.board()
+    healthy = [replace(board.rows.services[0], id=f"svc-{n}", name=f"web{n}") for n in range(30)]
+    rows = replace(board.rows, services=(*board.rows.services, *healthy))
+    text = go(User(replace(board, rows=rows), size=(80, 24)), keys)
+    assert "are lost then" in text
+    assert "run 41 failed: exit 1" in text
+
+
 def test_why_wraps_and_has_local_times(user):
     go(user, "3 W")
     reason = trouble.board().problems.found[1].reason
