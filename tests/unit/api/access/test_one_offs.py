@@ -1,17 +1,21 @@
 """A deployer's one-offs stay within its stack's grants, and a refused one reaches no node."""
 
+from functools import partial
 from unittest import mock
 
 import pytest
+import trio
 from msgspec.structs import replace
-from swarmlet.errors import Unavailable
+from swarmlet.api.http.http1 import HttpServer
+from swarmlet.errors import InvalidInput, Unavailable
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.specs import Mount
 from swarmlet.rpc import one_offs as streams
+from swarmlet.rpc.multiplex import Multiplexer
 from swarmlet.state import formats
 
 from tests.unit.api.access.stacks import DEPLOYER, service_body
-from tests.unit.api.http_client import ask, ask_as
+from tests.unit.api.http_client import ask, ask_as, connected
 
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 RUN = "/swarmlet/services/shop_web/run"
@@ -61,6 +65,46 @@ async def test_no_tools_run_beside_a_task_beyond_the_grants(api, backend, ids, o
     reply = await post(api, tools(ids), {"Image": "busybox"})
     assert (reply.status, offered()) == (403, [])
     assert "may not enter" in reply.message
+
+
+async def end_of_new_connection(forward):
+    with pytest.raises(trio.BrokenResourceError) as end:
+        await forward.open().receive_some()
+    return str(end.value)
+
+
+async def test_a_forward_checks_the_task_of_each_new_connection(
+    api, backend, ids, offered, nursery
+):
+    streams.begin.side_effect = InvalidInput("the node was reached")
+    task = backend.store.task(tools(ids).split("/")[-2])
+    mounts = (Mount(type="bind", source="/srv", target="/srv"),)
+    spec = replace(task.spec, container_spec=replace(task.spec.container, mounts=mounts))
+    async with connected(HttpServer(partial(api.handle, caller=DEPLOYER))) as client:
+        await client.ask("POST", "/swarmlet/services/shop_web/forward", {"Port": 80}, **UPGRADE)
+        forward = Multiplexer(client.stream, "the manager")
+        nursery.start_soon(forward.run)
+        before = await end_of_new_connection(forward)
+        backend.store.put_task(replace(task, spec=spec))
+        after = await end_of_new_connection(forward)
+    assert "the node was reached" in before
+    assert "may not enter" in after
+    assert len(offered()) == 1
+
+
+async def test_a_deployers_one_off_runs_on_a_manager_only_beside_its_service(
+    api, backend, ids, offered
+):
+    [manager] = backend.store.nodes()
+    worker = backend.add_node("wrk-1")
+    on_manager = manager.display_name
+    assert (await post(api, RUN, {"Slot": on_manager})).message == "it is lost"
+    [task] = backend.store.active_tasks(ids["shop_web"])
+    backend.store.put_task(replace(task, node_id=worker.id))
+    reply = await post(api, RUN, {"Slot": on_manager})
+    assert (reply.status, "it needs a manager" in reply.message) == (403, True)
+    assert len(offered()) == 1
+    assert (await post(api, RUN, {"Slot": on_manager}, LOCAL_ADMIN)).message == "it is lost"
 
 
 async def test_the_start_of_a_services_id_names_no_service(api, ids):
