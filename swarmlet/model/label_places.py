@@ -9,7 +9,7 @@ from swarmlet.model import autoscaling
 from swarmlet.model.external_proxies import traefik_labels
 from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
-from swarmlet.model.naming import FORMER_LABELS, VERSION_LABEL
+from swarmlet.model.naming import AS_COMPOSE_LABEL, FORMER_LABELS, VERSION_LABEL
 from swarmlet.model.reboots import PROGRESS
 from swarmlet.model.service_labels import PREFIX, SETTINGS
 from swarmlet.model.specs import ServiceSpec
@@ -17,7 +17,7 @@ from swarmlet.model.volumes import requests as volume_requests
 
 #: The labels that swarmlet writes. They come back from clients that copy or update an object.
 WRITTEN: Final = {
-    Place.SERVICE: {autoscaling.CURRENT_LABEL},
+    Place.SERVICE: {autoscaling.CURRENT_LABEL, AS_COMPOSE_LABEL},
     Place.PLAIN_CONTAINER: {
         "swarmlet.task",
         "swarmlet.attached",

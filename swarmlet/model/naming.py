@@ -9,6 +9,9 @@ STACK_LABEL: Final = "com.docker.stack.namespace"
 #: Label of a stack's service: its image as the stack file has it, without a digest.
 IMAGE_LABEL: Final = "com.docker.stack.image"
 
+#: Label of a stack's service: its file was read as Compose reads it, and will be again.
+AS_COMPOSE_LABEL: Final = "swarmlet.as-compose"
+
 #: Label of a version of a stack's secret or config: the name that all its versions have in common.
 VERSION_LABEL: Final = "swarmlet.version-of"
 

@@ -43,15 +43,16 @@ _BITS: Final = re.compile("[0-7]{1,5}")
 _MISSING_BLANK: Final = re.compile(r"(?:[a-z_]+(?=:)|(?=-))(?P<sign>[:-])(?P<odd>\s?)\S")
 
 
-def validate_schema(root: YamlNode, findings: Diagnostics) -> None:
+def validate_schema(root: YamlNode, findings: Diagnostics, *, as_compose: bool = False) -> None:
     """Report schema violations, and mark their nodes so that later steps skip them.
 
     Also converts strings to numbers and booleans, and the reverse, as the schema requires, and
-    removes empty optional keys and list items.
+    removes empty optional keys and list items. ``as_compose`` also accepts the keys that only the
+    rewrite of a Compose file knows.
     """
-    coerced = _coerce(root, load_schema())
+    coerced = _coerce(root, load_schema(as_compose=as_compose))
     root.value, root.keys = coerced.value, coerced.keys
-    errors = list(_validator().iter_errors(root.to_builtins()))
+    errors = list(_validator(as_compose=as_compose).iter_errors(root.to_builtins()))
     mistyped = {tuple(error.absolute_path) for error in errors if error.validator == "type"}
     for error in errors:
         _report_whitespace_error(root, [*error.absolute_path], findings)
@@ -94,16 +95,20 @@ def _report_whitespace_error(
 
 
 @cache
-def load_schema() -> Json:
+def load_schema(*, as_compose: bool = False) -> Json:
     """The schema of stack files, without references."""
     text = resources.files("swarmlet.stack").joinpath("schema.json").read_text(encoding="utf-8")
     document = json.loads(text)
+    if as_compose:
+        for part in (document, *document["$defs"].values()):
+            if "x-compose" in part:
+                part["properties"] |= part["x-compose"]
     return _inline_refs(document, document)
 
 
 @cache
-def _validator() -> Draft202012Validator:
-    return Draft202012Validator(load_schema())
+def _validator(*, as_compose: bool) -> Draft202012Validator:
+    return Draft202012Validator(load_schema(as_compose=as_compose))
 
 
 def _inline_refs(part: Json, document: Json) -> Json:

@@ -15,12 +15,16 @@ from typing import Final, NamedTuple
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, InvalidSpec, parse_option
 from swarmlet.cli.https.stack_checks import certificate_problems
 from swarmlet.cli.secret import create_body, read_data
+from swarmlet.cli.stacks.commands import editable_services
+from swarmlet.cli.stacks.compose_facts import gather_facts
 from swarmlet.cli.stacks.secrets import DesiredFile
+from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
@@ -28,6 +32,8 @@ from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
+from swarmlet.stack.compose import memory
+from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
@@ -45,19 +51,31 @@ STACK_FILES: Final = click.option(
     help="Stack file, or - for stdin. Several files are merged.",
 )  # fmt: skip
 
+AS_COMPOSE: Final = click.option(
+    "--as-compose", is_flag=True, help="Give the files the meaning that Docker Compose gives them."
+)
+
 
 class StackInputs(NamedTuple):
+    """The files of a stack, and how to read them. ``as_compose`` is None for "as last time".
+
+    ``existing`` has the stack's services, or is None if no cluster was asked.
+    """
+
     files: Sequence[str]
     env_files: Sequence[str] = ()
     profiles: Sequence[str] = ()
     build: bool = False
+    as_compose: bool | None = None
+    existing: Mapping[str, EditableService] | None = None
 
 
 class LoadedStack(NamedTuple):
     """A loaded stack: its objects, its merged YAML, the data of secrets and configs, its builds.
 
     Without ``--build``, ``unbuilt`` has the full names of the images with ``build:``. Of those,
-    the ``unnamed`` ones have no ``image:``, so that no registry has them.
+    the ``unnamed`` ones have no ``image:``, so that no registry has them. ``as_compose``: the
+    stack is the rewrite of a Compose file.
     """
 
     stack: Stack
@@ -66,6 +84,7 @@ class LoadedStack(NamedTuple):
     builds: Mapping[str, ImageBuild]
     unbuilt: frozenset[str] = frozenset()
     unnamed: frozenset[str] = frozenset()
+    as_compose: bool = False
 
 
 def load_stack(
@@ -83,6 +102,11 @@ def load_stack(
     only with ``deploys``. With ``has_name``, the files can use the stack's name as a variable.
     """
     data: list[bytes] = []
+    decisions: list[str] = []
+    as_compose = sources.as_compose
+    if as_compose is None:
+        existing = (sources.existing or {}).values()
+        as_compose = memory.is_remembered([service.details.spec for service in existing])
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
         project = load_project(
@@ -94,6 +118,12 @@ def load_stack(
         )
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
+        # What stack config printed has its meaning already, whichever stack it is deployed to.
+        is_printed = sources.as_compose is None and memory.is_rewritten(project.root)
+        if as_compose and not is_printed:
+            require_well_formed(project)
+            facts = gather_facts(app, project, name, sources.existing)
+            project, decisions = rewrite_project(project, facts)
 
         def data_problems(converted: Stack) -> Sequence[Diagnostic]:
             payloads, problems = read_contents(converted.files, project.variables)
@@ -108,7 +138,10 @@ def load_stack(
     for warning in stack.warnings:
         app.warn(warning.line)
         app.explained.add(SpecNotice(warning.message, warning.cause, warning.about))
-    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed)
+    for line in decisions:
+        app.note(line)
+    as_compose = memory.is_rewritten(project.root)
+    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed, as_compose)
 
 
 def _split_file_list(files: str) -> list[str]:
@@ -144,6 +177,7 @@ def _highlight(app: App, text: str) -> str:
 @ENV_FILE
 @click.option("--build", is_flag=True, help="Check build: too, as stack deploy --build does.")
 @PROFILE
+@AS_COMPOSE
 @pass_app
 def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: Json) -> None:
     """Check stack files without a cluster. Several files are merged into one stack."""
@@ -165,20 +199,34 @@ def validate(app: App, /, file: tuple[str, ...], more: tuple[str, ...], **how: J
 @STACK_FILES
 @ENV_FILE
 @PROFILE
+@AS_COMPOSE
 @click.argument("name", default="")
 @pass_app
 def config(app: App, /, name: str, **given: Json) -> None:
     """Show the merged stack file, with variables filled in and profiles applied.
 
     With --format json: the services of the stack NAME, in the form of the API.
+
+    With --as-compose: the ordinary stack file that a Compose file becomes. If the stack NAME
+    exists, what was decided about its data holds.
     """
-    loaded = load_stack(
-        app, StackInputs(**given), name or UNNAMED, after="nothing to show", has_name=bool(name)
-    )
+    sources = StackInputs(**given)
+    if name and sources.as_compose:
+        sources = sources._replace(existing=_existing_services(app, name))
+    loaded = load_stack(app, sources, name or UNNAMED, after="nothing to show", has_name=bool(name))
     if app.style == "json":
         app.out_document(json.dumps(loaded.stack.services, indent=4, ensure_ascii=False))
     else:
         app.out_document(dump_stack(loaded.root).rstrip())
+
+
+def _existing_services(app: App, stack: str) -> dict[str, EditableService] | None:
+    """The services of a stack; None, with a warning, if no cluster tells."""
+    try:
+        return editable_services(app, stack)
+    except SwarmletError as error:
+        app.warn(f"{stack} is shown as a new stack: {error.message}")
+        return None
 
 
 # --- data of secrets and configs ----------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from graphlib import CycleError
 
 import click
@@ -29,6 +30,7 @@ from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
+from swarmlet.errors import SwarmletError
 from swarmlet.model import host_access
 from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
@@ -41,6 +43,7 @@ from swarmlet.stack.resources import StackNetwork
 @click.command(
     epilog=example(
         "swarmlet stack deploy -c shop.yml shop",
+        "swarmlet stack deploy -c compose.yml --as-compose shop",
         "swarmlet stack deploy -c shop.yml --diff shop",
         "swarmlet stack deploy -c shop.yml --atomic shop",
         "swarmlet stack deploy -c shop.yml --env-file staging.env staging",
@@ -59,6 +62,10 @@ from swarmlet.stack.resources import StackNetwork
 @click.option(
     "--atomic/--no-atomic", default=None,
     help="Take all services back if one fails. Default: x-swarmlet.atomic of the file.",
+)  # fmt: skip
+@click.option(
+    "--as-compose/--no-as-compose", default=None,
+    help="Give the files the meaning that Docker Compose gives them. Default: as last time.",
 )  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
 @click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change.")
@@ -95,11 +102,10 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     source = click.get_current_context().get_parameter_source("timeout")
     is_default_timeout = source is ParameterSource.DEFAULT
     dry = how["dry_run"] or how["diff"]
-    sources = StackInputs(files, how["env_files"], how["profiles"], how["build"])
-    loaded = load_stack(app, sources, name, after="nothing was deployed.", deploys=True)
+    sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
+    loaded, existing = _load_with_services(app, sources, name)
     stack = loaded.stack
     confined = access.check_stack(app, loaded, name, prune=how["prune"])
-    existing = editable_services(app, name)
     images = resolve_images(app, loaded, name, existing, when=how["when"], auth=how["auth"])
     if built := build_images(app, loaded, name, dry=dry):
         existing = editable_services(app, name)  # a build takes minutes
@@ -159,6 +165,19 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     registry.wait_for_copies(app, {"stack": name}, rollout.time_left)
     _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
     _name_unchecked(app, images.unchecked)
+
+
+def _load_with_services(
+    app: App, sources: StackInputs, name: str
+) -> tuple[LoadedStack, dict[str, EditableService]]:
+    """Load the files, and the stack's services, which remember how the files are read."""
+    load = partial(load_stack, app, name=name, after="nothing was deployed.", deploys=True)
+    try:
+        existing = editable_services(app, name)
+    except SwarmletError:
+        load(sources)  # the mistakes of a file are reported even without a cluster
+        raise
+    return load(sources._replace(existing=existing)), existing
 
 
 def _name_unchecked(app: App, images: Sequence[str]) -> None:

@@ -14,7 +14,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.https import options as http_options
 from swarmlet.model.https import routes as http_routes
 from swarmlet.model.labels import Label, Place
-from swarmlet.model.naming import IMAGE_LABEL, STACK_LABEL, VERSION_LABEL
+from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL, STACK_LABEL, VERSION_LABEL
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.network_policies.labels import PolicyPeer
 from swarmlet.model.service_labels import PREFIX
@@ -159,6 +159,7 @@ def _free_labels(prefix: str, names: str) -> dict[str, LabelRule]:
 RULES: Final[Mapping[str, LabelRule]] = {
     STACK_LABEL: _own_stack,
     IMAGE_LABEL: _always_allowed,
+    AS_COMPOSE_LABEL: _always_allowed,
     **_free_labels("swarmlet.", "shm-size job.rerun schedule min-available budget"),
     **_free_labels("swarmlet.lb.", "sticky weight drain shutdown-delay"),
     **_free_labels("swarmlet.ready.", "command http interval timeout listen expose"),

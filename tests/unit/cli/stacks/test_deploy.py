@@ -386,7 +386,7 @@ def test_invalid_stack_file_lists_all_problems_and_deploys_nothing(api, cli):
         "  fix:  correct the file; the lines above say where",
         "  code: invalid   exit status 8",
     ]
-    assert not api.requests
+    assert {request.method for request in api.requests} == {"GET"}
 
 
 def test_a_stack_that_does_not_converge_names_the_task(api, cli, shop):

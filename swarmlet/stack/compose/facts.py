@@ -1,0 +1,33 @@
+"""What the steps of the rewrite know besides the file, and what they have to say."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.problems import Diagnostics
+from swarmlet.stack.reader import FieldReader
+
+
+@dataclass(frozen=True)
+class ComposeFacts:
+    """What the command line found out before the rewrite. The defaults are those of a new stack."""
+
+    #: The stack's name.
+    stack: str
+    #: The services that the stack has now, by their names in the file.
+    deployed: Mapping[str, ServiceSpec] = field(default_factory=dict[str, ServiceSpec])
+
+
+@dataclass(frozen=True)
+class Rewriting:
+    """One rewrite: its facts, its errors and warnings, and its decisions."""
+
+    facts: ComposeFacts
+    findings: Diagnostics
+    #: Short lines for the user. A step leaves out what the deployed services show as decided.
+    decisions: list[str] = field(default_factory=list[str])
+
+    def reader(self, name: str, service: YamlNode) -> FieldReader:
+        """Reads the keys of a service, and reports errors at their lines."""
+        return FieldReader(service, f"services.{name}", self.findings)
