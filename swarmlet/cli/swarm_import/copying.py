@@ -9,13 +9,14 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmlet.cli.errors import CliError
-from swarmlet.cli.swarm_import.core.data import container_name, is_plain, is_within, writers
+from swarmlet.cli.swarm_import.core.data import container_name, is_plain, writers
 from swarmlet.cli.swarm_import.core.facts import DataPlace
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.cli.swarm_import.survey import ImportSides
 from swarmlet.client.api import quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.system_paths import is_within
 from swarmlet.model.volumes.requests import ASIDE_LABEL
 
 #: Whether each pass of a final copy compares contents. One of those must find no difference.

@@ -11,7 +11,6 @@ from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import helpers, restart, services
 from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_all
-from swarmlet.cli.swarm_import.core.data import is_system_path
 from swarmlet.cli.swarm_import.core.facts import DataPlace, DataTransfer, ImportRecord
 from swarmlet.cli.swarm_import.core.nodes import meets
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, constraints_of
@@ -19,6 +18,7 @@ from swarmlet.cli.swarm_import.survey import ImportSides, all_records, read_clus
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.system_paths import is_system_path
 
 #: Seconds for which a task must have run in the Swarm.
 _STEADY: Final = 5.0

@@ -5,11 +5,12 @@ from contextlib import contextmanager
 
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import import services
-from swarmlet.cli.swarm_import.core.data import is_system_path, mount_source
+from swarmlet.cli.swarm_import.core.data import mount_source
 from swarmlet.cli.swarm_import.core.facts import DataTransfer
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, only_on
 from swarmlet.cli.swarm_import.survey import ImportSides
 from swarmlet.model.json_types import Json
+from swarmlet.model.system_paths import is_system_path
 
 
 def _data_names(swarm: SwarmState, service: SwarmService, slot: int) -> list[str]:

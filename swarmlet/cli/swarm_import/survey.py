@@ -26,6 +26,7 @@ from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, Swa
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.client.api import Client, RemoteError, encode_filters
 from swarmlet.model.json_types import Json
+from swarmlet.model.system_paths import is_system_path
 
 _RECORD: Final = "swarmlet-import."
 
@@ -137,7 +138,7 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
     return MachineFacts(
         volumes=volumes,
         paths={
-            path: machine.call("measure", path=path, size=not data.is_system_path(path))
+            path: machine.call("measure", path=path, size=not is_system_path(path))
             for path in mounted
             if path.startswith("/")
         },

@@ -22,6 +22,7 @@ from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Platform
+from swarmlet.model.system_paths import is_system_path, is_within
 from swarmlet.model.template_expansion import TemplateContext, expand_text
 from swarmlet.model.templates import TemplateScope
 
@@ -34,18 +35,6 @@ _SPARE_SLOTS: Final = 64
 #: A container's writable layer above this size holds files, not only its mount points.
 _OWN_FILES: Final = 1 << 16
 
-#: Paths that belong to a machine, not to a service. Each of the folders counts with its content.
-_SYSTEM_FOLDERS: Final = ("/proc", "/sys", "/dev", "/run", "/var/run", "/var/lib/docker", "/lib")
-_SYSTEM_PATHS: Final = frozenset(
-    {"/", "/etc", "/usr", "/var", "/var/log", "/tmp", "/usr/bin/docker"}  # noqa: S108
-    | {f"/etc/{name}" for name in ("localtime", "timezone", "hostname", "hosts", "machine-id")}
-    | {f"/etc/{name}" for name in ("passwd", "group", "resolv.conf", "os-release")}
-)
-
-
-def is_within(path: str, folder: str) -> bool:
-    return f"{path}/".startswith(f"{folder.rstrip('/')}/")
-
 
 def is_plain(volume: Json) -> bool:
     """Whether an engine's volume is a folder of the engine."""
@@ -56,12 +45,6 @@ def bound_path(options: Json) -> str:
     """The path that a volume's driver options bind; "" for other storage."""
     is_bind = not {"bind", "rbind"}.isdisjoint((options or {}).get("o", "").split(","))
     return posixpath.normpath(options.get("device", "/")) if is_bind else ""
-
-
-def is_system_path(name: str) -> bool:
-    """Whether a name is a path of the machine itself, which holds no data of a service."""
-    is_system = name in _SYSTEM_PATHS or any(is_within(name, f) for f in _SYSTEM_FOLDERS)
-    return is_system and not name.startswith("/var/lib/docker/volumes/")
 
 
 def mount_source(service: SwarmService, mount: Json, node: Json, slot: int) -> str:
