@@ -19,6 +19,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Task
+from swarmlet.model.secret_files import has_archives
 from swarmlet.model.specs import Platform, Resources, TaskSpec, total_resources
 from swarmlet.state.sidecars import sidecars_of, version_to_start
 from swarmlet.state.store import StoreView
@@ -41,6 +42,7 @@ class FilterReason(enum.IntEnum):
     NETWORK_POLICY = 20
     SIDECARS = 11
     RUNTIME = 12
+    ARCHIVES = 13
 
 
 #: The filters that reject a node because of the tasks that run there.
@@ -71,6 +73,7 @@ _WORDS: Final = {
     FilterReason.NETWORK_POLICY: "swarmlet is too old for a network policy{on}",
     FilterReason.SIDECARS: "swarmlet is too old for sidecars{on}",
     FilterReason.RUNTIME: "missing runtime{on}",
+    FilterReason.ARCHIVES: "swarmlet is too old to unpack a secret or config{on}",
 }
 
 
@@ -87,6 +90,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     has_viewer_socket: bool = False
     has_network_policy: bool = False
     runtime: str = ""
+    has_archives: bool = False
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -108,6 +112,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             affinities=affinities,
             has_viewer_socket=viewer_socket.is_requested(task.spec.container.labels),
             runtime=task.spec.container.runtime,
+            has_archives=has_archives(task.spec.container),
         )
 
     def with_sidecars(self, view: StoreView, task: Task) -> "TaskRequirements":
@@ -151,6 +156,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.PLATFORM
         if not has_runtime(self.runtime, node):
             return FilterReason.RUNTIME
+        if self.has_archives and not _unpacks_archives(node):
+            return FilterReason.ARCHIVES
         if self.encrypted and not _can_encrypt(node):
             return FilterReason.ENCRYPTION
         is_current = node.description and node.description.network_version
@@ -241,12 +248,23 @@ def has_runtime(name: str, node: Node) -> bool:
     return not name or (node.description is not None and name in node.description.runtimes)
 
 
+def _unpacks_archives(node: Node) -> bool:
+    return node.description is not None and node.description.unpacks_archives
+
+
+def would_run_wrongly(spec: TaskSpec, node: Node) -> bool:
+    """Whether a node might ignore a task's runtime, or mount its archives as plain files."""
+    if not has_runtime(spec.container.runtime, node):
+        return True
+    return has_archives(spec.container) and not _unpacks_archives(node)
+
+
 def is_eligible(spec: TaskSpec, node: Node) -> bool:
     """Whether a node meets a task's constraints, platforms and runtime, regardless of its load."""
     return (
         node_matches(spec.effective_placement.constraints, node)
         and matches_platform(spec.effective_placement.platforms, node)
-        and has_runtime(spec.container.runtime, node)
+        and not would_run_wrongly(spec, node)
     )
 
 

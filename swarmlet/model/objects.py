@@ -617,6 +617,10 @@ class Credentials(msgspec.Struct, frozen=True, gc=False):
     cross: str = ""
 
 
+#: The daemon's own entry among the engine's plugins.
+ARCHIVE_PLUGIN: Final = Plugin(type="Secret", name="unpack")
+
+
 class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The description that a node sends when it connects.
 
@@ -647,6 +651,11 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     def runtimes(self) -> list[str]:
         """The engine's runtimes, stored as plugins: a 16th field would alter older formats."""
         return [plugin.name for plugin in self.plugins if plugin.type == "Runtime"]
+
+    @property
+    def unpacks_archives(self) -> bool:
+        """A node of an older release would mount the archive in a secret as a plain file."""
+        return ARCHIVE_PLUGIN in self.plugins
 
 
 class HostShutdown(enum.StrEnum):

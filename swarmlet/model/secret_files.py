@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from swarmlet.model.specs import ConfigReference, ContainerSpec, SecretReference
+from swarmlet.model.specs import ConfigReference, ContainerSpec, Mount, SecretReference
 
 #: The base folders of relative targets.
 SECRETS_AT: Final = "/run/secrets"
@@ -14,6 +14,10 @@ CONFIGS_AT: Final = "/"
 
 #: The mode bits that are used. Go stores the others (setuid and the like) at other positions.
 PERMISSIONS: Final = 0o777
+
+#: Go's mode bit of a folder: the data is an archive (:mod:`.file_archives`), which is unpacked.
+#: Every client and every release passes a mode on, whereas they would drop a field of our own.
+UNPACK: Final = 1 << 31
 
 
 class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -26,6 +30,9 @@ class ContainerFile(msgspec.Struct, frozen=True, kw_only=True):
     uid: int
     gid: int
     mode: int
+    is_archive: bool = False
+    #: Whether the reference names a user. If not, an archive's files get one on the node.
+    has_owner: bool = True
 
     @property
     def key(self) -> str:
@@ -43,10 +50,25 @@ def files_of(container: ContainerSpec) -> list[ContainerFile]:
             uid=int(reference.file.uid or 0),
             gid=int(reference.file.gid or 0),
             mode=reference.file.mode & PERMISSIONS,
+            is_archive=is_unpacked(reference),
+            has_owner=bool(reference.file.uid),
         )
         for kind, ident, name, reference in _references(container)
         if reference.file is not None
     ]
+
+
+def is_unpacked(reference: SecretReference | ConfigReference) -> bool:
+    return reference.file is not None and bool(reference.file.mode & UNPACK)
+
+
+def has_archives(container: ContainerSpec) -> bool:
+    return any(map(is_unpacked, (*container.secrets, *container.configs)))
+
+
+def mount_at(container: ContainerSpec, path: str) -> Mount | None:
+    """The mount at an archive's path. The archive is placed into that volume, and not mounted."""
+    return next((m for m in container.mounts if posixpath.normpath(m.target) == path), None)
 
 
 def payloads_of(container: ContainerSpec) -> frozenset[str]:

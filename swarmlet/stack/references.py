@@ -5,7 +5,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.json_types import Json
-from swarmlet.model.quantities import parse_count, quote_input
+from swarmlet.model.quantities import parse_bool, parse_count, quote_input
+from swarmlet.model.secret_files import UNPACK
 
 
 class FileObjectKind(NamedTuple):
@@ -25,11 +26,11 @@ SECRET: Final = FileObjectKind("secret", "secrets", "/secrets", "Secrets", "Secr
 CONFIG: Final = FileObjectKind("config", "configs", "/configs", "Configs", "ConfigID", "ConfigName")
 
 _OCTAL: Final = re.compile("0o?([0-7]{1,5})")
-_FIELDS: Final = ("source", "target", "uid", "gid", "mode")
+_FIELDS: Final = ("source", "target", "uid", "gid", "mode", "unpack")
 
 
 def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
-    """A secret or config reference from ``source``, ``target``, ``uid``, ``gid`` and ``mode``.
+    """A secret or config reference from ``source``, ``target`` and their options.
 
     Raises ValueError.
     """
@@ -39,6 +40,8 @@ def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
     source = fields.get("source", "")
     if not source:
         raise ValueError(f"source: the name of a {kind.noun} is missing")
+    if parse_bool(fields.get("unpack", "false")):
+        return {kind.name: source, "File": _archive_target(fields)}
     return {
         kind.name: source,
         "File": {
@@ -48,6 +51,19 @@ def build_reference(kind: FileObjectKind, fields: Mapping[str, str]) -> Json:
             "Mode": _mode(fields.get("mode", "0444")),
         },
     }
+
+
+def _archive_target(fields: Mapping[str, str]) -> Json:
+    """Where an archive is unpacked. Without ``uid``, the node chooses the owner of its files."""
+    if "mode" in fields:
+        raise ValueError("mode: the files of an archive keep their own modes; leave it out")
+    if "gid" in fields and "uid" not in fields:
+        raise ValueError("gid: the files of an archive get a group only with a user; add uid")
+    target: Json = {"Name": fields.get("target") or fields["source"], "Mode": UNPACK}
+    for key in ("uid", "gid"):
+        if key in fields:
+            target[key.upper()] = str(parse_count(fields[key]))
+    return target
 
 
 def _mode(text: str) -> int:

@@ -33,6 +33,7 @@ from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.runtimes import RUNTIME
+from swarmlet.model.secret_files import has_archives
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
@@ -199,6 +200,8 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
         names.append(viewer_socket.LABEL.name)
     if view.format < formats.V0_4 and spec.task_template.container.runtime:
         names.append(RUNTIME.name)
+    if view.format < formats.V0_5 and has_archives(spec.task_template.container):
+        names.append("a secret or config that is unpacked")
     if names:
         raise formats.older_manager("cannot store this", subject=", ".join(names))
 

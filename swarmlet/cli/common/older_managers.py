@@ -9,6 +9,7 @@ from swarmlet.model.https.routes import is_option
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.runtimes import RUNTIME
+from swarmlet.model.secret_files import UNPACK
 
 
 def has_older_manager(app: App, stack: str) -> bool:
@@ -24,9 +25,17 @@ def has_older_manager(app: App, stack: str) -> bool:
 
 def is_before_0_4(app: App) -> bool:
     """Whether the manager that answers runs swarmlet 0.3 or older."""
+    return _version(app).startswith(("0.1.", "0.2.", "0.3."))
+
+
+def is_before_0_5(app: App) -> bool:
+    """Whether the manager that answers runs swarmlet 0.4 or older."""
+    return _version(app).startswith(("0.1.", "0.2.", "0.3.", "0.4."))
+
+
+def _version(app: App) -> str:
     parts = app.client.get("/version").get("Components") or ()
-    versions = (part["Version"] for part in parts if part["Name"] == "swarmlet")
-    return next(versions, "").startswith(("0.1.", "0.2.", "0.3."))
+    return next((part["Version"] for part in parts if part["Name"] == "swarmlet"), "")
 
 
 def require_0_4(app: App, settings: Sequence[str]) -> None:
@@ -38,12 +47,24 @@ def require_0_4(app: App, settings: Sequence[str]) -> None:
         )
 
 
+def _require_unpacking(app: App, container: Json) -> None:
+    references = (*(container.get("Secrets") or ()), *(container.get("Configs") or ()))
+    files = (reference.get("File") or {} for reference in references)
+    paths = [file.get("Name") for file in files if file.get("Mode", 0) & UNPACK]
+    if paths and is_before_0_5(app):
+        raise FailedPrecondition(
+            f"the manager runs an older release of swarmlet, which would not unpack {paths[0]}",
+            advice="upgrade swarmlet on all nodes, then try again",
+        )
+
+
 def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None:
-    """Raise FailedPrecondition for a sidecar, runtime or route's option that would be ignored."""
+    """Raise FailedPrecondition for a setting that an older manager would store, and ignore."""
     labels = spec.get("Labels") or {}
     require_0_4(app, [name for name, text in labels.items() if is_option(name, text)])
     container = spec.get("TaskTemplate", {}).get("ContainerSpec") or {}
     require_0_4(app, [name for name in container.get("Labels") or () if name == RUNTIME.name])
+    _require_unpacking(app, container)
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

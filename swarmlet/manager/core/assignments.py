@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.control.filters import has_runtime
+from swarmlet.control.filters import would_run_wrongly
 from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.images.store import image_source
 from swarmlet.control.lost_nodes import is_withdrawn
@@ -111,9 +111,9 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
 
 
 def _desired_state(view: StoreView, task: Task) -> TaskState:
-    """The desired state to send: stop if the node lacks the task's runtime (after a downgrade)."""
+    """The desired state to send: stop if the node cannot run the task any more (a downgrade)."""
     node = view.node(task.node_id)
-    is_unfit = node is not None and not has_runtime(task.spec.container.runtime, node)
+    is_unfit = node is not None and would_run_wrongly(task.spec, node)
     return max(task.desired, TaskState.SHUTDOWN) if is_unfit else task.desired
 
 

@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 from swarmlet.model.field_errors import NOT_YET, FieldProblem, FieldProblems, label_problems
-from swarmlet.model.secret_files import path_of
+from swarmlet.model.secret_files import is_unpacked, mount_at, path_of
 from swarmlet.model.specs import (
     ConfigReference,
     ConfigSpec,
@@ -15,6 +15,7 @@ from swarmlet.model.specs import (
     SecretSpec,
 )
 from swarmlet.model.templates import LOOKUPS, BadTemplate, Template
+from swarmlet.model.volumes.labels import is_local_volume
 
 # --- secrets and configs ------------------------------------------------------------------------
 
@@ -150,10 +151,18 @@ def _conflicts(kind: str, references: list[tuple[str, FileTarget | None]]) -> Fi
 def _collisions(prefix: str, container: ContainerSpec) -> FieldProblems:
     """Mounts, secrets and configs with the same path: the engine would refuse or hide one."""
     targets = {mount.target.rstrip("/") for mount in container.mounts}
+    files: set[str] = set()
     references: list[SecretReference | ConfigReference] = [*container.secrets, *container.configs]
     for reference in references:
         path = path_of(reference)
         kind = "Secrets" if isinstance(reference, SecretReference) else "Configs"
-        if path in targets:
+        mount = mount_at(container, path) if is_unpacked(reference) else None
+        if path in files or (path in targets and mount is None):
             yield FieldProblem(f"{prefix}.{kind}", f"duplicate mount point: {path}")
-        targets.add(path)
+        elif mount is not None and not is_local_volume(mount):
+            yield FieldProblem(
+                f"{prefix}.{kind}",
+                f"an archive cannot be placed into the mount at {path}: that needs a named volume "
+                "without a driver or options",
+            )
+        files.add(path)
