@@ -22,6 +22,7 @@ from swarmlet.model.forwarding import (
     ForwardingRecord,
     NetworkRecord,
     PeerRecord,
+    PortGroup,
     PublishedPort,
     Reachability,
     ServiceRecord,
@@ -40,7 +41,13 @@ from swarmlet.model.objects import (
     TaskState,
     container_record_on,
 )
-from swarmlet.model.publish_addresses import ANY_IPV4, EVERYWHERE, RELAY_TARGET, publish_addresses
+from swarmlet.model.publish_addresses import (
+    ANY_IPV4,
+    EVERYWHERE,
+    RELAY_TARGET,
+    PublishAddresses,
+    publish_addresses,
+)
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text, is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
@@ -136,11 +143,27 @@ def service_record(service: Service, routes: tuple[RouteRecord, ...] = ()) -> Se
 
 def published_at(record: ServiceRecord, labels: Mapping[str, str]) -> ServiceRecord:
     """A service's record with the publish addresses from these labels."""
-    addresses = publish_addresses(labels)
-    if addresses == EVERYWHERE:
-        return record
+    by_addresses: dict[PublishAddresses, list[PublishedPort]] = {}
+    for port in record.ports:
+        addresses = publish_addresses(labels, (port.protocol, port.published))
+        by_addresses.setdefault(addresses, []).append(port)
+    usual = publish_addresses(labels)
+    common = _port_group(usual, by_addresses.pop(usual, []))
     return replace(
         record,
+        ports=common.ports,
+        publish_address=common.publish_address,
+        ipv6_address=common.ipv6_address,
+        ipv4_only=common.ipv4_only,
+        ports_apart=tuple(_port_group(*group) for group in by_addresses.items()),
+    )
+
+
+def _port_group(addresses: PublishAddresses, ports: list[PublishedPort]) -> PortGroup:
+    if addresses == EVERYWHERE:
+        return PortGroup(tuple(ports))
+    return PortGroup(
+        tuple(ports),
         # With the relay's address here, older nodes also close the ports to IPv4 clients.
         publish_address="" if addresses.ipv4 == ANY_IPV4 else addresses.ipv4 or RELAY_TARGET,
         ipv6_address=addresses.ipv6,

@@ -5,17 +5,15 @@ entries of its own allows only their ranges; entries without a port apply to all
 """
 
 import ipaddress
-import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from swarmlet.model.https.routes import has_routes
 from swarmlet.model.labels import Label, LabelGroup
 from swarmlet.model.networks import AddressRange, parse_range
-from swarmlet.model.quantities import quote_input
+from swarmlet.model.publish_addresses import not_published, parse_port
 from swarmlet.model.specs import ServiceSpec
 
-_PORT: Final = re.compile(r"([1-9][0-9]{0,4})(?:/(tcp|udp|sctp))?")
 _EXAMPLE: Final = "such as 192.0.2.0/24, 2001:db8::/32 or, for one port, 8080=192.0.2.7"
 
 
@@ -42,10 +40,8 @@ def _parse_entry(entry: str) -> AllowedRange:
     port, has_port, clients = entry.rpartition("=")
     if not has_port:
         return AllowedRange(parse_range(clients, _EXAMPLE))
-    match = _PORT.fullmatch(port)
-    if match is None or int(match[1]) > 65_535:
-        raise ValueError(f"{quote_input(port)} is not a published port, such as 8080 or 53/udp")
-    return AllowedRange(parse_range(clients, _EXAMPLE), int(match[1]), match[2] or "")
+    protocol, number = parse_port(port)
+    return AllowedRange(parse_range(clients, _EXAMPLE), number, protocol)
 
 
 ALLOW: Final = Label(
@@ -78,11 +74,7 @@ def _problems(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     """Refuse a client limit that cannot be enforced: the port would silently stay open."""
     for entry in ALLOW.get(spec.labels, ()):
         if entry.port and not any(entry.names(*port.key) for port in spec.ports):
-            name = f"{entry.port}/{entry.protocol}".rstrip("/")
-            yield (
-                ALLOW.name,
-                f"the service does not publish port {name}; name the port that clients connect to",
-            )
+            yield ALLOW.name, not_published(entry.protocol, entry.port)
     for port in spec.ports:
         ranges = allowed_ranges(spec.labels, *port.key)
         if port.publish_mode == "host" and ranges is not None:

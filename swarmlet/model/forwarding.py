@@ -108,6 +108,27 @@ class PublishedPort(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     allowed: tuple[str, ...] | None = None
 
 
+class PortGroup(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """Published ports with the same addresses. The fields are as in :class:`ServiceRecord`."""
+
+    ports: tuple[PublishedPort, ...]
+    publish_address: str = ""
+    ipv6_address: str = ""
+    ipv4_only: bool = False
+
+    @property
+    def ipv6_listen_address(self) -> str:
+        """Where the relay listens for the ports' IPv6 clients; "" if they are not served."""
+        return self.ipv6_address or ("" if self.publish_address or self.ipv4_only else ANY_IPV6)
+
+    @property
+    def ipv4_addresses(self) -> tuple[str, ...]:
+        """The local IPv4 addresses that serve the published ports; "" means all of them."""
+        if self.ipv6_address and self.publish_address not in {"", RELAY_TARGET}:
+            return self.publish_address, RELAY_TARGET
+        return (self.publish_address,)
+
+
 class NetworkPolicy(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """A service's only clients and destinations, with full names of services; None for all."""
 
@@ -131,7 +152,7 @@ class RefusalCount(msgspec.Struct, frozen=True, gc=False):
 class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     """A service. ``attachments`` are its networks: with a virtual address, or "" for dnsrr.
 
-    ``publish_address`` limits published ports to one address of a host; "" means all.
+    ``publish_address`` limits ``ports`` to one address of a host; "" means all.
     ``metered``: nodes report the traffic of its tasks. ``on_demand``: it may sleep, so nodes meter
     it too, and let its clients wait instead of refusing them.
     """
@@ -161,6 +182,9 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     starts_first: bool = False
     #: Whether a task was stopped for a successor that does not serve yet, so that clients wait.
     in_gap: bool = False
+    #: The ports with addresses of their own. They are not in ``ports``, so that older nodes keep
+    #: them closed instead of opening them at the addresses of the others.
+    ports_apart: tuple[PortGroup, ...] = ()
 
     @property
     def lets_clients_wait(self) -> bool:
@@ -170,19 +194,24 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     @property
     def is_exposed(self) -> bool:
         """Whether every node forwards clients to the service: by a published port or a route."""
-        return bool(self.ports or self.routes)
+        return bool(self.ports or self.ports_apart or self.routes)
 
     @property
-    def ipv6_listen_address(self) -> str:
-        """Where the relay listens for the service's IPv6 clients; "" if they are not served."""
-        return self.ipv6_address or ("" if self.publish_address or self.ipv4_only else ANY_IPV6)
+    def port_groups(self) -> tuple[PortGroup, ...]:
+        """All ports that every node publishes, with their addresses."""
+        common = PortGroup(self.ports, self.publish_address, self.ipv6_address, self.ipv4_only)
+        return (common, *self.ports_apart) if self.ports else self.ports_apart
 
     @property
-    def ipv4_addresses(self) -> tuple[str, ...]:
-        """The local IPv4 addresses that serve the published ports; "" means all of them."""
-        if self.ipv6_address and self.publish_address not in {"", RELAY_TARGET}:
-            return self.publish_address, RELAY_TARGET
-        return (self.publish_address,)
+    def all_ports(self) -> list[PublishedPort]:
+        return [port for group in self.port_groups for port in group.ports]
+
+    def by_addresses(self) -> "list[ServiceRecord]":
+        """One record for each group of ports, as if the service published only these."""
+        return [
+            msgspec.structs.replace(self, **msgspec.structs.asdict(group), ports_apart=())
+            for group in self.port_groups
+        ]
 
 
 class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):

@@ -8,13 +8,19 @@ taken.
 import ipaddress
 import sys
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
 
 from swarmlet.model.paths import name_first
-from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6, EVERYWHERE, PublishAddresses
+from swarmlet.model.publish_addresses import (
+    ANY_IPV4,
+    ANY_IPV6,
+    EVERYWHERE,
+    PublishAddresses,
+    ports_by_addresses,
+)
 
 #: The port of ssh. With socket activation, a program other than sshd listens on it.
 _SSH_PORT: Final = 22
@@ -123,6 +129,17 @@ def find_conflicts(
             *key, tuple(sorted(names)), key[:2] in ssh, address, key in losers, key in keepers
         )
         for key, names in sorted(nodes.items())
+    ]
+
+
+def service_conflicts(
+    labels: Mapping[str, str], ports: Collection[tuple[str, int]], hosts: Collection[HostListeners]
+) -> list[PortConflict]:
+    """The conflicts of a service's ports, each at the addresses that the labels give it."""
+    return [
+        conflict
+        for addresses, group in sorted(ports_by_addresses(labels, ports).items())
+        for conflict in find_conflicts(group, hosts, addresses=addresses)
     ]
 
 

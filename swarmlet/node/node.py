@@ -259,8 +259,9 @@ class LocalNode:
         if membership is None:
             return ()
         services = sorted(membership.agent.networking.tables.services.items())
-        local_addrs = own_addresses() if any(s.publish_address for _, s in services) else ()
-        return [s for _, s in services if not s.publish_address or s.publish_address in local_addrs]
+        records = [record for _, service in services for record in service.by_addresses()]
+        local_addrs = own_addresses() if any(s.publish_address for s in records) else ()
+        return [s for s in records if not s.publish_address or s.publish_address in local_addrs]
 
     async def listeners(self) -> Mapping[str, Collection[Listener]]:
         return await self._membership_state.member().listener_survey.listeners()

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import MTU, NODE_LOCAL
+from swarmlet.model.publish_addresses import ANY_IPV4
 from swarmlet.stack import values
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
@@ -78,6 +79,9 @@ DEFAULT_NETWORK: Final = "default"
 
 _IPV4_ONLY: Final = "networks that span nodes have IPv4 only"
 
+#: The option of a bridge that limits the ports of all its containers to one address.
+_PORT_ADDRESS: Final = "com.docker.network.bridge.host_binding_ipv4"
+
 
 class StackNetwork(NamedTuple):
     """A network that a stack's services join: its name in the cluster, and how to create it.
@@ -135,10 +139,17 @@ class NetworkConverter:
 
     @staticmethod
     def _check_driver(reader: FieldReader, network: StackNetwork) -> None:
-        """Refuse a driver other than overlay. Unused networks are not created, so not checked."""
+        """Refuse what an overlay cannot stand in for. Unused networks are not created."""
         driver = reader.text("driver")
-        if network.body is not None and driver not in ("overlay", "", None):
+        if network.body is not None and driver not in ("overlay", "bridge", "", None):
             reader.refuse("driver", f"services join overlay networks, not {driver} ones")
+        options = reader.child("driver_opts")
+        if network.body is not None and options.text(_PORT_ADDRESS) not in (ANY_IPV4, "", None):
+            options.refuse(
+                _PORT_ADDRESS,
+                "ports would be open at every address; write this one before each port, as in "
+                f"{options.text(_PORT_ADDRESS)}:8080:80",
+            )
 
     def _parse_network(self, name: str) -> StackNetwork:
         reader = self._section.child(name)

@@ -58,10 +58,10 @@ class ServiceConverter:
         ``completes``: other services wait for its completion, so it is a job by default.
         """
         extra_labels = convert_extensions(self._deploy)
-        ports, address = self._ports()
         written = self._exposed() | read_labels(self._deploy) | extra_labels.service
         group = sidecar_labels(self._reader, self._namespace)
         written = group | written | {name: group[name] for name in group.keys() & {OF.name}}
+        ports, address = self._ports(written)
         labels = written | address
         warn_of_overridden_labels(self._deploy, labels)
         warn_of_overridden_labels(self._reader, extra_labels.container)
@@ -248,7 +248,7 @@ class ServiceConverter:
             self._reader.ignore("expose", problem)
         return labels if EXPOSE.read(labels) else {}
 
-    def _ports(self) -> tuple[list[Json], dict[str, str]]:
+    def _ports(self, written: dict[str, str]) -> tuple[list[Json], dict[str, str]]:
         """Convert ``ports:`` to port specs, and to the labels that hold their host addresses."""
         for node, path in self._reader.items("ports"):
             if warning := unknown_port_mode(node):
@@ -259,7 +259,11 @@ class ServiceConverter:
         bindings = [
             port for ports in self._reader.parse_items("ports", convert_ports) for port in ports
         ]
-        labels, warning = address_labels(bindings)
+        try:
+            labels, warning = address_labels(bindings, written.get(ADDRESS.name, ""))
+        except ValueError as exc:
+            self._reader.refuse("ports", str(exc))
+            return [], {}
         if warning:
             self._reader.warn("ports", warning)
         return unique_ports(bindings), labels

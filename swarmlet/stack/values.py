@@ -126,7 +126,8 @@ def parse_short_port(text: str) -> list[Json]:
     if match["ip"]:
         raise ValueError(
             f"a port cannot name an address: {quote_input(text)}; the label "
-            f"swarmlet.publish.address={match['ip']} limits all ports of its service to one"
+            f"swarmlet.publish.address={match['ip']} limits all ports of its service to one, "
+            "and PORT=ADDRESS a single port"
         )
     ranges = f"the two ranges in {quote_input(text)}"
     pairs = _port_pairs(match["target"], match["published"] or "", ranges)

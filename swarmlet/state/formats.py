@@ -71,6 +71,7 @@ V0_4: Final = 8
 #: A stored image names the stacks that built it or may use it, and a copy its architectures.
 #: A service can be stopped, and its history says which changes were made by hand.
 #: An attached container may be a one-off of a service.
+#: A published port may have addresses of its own.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5

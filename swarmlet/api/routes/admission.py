@@ -31,7 +31,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.objects import ScalingStatus, Service
-from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.publish_addresses import ADDRESS, names_single_ports
 from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.secret_files import has_archives
 from swarmlet.model.sidecars import OF, main_name
@@ -196,6 +196,8 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
     names = formats.dropped_fields(spec, view.format)
     if view.format < formats.V0_3 and ":" in spec.labels.get(ADDRESS.name, ""):
         names.append(f"an IPv6 address in {ADDRESS.name}")
+    if view.format < formats.V0_5 and names_single_ports(spec.labels):
+        names.append(f"the address of a single port in {ADDRESS.name}")
     if view.format < formats.V0_3 and viewer_socket.is_requested(spec.template.container.labels):
         names.append(viewer_socket.LABEL.name)
     if view.format < formats.V0_4 and spec.task_template.container.runtime:

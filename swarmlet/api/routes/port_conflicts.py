@@ -12,7 +12,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import PROXY_PORTS, has_routes
 from swarmlet.model.https.settings import runs_proxy
-from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts
+from swarmlet.model.listeners import HostListeners, PortConflict, find_conflicts, service_conflicts
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.publish_addresses import ANY_IPV4, OVERRIDE, publish_addresses
@@ -62,10 +62,12 @@ def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
     ports = set(ingress_ports(spec.ports))
     if old is None:
         return ports
-    before, now = publish_addresses(old.spec.labels), publish_addresses(spec.labels)
-    if before.ipv4 not in {ANY_IPV4, now.ipv4} and now.ipv4:
-        return ports
-    return ports - set(ingress_ports(old.ports))
+    for port in ports.intersection(ingress_ports(old.ports)):
+        before = publish_addresses(old.spec.labels, port).ipv4
+        now = publish_addresses(spec.labels, port).ipv4
+        if before in {ANY_IPV4, now} or not now:
+            ports.remove(port)
+    return ports
 
 
 def _warn_or_refuse(
@@ -114,7 +116,7 @@ def _list_entries(
 def _conflicts(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[PortConflict]:
-    return find_conflicts(ports, hosts, addresses=publish_addresses(spec.labels))
+    return service_conflicts(spec.labels, ports, hosts)
 
 
 async def _hosts(

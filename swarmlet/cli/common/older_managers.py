@@ -8,6 +8,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import is_option
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
+from swarmlet.model.publish_addresses import names_single_ports
 from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.secret_files import UNPACK
 
@@ -65,6 +66,12 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
     container = spec.get("TaskTemplate", {}).get("ContainerSpec") or {}
     require_0_4(app, [name for name in container.get("Labels") or () if name == RUNTIME.name])
     _require_unpacking(app, container)
+    if names_single_ports(labels) and is_before_0_5(app):
+        raise FailedPrecondition(
+            f"the ports of {spec.get('Name') or 'the service'} have different addresses, which the "
+            "manager's older release of swarmlet cannot keep apart",
+            advice="upgrade swarmlet on all managers, or give all ports the same address",
+        )
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

@@ -1,7 +1,7 @@
 """Fetches services and prints their table, for ``service`` and ``stack`` commands."""
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
@@ -15,7 +15,8 @@ from swarmlet.model import autoscaling
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
-from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.publish_addresses import named_addresses
+from swarmlet.model.specs import PortConfig
 
 COLUMNS: Final = (
     Column("ID", "ID", 4),
@@ -118,19 +119,24 @@ def _format_autoscaling(labels: Mapping[str, str]) -> str:
     return f" (auto {bounds[0]}-{bounds[1]}{state})"
 
 
-def limited_addresses(service: ApiService) -> list[str]:
-    """Return the addresses that a service publishes on, IPv6 in brackets; empty means all."""
-    text = service.spec.labels.get(ADDRESS.name, "")
-    words = [word.strip(" []") for word in text.split(",") if word]
-    return [f"[{word}]" if ":" in word else word for word in words]
+def ports_by_address(
+    labels: Mapping[str, str], published: Iterable[PortConfig]
+) -> dict[tuple[str, ...], list[PortConfig]]:
+    """Group a service's ports by the addresses that they are limited to; () means all."""
+    groups: dict[tuple[str, ...], list[PortConfig]] = {}
+    for port in sorted(published, key=ports.single_port):
+        addresses = named_addresses(labels, port.key)
+        groups.setdefault(tuple(addresses.shown if addresses else ()), []).append(port)
+    return groups
 
 
-def publish_address(service: ApiService) -> str:
-    return "|".join(limited_addresses(service)) or "*"
+def format_addresses(addresses: Iterable[str]) -> str:
+    return "|".join(addresses) or "*"
 
 
 def format_ports(service: ApiService) -> str:
-    return ports.format_ports(service.ports, publish_address(service))
+    groups = ports_by_address(service.spec.labels, service.ports).items()
+    return ", ".join(ports.format_ports(group, format_addresses(at)) for at, group in groups)
 
 
 def format_routes(service: ApiService, *, no_trunc: bool = True) -> str:

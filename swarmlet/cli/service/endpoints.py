@@ -61,9 +61,10 @@ def _service_rows(service: ApiService, networks: Mapping[str, str]) -> Iterator[
     for vip in service.endpoint.virtual_ips:
         network = networks.get(vip.network_id, vip.network_id[:SHORT_ID])
         yield _row(network, _without_prefix(vip.addr), name, "", "virtual")
-    for run in port_ranges(service.ports):
-        mapping = run.mapping(services.publish_address(service))
-        yield _row("(nodes)", mapping, name, "", "host" if run.is_host_mode else "all")
+    for addresses, ports in services.ports_by_address(service.spec.labels, service.ports).items():
+        for run in port_ranges(ports):
+            mapping = run.mapping(services.format_addresses(addresses))
+            yield _row("(nodes)", mapping, name, "", "host" if run.is_host_mode else "all")
 
 
 def _task_rows(task: ApiTask, service: str, node: ApiNode | None, traffic: Json) -> list[TableRow]:

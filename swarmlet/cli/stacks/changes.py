@@ -7,14 +7,17 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import EditableService, decode
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.older_managers import require_support
+from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.effects import find_effects
 from swarmlet.display.cells import HALTED
+from swarmlet.display.ports import port_ranges
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
+from swarmlet.model.publish_addresses import ANY_IPV4, named_addresses, names_single_ports
 from swarmlet.model.schedules.labels import SCHEDULE, has_schedule
 from swarmlet.model.sidecars import change_warning, main_name_in
 from swarmlet.model.spec_diff import comparable, diff_specs
@@ -188,6 +191,22 @@ def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
         for warning in warnings:
             app.warn(warning.text)
             app.explained.add(warning)
+        _warn_of_closed_ports(app, old, new)
+
+
+def _warn_of_closed_ports(app: App, old: ServiceSpec, new: ServiceSpec) -> None:
+    """Releases before 0.5 opened such ports to all, so an unchanged file may now close them."""
+    if names_single_ports(old.labels) or not names_single_ports(new.labels):
+        return
+    was_open = {port.key for port in old.ports if named_addresses(old.labels, port.key) is None}
+    for addresses, ports in ports_by_address(new.labels, new.ports).items():
+        closed = [port for port in ports if port.key in was_open]
+        if closed and addresses and ANY_IPV4 not in addresses:
+            numbers = ", ".join(run.published + run.suffix for run in port_ranges(closed))
+            app.warn(
+                f"service {new.name}: port {numbers} was open at every address, and is now only at "
+                f"{' and '.join(addresses)}; from another machine, use swarmlet forward"
+            )
 
 
 # --- changes of one service ---------------------------------------------------------------------

@@ -371,13 +371,14 @@ def _taken_ports(
 def describe_published_ports(deployed: Sequence[ApiService]) -> Iterator[str]:
     """Yield a line with ports and addresses for each service that publishes in ingress mode."""
     for service in deployed:
-        runs = [
-            run for run in port_ranges(service.endpoint.ports) if run.first and not run.is_host_mode
-        ]
-        if runs:
+        groups = services.ports_by_address(service.spec.labels, service.endpoint.ports)
+        for addresses, group in groups.items():
+            runs = [run for run in port_ranges(group) if run.first and not run.is_host_mode]
+            if not runs:
+                continue
             noun = "ports" if len(runs) > 1 or runs[0].first < runs[0].last else "port"
             ports = ", ".join(run.published + run.suffix for run in runs)
-            where = " and ".join(services.limited_addresses(service)) or "every node"
+            where = " and ".join(addresses) or "every node"
             yield f"{service.spec.name} is published on {noun} {ports} of {where}"
 
 

@@ -15,7 +15,7 @@ from swarmlet.model.disks import DiskSpace
 from swarmlet.model.https.reports import NodeProxyReport, ProxyState, RouteReport
 from swarmlet.model.https.requests import RouteLoad
 from swarmlet.model.https.settings import runs_proxy
-from swarmlet.model.listeners import HostListeners, find_conflicts
+from swarmlet.model.listeners import HostListeners, service_conflicts
 from swarmlet.model.node_faults import Fault, NodeFault
 from swarmlet.model.objects import Node, NodeCause, Service
 from swarmlet.model.paths import name_some
@@ -26,7 +26,7 @@ from swarmlet.model.problems import (
     UnlimitedLog,
     kind_of,
 )
-from swarmlet.model.publish_addresses import OVERRIDE, publish_addresses
+from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.specs import Role
 from swarmlet.runtime.clock import SECOND, Instant
@@ -155,7 +155,7 @@ def port_problem(service: Service, hosts: Collection[HostListeners]) -> ClusterP
     """Report a published port that a program on a host also uses, unless a label allows it."""
     labels = service.spec.labels
     ports = () if OVERRIDE.name in labels else set(ingress_ports(service.ports))
-    conflicts = find_conflicts(ports, hosts, addresses=publish_addresses(labels)) if ports else ()
+    conflicts = service_conflicts(labels, ports, hosts)
     reason = "; ".join(map(str, conflicts))
     return service_problem(ProblemKind.PORT_TAKEN, service, reason) if reason else None
 

@@ -2,7 +2,7 @@
 
 from swarmlet.model.field_errors import FieldProblem, FieldProblems
 from swarmlet.model.networks import NODE_LOCAL
-from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.publish_addresses import named_addresses
 from swarmlet.model.specs import EndpointSpec, NetworkAttachment, PortConfig, ServiceSpec
 
 
@@ -11,12 +11,13 @@ def endpoint_problems(spec: ServiceSpec) -> FieldProblems:
     yield from _networks("TaskTemplate.Networks", spec.task_template.networks)
     if spec.endpoint_spec is not None:
         yield from _ports(spec.endpoint_spec)
-    address = spec.labels.get(ADDRESS.name)
-    if address is not None and spec.has_host_ports:
+    host_ports = (port for port in spec.ports if port.publish_mode == "host")
+    limits = (named_addresses(spec.labels, port.key) for port in host_ports)
+    if (addresses := next(filter(None, limits), None)) and addresses.shown:
         yield FieldProblem(
             "EndpointSpec.Ports",
             "a port in mode host is open at every address of its node; use mode ingress (the "
-            f"default) to open it only at {address}",
+            f"default) to open it only at {' and '.join(addresses.shown)}",
         )
 
 

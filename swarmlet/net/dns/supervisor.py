@@ -86,7 +86,7 @@ class ResolverSupervisor(ProcessSupervisor):
 def _expects_clients(tables: ForwardingTables) -> bool:
     """Whether the cluster has an overlay network or a published port, so tasks may need DNS."""
     return any(not network.ingress for network in tables.networks.values()) or any(
-        service.ports for service in tables.services.values()
+        service.port_groups for service in tables.services.values()
     )
 
 

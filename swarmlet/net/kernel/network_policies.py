@@ -47,7 +47,7 @@ async def concerned_ends(
         changed = [*new.policies.inputs.services]  # a client behind a published port is unknown
     local = {address for member in members.values() for address in member.local}
     concerned = {address for service in changed for address in members[service.id].addresses}
-    ports = {port.published for s in changed for port in (*s.ports, *s.host_ports)}
+    ports = {port.published for s in changed for port in (*s.all_ports, *s.host_ports)}
     return await open_ends(commands, concerned, ports, local)
 
 

@@ -31,12 +31,13 @@ class ClientLimit(NamedTuple):
 def client_limits(services: Iterable[ServiceRecord]) -> tuple[ClientLimit, ...]:
     """The client limits of these services' published ports, sorted."""
     limits = (
-        ClientLimit(port.protocol, port.published, service.publish_address, _ipv4(port.allowed))
+        ClientLimit(port.protocol, port.published, group.publish_address, _ipv4(port.allowed))
         for service in services
-        for port in service.ports
+        for group in service.port_groups
+        for port in group.ports
         if port.allowed is not None
         and port.protocol in PROTOCOL_NUMBERS
-        and (not service.publish_address or is_address(service.publish_address))
+        and (not group.publish_address or is_address(group.publish_address))
     )
     return tuple(sorted(limits))
 

@@ -79,11 +79,13 @@ def build_frontends(
                 frontends.chains[name] = NftChain(("fib saddr type local return", *rules))
             if service.lets_clients_wait and not backends:
                 _hold(frontends, service, name, published=False)
-    published_backends = _published_backends(topology, service, serving) if service.ports else ()
+    groups = service.port_groups
+    published_backends = _published_backends(topology, service, serving) if groups else ()
     published_backends = split_traffic(published_backends, service.canary_share)
-    for port in service.ports:
-        for address in service.ipv4_addresses:
-            _publish(frontends, service, address, port, published_backends)
+    for group in groups:
+        for port in group.ports:
+            for address in group.ipv4_addresses:
+                _publish(frontends, service, address, port, published_backends)
     return frontends
 
 

@@ -43,15 +43,18 @@ def relay_ports(tables: ForwardingTables) -> tuple[RelayPort, ...]:
     return tuple(
         RelayPort(port.protocol, port.published, address, _ipv6_ranges(service, port))
         for service in tables.services.values()
-        if service.ports and (address := service.ipv6_listen_address)
-        for port in service.ports
+        for group in service.port_groups
+        if (address := group.ipv6_listen_address)
+        for port in group.ports
         if port.protocol in {"tcp", "udp"} and (port.protocol, port.published) not in reserved
     )
 
 
 def unlimited_ports(tables: ForwardingTables) -> dict[RelayPort, str]:
     """The relayed ports that any other machine may use, with the names of their services."""
-    names = {(p.protocol, p.published): s.name for s in tables.services.values() for p in s.ports}
+    names = {
+        (p.protocol, p.published): s.name for s in tables.services.values() for p in s.all_ports
+    }
     return {
         port: names[port.protocol, port.port]
         for port in relay_ports(tables)

@@ -277,8 +277,9 @@ def _names(plan: ForwardingPlan) -> dict[str, str]:
         }
         names |= {
             f"{prefix}{port.protocol} . {port.published}": f"service {service.name}"
-            for prefix in (f"{at} . " if at else "" for at in service.ipv4_addresses)
-            for port in service.ports
+            for group in service.port_groups
+            for prefix in (f"{at} . " if at else "" for at in group.ipv4_addresses)
+            for port in group.ports
         }
     names.pop("", None)
     return names

@@ -1,5 +1,5 @@
 networks:
-  front: {driver: bridge, external: no}
+  front: {driver: macvlan, external: no}
   back: {ipam: {config: [{subnet: 10.9.0.0/24, range: x}]}, subnet: 10.0.0.0/8}
   "a b":
   six: {enable_ipv6: true}

@@ -457,19 +457,10 @@ def test_an_unknown_mount_option_is_ignored_with_a_warning():
     ]
 
 
-@pytest.mark.parametrize(
-    ("ports", "only"),
-    [("['127.0.0.1:8080:80', '443:443']", "127.0.0.1"), ("['[fe80::1]:8080:80']", "fe80::1")],
-)
-def test_unusable_port_addresses_get_a_warning(ports, only):
-    """The service's ports are published everywhere, as in Docker."""
-    stack = stack_of(f"services: {{web: {{image: x, ports: {ports}}}}}")
-    assert "swarmlet.publish.address" not in stack.services[0]["Labels"]
-    [warning] = stack.warnings
-    assert warning.message == (
-        f"all are published at every address, not only at {only}: "
-        "all ports of a service share one IPv4 address and one IPv6 address, or name none"
-    )
+def test_a_bridge_network_becomes_an_overlay():
+    stack = stack_of("services: {web: {image: x}}\nnetworks: {default: {driver: bridge}}")
+    assert [network.body["Driver"] for network in stack.networks] == ["overlay"]
+    assert not stack.warnings
 
 
 def test_a_port_range_expands_to_one_port_for_each_number():

@@ -82,11 +82,15 @@ class PolicyChains(NamedTuple):
 
 
 class _Entrance(NamedTuple):
-    """A service's published port. ``where`` is the nft match for the nodes that publish it."""
+    """A service's published port. ``where`` is the nft match for the nodes that publish it.
+
+    ``ipv6_address`` is where it takes IPv6 clients; "" if it takes none.
+    """
 
     service: ServiceRecord
     port: PublishedPort
     where: str
+    ipv6_address: str
 
 
 def service_chain(kind: str, service_id: str) -> str:
@@ -202,7 +206,7 @@ class ChainBuilder:
 
         # Services in mode host can share a port, so refusals come first.
         ports = defaultdict[tuple[bool, str], set[int]](set)
-        for target, port, where in self._entrances:
+        for target, port, where, _ in self._entrances:
             is_allowed = allows(target, port.protocol, port.target)
             ports[is_allowed, f"{where}ct protocol {port.protocol}"].add(port.published)
         for (is_allowed, match), numbers in sorted(ports.items()):
@@ -248,7 +252,7 @@ class ChainBuilder:
         # A client that has come through the overlay was judged by its node.
         trusted = f"ct original zone != {_literal((0, *self._inputs.older))} return"
         jumps = defaultdict[tuple[str, int], list[str]](list)
-        for index, (service, port, where) in enumerate(self._entrances):
+        for index, (service, port, where, _) in enumerate(self._entrances):
             if service.policy and service.policy.sources is not None:
                 name = f"{service_chain(FROM_MAP, service.id)}_{index}"
                 self._add(name, (trusted, *self._from_rules(service, port)))
@@ -283,9 +287,8 @@ class ChainBuilder:
         """Add the chains for IPv6 clients, which the relay or the engine passes on as the node."""
         jumps: list[str] = []
         chains = self._result.ipv6_chains
-        for index, (service, port, _) in enumerate(self._entrances):
+        for index, (service, port, _, address) in enumerate(self._entrances):
             is_host_port = port in service.host_ports
-            address = ANY_IPV6 if is_host_port else service.ipv6_listen_address
             is_open = service.id in self._inputs.local if is_host_port else bool(address)
             if not is_open or not service.policy or service.policy.sources is None:
                 continue
@@ -307,15 +310,16 @@ class ChainBuilder:
 
 
 def _entrances(service: ServiceRecord, local: frozenset[str]) -> Iterator[_Entrance]:
-    address = service.publish_address
-    for port in service.ports if not address or is_address(address) else ():
-        if port.protocol in PROTOCOL_NUMBERS:
-            yield _Entrance(service, port, f"{_SERVER} {address} " if address else "")
+    for group in service.port_groups:
+        address = group.publish_address
+        where = f"{_SERVER} {address} " if address else ""
+        for port in group.ports if not address or is_address(address) else ():
+            if port.protocol in PROTOCOL_NUMBERS:
+                yield _Entrance(service, port, where, group.ipv6_listen_address)
     for port in service.host_ports:
         if port.protocol in PROTOCOL_NUMBERS:
-            yield _Entrance(
-                service, port, "" if service.id in local else "fib daddr type != local "
-            )
+            where = "" if service.id in local else "fib daddr type != local "
+            yield _Entrance(service, port, where, ANY_IPV6)
 
 
 def _is_enforced(service: ServiceRecord, side: PolicySide) -> bool:

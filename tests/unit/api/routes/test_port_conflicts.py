@@ -133,3 +133,17 @@ async def test_an_ipv6_address_is_refused_while_a_manager_is_older(api, backend)
     reply = await ask(api, "POST", "/services/create", body)
     assert "an IPv6 address in swarmlet.publish.address: a manager with an older" in reply.message
     assert not list(backend.store.services())
+
+
+async def test_the_address_of_one_port_is_refused_while_a_manager_is_older(api, backend):
+    backend.store.format = 8
+    body = spec(port(8080), **{ADDRESS.name: "8080=127.0.0.1"})
+    reply = await ask(api, "POST", "/services/create", body)
+    assert "the address of a single port in swarmlet.publish.address: a manager" in reply.message
+    assert not list(backend.store.services())
+
+
+async def test_a_private_port_cannot_become_public_by_getting_another_number(api):
+    body = spec(port(8081), **{ADDRESS.name: "8080=127.0.0.1"})
+    reply = await ask(api, "POST", "/services/create", body)
+    assert "the service does not publish port 8080" in reply.message

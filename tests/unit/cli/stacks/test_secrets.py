@@ -209,7 +209,7 @@ def test_unreadable_secret_data_is_reported_with_the_other_problems(api, cli, cl
     stderr = _deploy(cli, file, status=8)
     assert "imgae: unknown key; did you mean image?" in stderr
     assert "secrets.key.file: cannot read the file" in stderr
-    assert not api.requests
+    assert {request.method for request in api.requests} == {"GET"}
     del cluster
 
 

@@ -46,6 +46,20 @@ def test_a_port_is_open_at_the_addresses_that_its_labels_name(labels, ipv4, ipv6
     assert [port.address for port in relayed(service)] == ipv6
 
 
+def test_a_port_with_its_own_address_is_open_only_there_and_unknown_to_older_nodes():
+    ports = (PublishedPort("tcp", 80, 80), PublishedPort("tcp", 81, 81))
+    record = ServiceRecord(id="web", name="web", ports=ports)
+    service = published_at(record, {ADDRESS.name: "81=127.0.0.1"})
+    frontends = build_frontends(Topology(1, 4789, (), (), None), service, ())
+    assert [*frontends.ports, *frontends.ports_at] == [("tcp", 80), ("127.0.0.1", "tcp", 81)]
+    assert [port.port for port in relayed(service)] == [80]
+    assert service.ports == ports[:1], "all that an older node reads"
+    assert [(part.publish_address, part.ports) for part in service.by_addresses()] == [
+        ("", ports[:1]),
+        ("127.0.0.1", ports[1:]),
+    ]
+
+
 def test_the_ports_of_the_cluster_and_sctp_are_not_relayed():
     ports = [("tcp", 2377), ("udp", 4789), ("udp", 4793), ("sctp", 80), ("udp", 2377)]
     service = ServiceRecord(id="a", name="a", ports=tuple(PublishedPort(*p, 1) for p in ports))
