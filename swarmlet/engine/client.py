@@ -376,10 +376,11 @@ class Engine:
     async def is_in_swarm(self) -> bool:
         return bool(((await self.info()).get("Swarm") or {}).get("NodeID"))
 
-    async def has_swarm_network(self, name: str) -> bool:
+    async def has_foreign_network(self, name: str) -> bool:
+        """Whether a network of this name is no copy of a cluster's: that of Swarm or Compose."""
         with contextlib.suppress(NotFound, EngineError):
             network = await self.http.call(EngineRequest("GET", f"/networks/{name}"))
-            return bool(network.get("Scope") == "swarm" and network["Name"] == name)
+            return network["Name"] == name and NETWORK_LABEL not in (network.get("Labels") or {})
         return False
 
     async def remove_network(self, network: str) -> None:

@@ -283,6 +283,8 @@ class FakeEngine:
             case "GET", "", _:
                 wanted = json.loads(query.get("filters", "{}")).get("label", [])
                 return [n for n in self.networks.values() if all(_has(n, w) for w in wanted)]
+            case "GET", _, "":
+                return self._network(name)
             case "POST", "create", _:
                 return self._create_network(body)
             case "POST", _, "connect":

@@ -94,14 +94,14 @@ class BridgeManager:
         return created
 
     async def _create(self, record: NetworkRecord, bridge: str, mtu: int) -> str:
-        """Create a local copy, under another name if a network of Docker Swarm has its name."""
+        """Create a local copy, under another name if a network of the engine has its name."""
         if record.attachable and await self._engine.is_in_swarm():
             # An engine that leaves its Swarm disconnects all containers of attachable networks.
             record = replace(record, attachable=False)
         try:
             return await self._engine.create_local_network(record, bridge=bridge, mtu=mtu)
         except EngineError as exc:
-            if exc.status >= 500 or not await self._engine.has_swarm_network(record.name):
+            if exc.status >= 500 or not await self._engine.has_foreign_network(record.name):
                 raise
         renamed = replace(record, name=record.name + networks.BESIDE_SWARM)
         return await self._engine.create_local_network(renamed, bridge=bridge, mtu=mtu)

@@ -19,7 +19,8 @@ _RECORDED_GET: Final = re.compile(
 HARMLESS_ACTIONS: Final = frozenset(
     {
         "container.resize", "container.wait", "exec.resize", "service.autoscale.dry-run",
-        "service.check", "service.check-platform", "stack.check", "change.check",
+        "service.check", "service.check-compose", "service.check-platform", "stack.check",
+        "change.check",
     }
 )  # fmt: skip
 

@@ -14,7 +14,7 @@ from swarmlet.api.access import policy
 from swarmlet.api.core import bodies, shapes
 from swarmlet.api.core.versions import with_newer_fields
 from swarmlet.api.handler import ApiCall, fresh_view
-from swarmlet.api.routes import images, port_conflicts
+from swarmlet.api.routes import compose_projects, images, port_conflicts
 from swarmlet.api.routes.network_lookup import with_changed_networks, with_network_ids
 from swarmlet.control import admission, allowed_clients, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
@@ -93,6 +93,7 @@ async def admit(
         spec = await with_network_ids(call, spec)
         spec, notices = await images.resolve_image(call, spec, old)
         warnings += notices
+        await compose_projects.check_service(call, spec, old)
     moved, conflicts = await port_conflicts.resolve_port_conflicts(call.unfiltered, spec, old)
     requested = moved if is_new else spec
     if is_new:

@@ -33,6 +33,7 @@ from swarmlet.errors import (
     NotFound,
 )
 from swarmlet.model import defaults
+from swarmlet.model.compose_projects import PROJECT_LABEL
 from swarmlet.model.field_errors import NOT_YET, FieldProblem, raise_problems
 from swarmlet.model.json_types import JsonObject
 from swarmlet.model.networks import NODE_LOCAL, NetworkSpec
@@ -283,9 +284,15 @@ def _extra_problems(extras: NetworkExtras) -> list[FieldProblem]:
 
 
 async def _require_unused_name(call: ApiCall, name: str) -> None:
-    """Refuse the name of a local network: containers on this node could not tell the two apart."""
+    """Refuse the name of a local network: containers on this node could not tell the two apart.
+
+    A stack may replace a Compose project, whose networks stay for the way back. An import asks for
+    the same with ``besideLocal``, for the project's external networks.
+    """
     local = await find_in_engine(call, name)
-    if local is not None and local["Name"] == name and not shapes.is_local_overlay(local):
+    if local is None or local["Name"] != name or shapes.is_local_overlay(local):
+        return
+    if PROJECT_LABEL not in (local.get("Labels") or {}) and not call.flag("besideLocal"):
         raise AlreadyExists(
             f"network with name {name} already exists",
             advice="a local network of this node's Docker Engine has this name; docker network rm "

@@ -31,7 +31,7 @@ async def resolve_port_conflicts(
     ``old`` already has are not checked.
     """
     await _require_free_proxy_ports(backend, spec, old)
-    new = _newly_taken(spec, old)
+    new = newly_taken(spec, old)
     old_ports = _allocated_ports(old) if old else {}
     needs_port = any(port.is_automatic and port.target_key not in old_ports for port in spec.ports)
     hosts = await _hosts(backend) if new or needs_port else []
@@ -57,7 +57,7 @@ async def _require_free_proxy_ports(
         )
 
 
-def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
+def newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
     """The ports that an update newly publishes, or publishes on additional host addresses."""
     ports = set(ingress_ports(spec.ports))
     if old is None:
@@ -73,7 +73,7 @@ def _newly_taken(spec: ServiceSpec, old: Service | None) -> set[PortKey]:
 def _warn_or_refuse(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[SpecNotice]:
-    port_conflicts = [] if OVERRIDE.name in spec.labels else _conflicts(spec, ports, hosts)
+    port_conflicts = [] if OVERRIDE.name in spec.labels else conflicts_of(spec, ports, hosts)
     for conflict in port_conflicts:
         if conflict.is_ssh:
             raise _refusal(conflict)
@@ -109,11 +109,11 @@ def _list_entries(
 ) -> Iterator[dict[str, str] | None]:
     for service in sorted(services, key=lambda service: service.spec.name):
         yield None
-        for conflict in _conflicts(service.spec, set(ingress_ports(service.ports)), hosts):
+        for conflict in conflicts_of(service.spec, set(ingress_ports(service.ports)), hosts):
             yield {"ServiceID": service.id, "Service": service.spec.name, "Conflict": str(conflict)}
 
 
-def _conflicts(
+def conflicts_of(
     spec: ServiceSpec, ports: Collection[PortKey], hosts: Collection[HostListeners]
 ) -> list[PortConflict]:
     return service_conflicts(spec.labels, ports, hosts)

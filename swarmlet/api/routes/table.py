@@ -4,6 +4,7 @@ from typing import Final
 
 from swarmlet.api.access import clients
 from swarmlet.api.routes import (
+    compose_projects,
     containers,
     events,
     networks,
@@ -82,6 +83,7 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/services/{id}/run", OPERATE, one_offs.run_one_off),
     ("POST", "/swarmlet/services/{id}/forward", OPERATE, task_ports.forward_port),
     ("POST", "/swarmlet/services/check", ADMIN, services.check_service),
+    ("POST", "/swarmlet/services/check-compose", ADMIN, compose_projects.check_services),
     ("POST", "/swarmlet/services/check-platform", DEPLOY, service_images.preview_platform),
     ("POST", "/swarmlet/services/{id}/login", DEPLOY, service_images.renew_login),
     ("POST", "/swarmlet/services/{id}/stop", DEPLOY, services.stop_service),

@@ -20,7 +20,15 @@ from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.https.stack_checks import plan_routes
 from swarmlet.cli.service import registry
 from swarmlet.cli.service.wait import in_release, print_results
-from swarmlet.cli.stacks import access, changes, config, idempotent, renames, secrets
+from swarmlet.cli.stacks import (
+    access,
+    changes,
+    compose_projects,
+    config,
+    idempotent,
+    renames,
+    secrets,
+)
 from swarmlet.cli.stacks import networks as stack_networks
 from swarmlet.cli.stacks import rollout as stack_rollout
 from swarmlet.cli.stacks.build import build_images
@@ -111,6 +119,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         existing = editable_services(app, name)  # a build takes minutes
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}
+    compose_projects.require_harmless(app, in_file, current)
     moves = plan_routes(app, name, in_file, current, prune=how["prune"])
     ports = moves.with_holders(port_holders(app, in_file, current, prune=how["prune"]))
     former_writers = renames.former_writers(in_file, current, prune=how["prune"])

@@ -21,6 +21,7 @@ from swarmlet.cli.system.disk_owners import note_largest_owners, print_owners
 from swarmlet.client.api import Client, RemoteError, quote_segment
 from swarmlet.display.cells import ENDED
 from swarmlet.host.core.network_checks import CheckTarget, QueryFailure
+from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.images.store import STORE_ADDRESSES
 from swarmlet.model.json_types import Json
@@ -135,6 +136,8 @@ def _sum(sizes: Iterable[int | None]) -> DiskAmount:
 
 
 def _is_prunable_container(container: Json, live: Collection[str]) -> bool:
+    if CREATED_LABEL in _labels(container):
+        return False
     return container["State"] in _STOPPED and _labels(container).get(_TASK) not in live
 
 
@@ -246,8 +249,8 @@ def df(app: App, node: str, *, verbose: bool) -> None:
 def prune(app: App, *, every: bool, volumes: bool, yes: bool) -> None:
     """Remove unused data on all nodes: ended containers, networks, images and build cache.
 
-    Images of the cluster's services stay, also on nodes that do not run them at the moment. A
-    worker prunes only itself.
+    Images of the cluster's services stay, also on nodes that do not run them at the moment. So do
+    the containers and networks of Docker Compose. A worker prunes only itself.
     """
     options = PruneOptions(all_images=every, volumes=volumes, keep=_images(app))
     if not yes:
@@ -369,8 +372,9 @@ def _prune(client: Client, prefix: str, options: PruneOptions) -> dict[str, str]
         query = {"filters": json.dumps({key: [value] for key, value in filters.items()})}
         return client.post(f"{prefix}/{kind}/prune", body, query) or {}
 
-    containers = remove("containers")
-    networks = remove("networks")
+    # A stopped Compose project would lose its anonymous volumes, and an import its way back.
+    containers = remove("containers", **{"label!": CREATED_LABEL})
+    networks = remove("networks", **{"label!": PROJECT_LABEL})
     volumes = remove("volumes") if options.volumes else {}
     keep = {"Keep": sorted(options.keep)} if options.keep else None
     images = remove("images", keep, dangling="false" if options.all_images else "true")

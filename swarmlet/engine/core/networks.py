@@ -10,7 +10,7 @@ from swarmlet.model.networks import MTU
 #: Marks the engine's copy of a cluster's network; its value is the network's identifier.
 NETWORK_LABEL: Final = "com.docker.swarm.network.id"
 
-#: Ends the name of a local copy if the engine's own Docker Swarm has a network of that name.
+#: Ends the name of a local copy if the engine has a network of that name, as of Swarm or Compose.
 BESIDE_SWARM: Final = ".swarmlet"
 
 GATEWAY_MODE: Final = "com.docker.network.bridge.gateway_mode_ipv4"

@@ -367,8 +367,17 @@ async def test_a_new_network_can_reuse_the_subnet_of_a_removed_network(node):
     assert node.engine_networks() == {"other": "net9"}
 
 
+async def test_a_copy_gets_another_name_beside_a_network_of_compose(node):
+    node.engine.networks["x"] = {"Id": "x", "Name": "front", "Labels": {}}
+    node.send_records(FRONT)
+    await node.networking.prepare(attached((FRONT, "10.9.1.5")))
+    names = [network["Name"] for network in node.engine.networks.values()]
+    assert names == ["front", "front.swarmlet"]
+
+
 async def test_a_foreign_network_with_the_same_name_is_kept_and_reported(node):
     node.engine.networks["x"] = {"Id": "x", "Name": "front", "Labels": {}}
+    node.engine.networks["y"] = {"Id": "y", "Name": "front.swarmlet", "Labels": {}}
     node.send_records(FRONT)
     message = r"network front \(10.9.1.0/24\) cannot be made on this node: network with name front"
     with pytest.raises(EngineError, match=message) as caught:

@@ -242,6 +242,14 @@ async def test_a_network_name_cannot_be_used_twice(api, engine):
     )
 
 
+async def test_a_local_network_of_compose_or_of_an_import_does_not_hold_its_name(api, engine):
+    of_compose = engine_network("shop_default") | {"Labels": {"com.docker.compose.project": "shop"}}
+    has(engine, of_compose, engine_network("proxy"))
+    for name, query in (("shop_default", ""), ("proxy", "?besideLocal=1")):
+        body = {"Name": name, "Driver": "overlay"}
+        assert (await ask(api, "POST", f"/networks/create{query}", body)).status == 201
+
+
 async def test_there_is_one_ingress_network(api):
     body = {"Name": "second", "Driver": "overlay", "Ingress": True}
     reply = await ask(api, "POST", "/networks/create", body)

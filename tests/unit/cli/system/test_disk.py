@@ -180,6 +180,17 @@ def test_images_of_services_stay_on_nodes_that_do_not_run_them(cluster, cli):
     assert "1 (100B)" in cli("system", "prune", "--all").err
 
 
+def test_a_prune_spares_the_containers_and_networks_of_compose(cluster, cli):
+    cli("system", "prune", "--yes")
+    [containers] = cluster.sent(f"POST /swarmlet/nodes/{W}/containers/prune")
+    [networks] = cluster.sent(f"POST /swarmlet/nodes/{W}/networks/prune")
+    assert containers.filters == {"label!": ["com.docker.compose.config-hash"]}
+    assert networks.filters == {"label!": ["com.docker.compose.project"]}
+    stopped = container("exited") | {"Labels": {"com.docker.compose.config-hash": "1"}}
+    space = system_disk.reclaimable_space({"Containers": [stopped]}, (), PruneOptions())
+    assert space == DiskUsage()
+
+
 def test_prune_names_unresponsive_nodes_and_prunes_the_others(cluster, cli):
     nodes = [swarm.node("mgr-1"), swarm.node("wrk-1"), swarm.node("wrk-2", state="down")]
     cluster.on("GET /nodes", nodes)

@@ -1,0 +1,47 @@
+"""Asks the cluster whether a stack would harm a Compose project that one of its nodes has."""
+
+from collections.abc import Mapping
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.limited_access import is_limited
+from swarmlet.client.api import RemoteError
+from swarmlet.model.compose_projects import newly_written
+from swarmlet.model.specs import ServiceSpec
+
+
+def require_harmless(
+    app: App,
+    desired: Mapping[str, ServiceSpec],
+    current: Mapping[str, ServiceSpec],
+    *,
+    imported: str = "",
+) -> None:
+    """Raise RemoteError if services would take the data or the ports of a Compose project.
+
+    The project ``imported`` does not count, since it is stopped before they start.
+    """
+    claiming = [spec for name, spec in desired.items() if _may_claim(spec, current.get(name))]
+    if not claiming or not _is_admin(app):
+        return  # the cluster checks each service of a deployer when it is sent
+    body = {"Services": msgspec.to_builtins(claiming), "Imported": imported}
+    try:
+        app.client.post("/swarmlet/services/check-compose", body)
+    except RemoteError as error:
+        if error.status != 404:  # an older manager has no such check
+            raise
+
+
+def _is_admin(app: App) -> bool:
+    caller = app.client.find("/swarmlet/whoami") if is_limited(app) else None
+    return caller is None or caller["Role"] == "admin"
+
+
+def _may_claim(spec: ServiceSpec, old: ServiceSpec | None) -> bool:
+    if newly_written(spec, old):
+        return True
+    if not spec.ports:
+        return False
+    # Labels say at which addresses the ports are published.
+    return old is None or (spec.ports, spec.labels) != (old.ports, old.labels)

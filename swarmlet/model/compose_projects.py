@@ -1,0 +1,89 @@
+"""The containers of Docker Compose on a machine, and how a stack beside them could harm them."""
+
+import posixpath
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from swarmlet.model.json_types import Json
+from swarmlet.model.listeners import Listener
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.publish_addresses import ANY_IPV4, ANY_IPV6
+from swarmlet.model.specs import Mount, ServiceSpec
+from swarmlet.model.system_paths import is_system_path
+from swarmlet.model.volumes.rivals import program_of
+
+#: Label of a project's containers, networks and volumes: its name.
+PROJECT_LABEL: Final = "com.docker.compose.project"
+
+#: Only the containers that Compose has created have this label. The one above is also in the
+#: images that it builds, and so in every task that runs such an image.
+CREATED_LABEL: Final = "com.docker.compose.config-hash"
+
+_ONE_OFF_LABEL: Final = "com.docker.compose.oneoff"
+
+#: Ends the name of a container that an import has stopped: its data is the cluster's now.
+IMPORTED_SUFFIX: Final = ".imported"
+
+
+def project_of(container: Json) -> str:
+    """The project of a container in an engine's list; "" if Compose has not created it."""
+    labels = container.get("Labels") or {}
+    return str(labels.get(PROJECT_LABEL, "")) if CREATED_LABEL in labels else ""
+
+
+def is_one_off(container: Json) -> bool:
+    """Whether ``docker compose run`` has created a container."""
+    return bool(container["Labels"].get(_ONE_OFF_LABEL) == "True")
+
+
+def is_imported(container: Json) -> bool:
+    return any(name.endswith(IMPORTED_SUFFIX) for name in container["Names"])
+
+
+def listeners_of(containers: Iterable[Json]) -> Iterator[Listener]:
+    """The ports that running containers publish, each with its project as the program."""
+    for container in containers:
+        for port in container.get("Ports") or ():
+            address = port.get("IP") or ""
+            is_ipv6 = ":" in address
+            # Over IPv6, the program that came first keeps its port.
+            if port.get("PublicPort") and not is_ipv6:
+                own_address = "" if address in {ANY_IPV4, ANY_IPV6} else address
+                yield Listener(port["Type"], port["PublicPort"], project_of(container), own_address)
+
+
+def newly_written(spec: ServiceSpec, old: ServiceSpec | None) -> list[Mount]:
+    """The mounts by which a service begins to write to a named volume, or to a folder of data."""
+    known = {mount.source for mount in _written_mounts(old)} if old else set()
+    return [mount for mount in _written_mounts(spec) if mount.source not in known]
+
+
+def _written_mounts(spec: ServiceSpec) -> Iterator[Mount]:
+    for mount in spec.task_template.container.mounts:
+        if mount.source and not mount.read_only and not is_system_path(mount.source):
+            yield mount
+
+
+def is_declared(mount: Mount) -> bool:
+    """Whether a mount has a volume that its stack takes for its own, and not an external one."""
+    return mount.volume_options is not None and STACK_LABEL in mount.volume_options.labels
+
+
+def takes_data(spec: ServiceSpec, mount: Mount, container: Json) -> bool:
+    """Whether a stack's service would treat a container's data as its own, by one of its mounts.
+
+    Two programs may share a folder on purpose. So outside a stack of the project's name, only the
+    same program at the same path counts.
+    """
+    source = posixpath.normpath(mount.source)
+    shared = [m for m in container.get("Mounts") or () if source in {m.get("Name"), m["Source"]}]
+    if not shared:
+        return False
+    if spec.labels.get(STACK_LABEL) == project_of(container):
+        return True
+    if mount.type == "volume" and not is_declared(mount):
+        return False  # its owner has asked for that volume; the task waits while the other runs
+    if program_of(container["Image"]) != program_of(spec.task_template.container.image):
+        return False
+    target = posixpath.normpath(mount.target)
+    return any(m["RW"] and posixpath.normpath(m["Destination"]) == target for m in shared)
