@@ -104,6 +104,7 @@ class PutService(Command, frozen=True, kw_only=True):
     ``deployment`` identifies the stack deployment that the write belongs to. With
     ``keeps_execution`` a job does not run again, and gets the given ``job_status``.
     A deployer's write is refused unless the stack's grants still have ``grants_version``.
+    With ``is_stopped`` (format 9), a new service has no task until it is started.
     """
 
     service: Service
@@ -113,6 +114,7 @@ class PutService(Command, frozen=True, kw_only=True):
     deployment: str = ""
     keeps_execution: bool = False
     grants_version: int | None = None
+    is_stopped: bool = False
 
 
 class SetUpdateStatus(Command, frozen=True, kw_only=True):
@@ -156,7 +158,7 @@ class DeleteService(Command, frozen=True, kw_only=True):
 
 formats.SINCE[PutService] = dict.fromkeys(
     ("deployment", "keeps_execution", "grants_version"), formats.V0_3
-)
+) | {"is_stopped": formats.V0_5}
 formats.SINCE[DeleteService] = {"author": formats.V0_3, "deployment": formats.V0_3}
 
 

@@ -341,6 +341,7 @@ def _some(items: st.SearchStrategy[_T]) -> st.SearchStrategy[tuple[_T, ...]]:
 _put_services = st.builds(
     PutService,
     service=updating,
+    is_stopped=st.booleans(),
     expect=expects,
     author=st.sampled_from([None, THE_CLUSTER, Author(user="ann", node_id="n1")]),
     deployment=st.sampled_from(["", "", "d0"]),

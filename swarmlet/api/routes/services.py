@@ -31,6 +31,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.notices import notices_to_json
 from swarmlet.model.objects import Author, JobStatus, Service
+from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
@@ -124,7 +125,10 @@ async def check_service(call: ApiCall) -> ApiResponse:
 
 
 async def create_service(call: ApiCall) -> ApiResponse:
-    """``POST /services/create``; with ``stopped=true``, a job does not run before its update."""
+    """``POST /services/create``; with ``stopped=true``, a job does not run before its update.
+
+    With ``start=false``, any service is stopped from the beginning, as by :func:`stop_service`.
+    """
     call.backend.view()  # fail first if this node is no manager
     ident = call.backend.new_id()
     admitted = await _admit_new(call, ident)
@@ -135,6 +139,8 @@ async def create_service(call: ApiCall) -> ApiResponse:
     command = PutService(service=service, expect=0, author=author, deployment=_deployment(call))
     if service.spec.is_job and call.flag("stopped"):
         command = _as_stopped_job(call, command)
+    if call.query.get("start") == "false":
+        command = _as_stopped_service(call, command)
     await retry_on_conflict(lambda: policy.put_service(call, command))
     warnings = await admission.warnings(call, admitted, None)
     return ApiResponse({"ID": service.id} | notices_to_json(warnings), 201)
@@ -147,6 +153,13 @@ def _as_stopped_job(call: ApiCall, command: PutService) -> PutService:
     return replace(
         command, service=replace(command.service, job_status=status), keeps_execution=True
     )
+
+
+def _as_stopped_service(call: ApiCall, command: PutService) -> PutService:
+    if call.backend.view().format < formats.V0_5:
+        raise formats.older_manager("would start the service")
+    # A sidecar runs whenever its main service does. Its own mark would outlast that one's start.
+    return replace(command, is_stopped=not is_sidecar(command.service.spec))
 
 
 async def _admit_new(call: ApiCall, ident: str) -> admission.Admitted:

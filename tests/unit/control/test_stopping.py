@@ -22,6 +22,7 @@ from swarmlet.state.commands import (
     CreateTasks,
     DeleteService,
     NewTask,
+    PutService,
     ScaleService,
     SetStopped,
     TaskChange,
@@ -94,6 +95,15 @@ def test_a_stopped_service_is_no_problem_and_comes_back_with_its_replicas(world,
     assert replace(world.found(), version=0, updated_at=0) == replace(
         before, version=0, updated_at=0
     )
+
+
+@pytest.mark.parametrize("service", [a_service(), a_service(replicas=None), a_job()])
+def test_a_service_that_is_created_as_stopped_gets_its_first_task_at_its_start(world, service):
+    world.ok(PutService(service=service, expect=0, is_stopped=True))
+    world.run()
+    assert not list(world.store.tasks_of_service(service.id))
+    start(world, service.id)
+    assert world.running()
 
 
 def test_a_stop_has_converged_only_when_the_tasks_have_ended(world):
