@@ -61,14 +61,15 @@ def load_project(
     name: str = "",
     env_files: Sequence[str] = (),
     profiles: Collection[str] = (),
+    folder: str = "",
 ) -> Project:
-    """Load a stack. Paths are relative to the folder of its first file, as in Docker.
+    """Load a stack. Paths are relative to ``folder``, by default that of its first file.
 
     ``outer`` is the process environment. It overrides ``env_files``, by default ``.env`` in that
     folder. The stack's ``name`` is a variable, too. Raises StackError if a file cannot be read.
     """
     findings = Diagnostics()
-    folder = folder_of(files[0])
+    folder = folder or folder_of(files[0])
     env_files = [variables.locate_env_file(file, folder, findings) for file in env_files]
     environ = variables.load_environment(folder, env_files, outer, findings)
     is_name_implied = bool(name) and PROJECT_NAME not in environ
@@ -90,6 +91,14 @@ def load_project(
     if _size(root, {}) > MAX_NODES:
         raise StackError([*findings.problems, Diagnostic(root.mark, "", _TOO_LARGE)])
     return Project(resolve_paths(root, findings), findings, environ)
+
+
+def load_tree(files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
+    """Merge a stack's files, with the services of all profiles. Raises StackError.
+
+    Only a file that cannot be read is an error: the tree is not checked.
+    """
+    return _ProjectLoader(Diagnostics(), is_name_implied=False).load_files(files, folder, environ)
 
 
 def _enabled_services(services: YamlNode, profiles: Collection[str]) -> YamlNode:

@@ -59,7 +59,8 @@ AS_COMPOSE: Final = click.option(
 class StackInputs(NamedTuple):
     """The files of a stack, and how to read them. ``as_compose`` is None for "as last time".
 
-    ``existing`` has the stack's services, or is None if no cluster was asked.
+    ``existing`` has the stack's services, or is None if no cluster was asked. Paths start at
+    ``folder``, by default that of the first file. ``environ`` overrides the env files.
     """
 
     files: Sequence[str]
@@ -68,6 +69,8 @@ class StackInputs(NamedTuple):
     build: bool = False
     as_compose: bool | None = None
     existing: Mapping[str, EditableService] | None = None
+    folder: str = ""
+    environ: Mapping[str, str] = os.environ
 
 
 class LoadedStack(NamedTuple):
@@ -111,10 +114,11 @@ def load_stack(
     with report_stack_errors(app, after=after):
         project = load_project(
             [*chain.from_iterable(map(_split_file_list, sources.files))],
-            os.environ,
+            sources.environ,
             name=name if has_name else "",
             env_files=sources.env_files,
             profiles=sources.profiles,
+            folder=sources.folder,
         )
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
