@@ -59,6 +59,15 @@ def _require_unpacking(app: App, container: Json) -> None:
         )
 
 
+def require_idle_creation(app: App, service: str) -> None:
+    """Raise FailedPrecondition if the manager would start a service that is created as stopped."""
+    if is_before_0_5(app):
+        raise FailedPrecondition(
+            f"the manager runs an older release of swarmlet, which would start {service}",
+            advice="upgrade swarmlet on all managers, then try again",
+        )
+
+
 def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None:
     """Raise FailedPrecondition for a setting that an older manager would store, and ignore."""
     labels = spec.get("Labels") or {}

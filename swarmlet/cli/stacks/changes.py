@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import EditableService, decode
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.older_managers import require_support
+from swarmlet.cli.common.older_managers import require_idle_creation, require_support
 from swarmlet.cli.common.services import ports_by_address
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.effects import find_effects
@@ -29,7 +29,8 @@ class DesiredService(NamedTuple):
     """The spec that a stack file asks for, and the existing service or None.
 
     ``digest`` is the resolved image, and ``headers`` has its registry login. ``is_unbuilt``: a dry
-    run has skipped the build of the image.
+    run has skipped the build of the image. ``is_forced``: its tasks are replaced in any case.
+    ``is_idle``: if it exists, it is left alone; else it is created, and stays stopped.
     """
 
     spec_json: Json
@@ -37,6 +38,8 @@ class DesiredService(NamedTuple):
     digest: registry.DigestResult | None
     headers: Mapping[str, str]
     is_unbuilt: bool = False
+    is_forced: bool = False
+    is_idle: bool = False
 
     @property
     def spec(self) -> ServiceSpec:
@@ -45,9 +48,12 @@ class DesiredService(NamedTuple):
     @property
     def changed(self) -> Json:
         """The spec to send to the existing service; None if there is none or nothing changes."""
-        if self.existing is None:
+        if self.existing is None or self.is_idle:
             return None
         desired = preserve_unmanaged_fields(self.spec_json, self.existing.spec_json, self.digest)
+        if self.is_forced:
+            template = desired["TaskTemplate"]
+            template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
         is_same = desired == comparable(self.existing.spec_json)
         if is_same and not self.paused and not self.runs_again:
             return None
@@ -71,7 +77,12 @@ class DesiredService(NamedTuple):
     def needs_start(self) -> bool:
         """Whether the existing service is stopped. A sidecar starts with its main service."""
         is_stopped = self.existing is not None and self.existing.details.stopped
-        return is_stopped and not main_name_in(self.spec.labels)
+        return is_stopped and not self.is_idle and not main_name_in(self.spec.labels)
+
+    @property
+    def needs_write(self) -> bool:
+        """Whether the service is to be created, updated or started."""
+        return self.existing is None or self.changed is not None or self.needs_start
 
     @property
     def has_same_image(self) -> bool:
@@ -138,10 +149,10 @@ def _image_to_check(change: DesiredService) -> registry.DigestResult | None:
     if changed is None:
         return None
     # A service may keep its image, and get constraints that only nodes of another platform meet.
-    return _pinned_image(changed)
+    return pinned_image(changed)
 
 
-def _pinned_image(spec_json: Json) -> registry.PinnedImage:
+def pinned_image(spec_json: Json) -> registry.PinnedImage:
     """A spec's image, with its platforms as JSON so that they can be written back unchanged."""
     placement = (spec_json.get("TaskTemplate") or {}).get("Placement") or {}
     return registry.PinnedImage(edit.image_of(spec_json), placement.get("Platforms") or [])
@@ -181,6 +192,8 @@ def check_changes(app: App, changes: Mapping[str, DesiredService]) -> None:
     for name, change in changes.items():
         if change.existing is None:
             require_support(app, change.spec_json, {})
+            if change.is_idle:
+                require_idle_creation(app, name)
             continue
         old = change.existing.details.spec
         new = change.spec
@@ -251,7 +264,7 @@ def preserve_unmanaged_fields(
     if isinstance(answer, registry.PinnedImage):
         registry.pin_image(desired, answer)
     elif keeps_image(new, old):
-        registry.pin_image(desired, _pinned_image(before))
+        registry.pin_image(desired, pinned_image(before))
     if old.task_template.force_update:  # a counter that went back to 0 would replace all tasks
         desired["TaskTemplate"]["ForceUpdate"] = old.task_template.force_update
     scaled_to = old.labels.get(CURRENT_LABEL)

@@ -19,6 +19,7 @@ from swarmlet.cli.errors import InvalidSpec, NoSuchObject
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.https.stack_checks import plan_routes
 from swarmlet.cli.service import registry
+from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.cli.service.wait import in_release, print_results
 from swarmlet.cli.stacks import (
     access,
@@ -34,8 +35,11 @@ from swarmlet.cli.stacks import rollout as stack_rollout
 from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.commands import editable_services, list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
+from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.cli.stacks.images import resolve_images
+from swarmlet.cli.stacks.patience import Patience, warn_of_unfinished
+from swarmlet.cli.stacks.treatments import treated_services
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
 from swarmlet.errors import SwarmletError
@@ -105,78 +109,107 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
     Each image is the newest of its tag; --diff shows which would change. The same file under
     another NAME is a separate stack, such as for staging.
     """
-    limit = parse_timeout(timeout)
-    start = app.monotonic()
     source = click.get_current_context().get_parameter_source("timeout")
-    is_default_timeout = source is ParameterSource.DEFAULT
-    dry = how["dry_run"] or how["diff"]
+    options = DeployOptions(
+        prune=how["prune"],
+        atomic=how["atomic"],
+        dry=how["dry_run"] or how["diff"],
+        diff=how["diff"],
+        auth=how["auth"],
+        resolve=how["when"],
+        detach=how["detach"],
+        timeout=parse_timeout(timeout),
+        is_default_timeout=source is ParameterSource.DEFAULT,
+    )
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
-    loaded, existing = _load_with_services(app, sources, name)
+    loaded, existing = load_with_services(app, sources, name)
+    deploy_stack(app, loaded, name, existing, options)
+
+
+def deploy_stack(
+    app: App,
+    loaded: LoadedStack,
+    name: str,
+    existing: Mapping[str, EditableService],
+    options: DeployOptions,
+) -> dict[str, changes.DesiredService]:
+    """Deploy a loaded stack over its ``existing`` services, and return what was asked of each."""
+    start = app.monotonic()
     stack = loaded.stack
-    confined = access.check_stack(app, loaded, name, prune=how["prune"])
-    images = resolve_images(app, loaded, name, existing, when=how["when"], auth=how["auth"])
-    if built := build_images(app, loaded, name, dry=dry):
+    prune = options.prune
+    confined = access.check_stack(app, loaded, name, prune=prune)
+    images = resolve_images(app, loaded, name, existing, options)
+    if built := build_images(app, loaded, name, dry=options.dry):
         existing = editable_services(app, name)  # a build takes minutes
+    existing = {key: service for key, service in existing.items() if key not in options.spared}
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}
     compose_projects.require_harmless(app, in_file, current)
-    moves = plan_routes(app, name, in_file, current, prune=how["prune"])
-    ports = moves.with_holders(port_holders(app, in_file, current, prune=how["prune"]))
-    former_writers = renames.former_writers(in_file, current, prune=how["prune"])
-    specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=dry))
+    moves = plan_routes(app, name, in_file, current, prune=prune)
+    ports = moves.with_holders(port_holders(app, in_file, current, prune=prune))
+    former_writers = renames.former_writers(in_file, current, prune=prune)
+    specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=options.dry))
     specs = access.with_confined_fields(specs, confined)
-    desired = changes.desired_services(specs, existing, built, images.answers, images.logins)
-    changes.require_platforms(app, desired, detach=how["detach"])
+    asked = changes.desired_services(specs, existing, built, images.answers, images.logins)
+    desired = treated_services(asked, options.treatments)
+    changes.require_platforms(app, desired, detach=options.detach)
     obsolete = {
         service_name: existing[service_name]
         for service_name in sorted(existing.keys() - desired.keys())
     }
     changes.check_changes(app, desired)
-    if dry:
-        changes.print_plan(app, desired, fields=how["diff"])
-        if how["prune"]:
+    if options.dry:
+        changes.print_plan(app, desired, fields=options.diff)
+        if prune:
             for service_name in obsolete:
                 app.out(f"service {service_name}  would be removed")
-        return
+        return asked
     # An obsolete service must give up its port or its volume before another one can have it.
     in_the_way = sorted(former_writers.union(*ports.values()) & obsolete.keys())
     first = {service_name: obsolete.pop(service_name) for service_name in in_the_way}
-    atomic = stack.atomic if how["atomic"] is None else how["atomic"]
+    atomic = stack.atomic if options.atomic is None else options.atomic
     record = RecordedDeployment(app, name, atomic=atomic)
     last: dict[str, EditableService] = {}
-    if atomic and how["prune"]:
+    if atomic and prune:
         # A service that a rollback creates again may not find its data, so it is removed last.
         last = obsolete
         obsolete = {}
-    record.begin([*desired], [*last], limit)
+    if options.is_always_recorded or any(change.needs_write for change in desired.values()):
+        to_run = [key for key, change in desired.items() if not change.is_idle]
+        record.begin(to_run, [*last], options.timeout)
     rollout = stack_rollout.Rollout(
         app,
         record,
         moves.ordered(desired),
         with_port_dependencies(stack.after, ports),
-        limit,
-        is_default_timeout=is_default_timeout,
+        options.timeout,
+        is_default_timeout=options.is_default_timeout,
     )
-    with record.explaining_failure(is_default_timeout=is_default_timeout):
+    with record.explaining_failure(is_default_timeout=options.is_default_timeout):
         _remove_obsolete(app, record, first, prune=True)
         ids = rollout.run()
-        _remove_obsolete(app, record, obsolete, prune=how["prune"])
+        _remove_obsolete(app, record, obsolete, prune=prune)
         record.mark_sent()
-        if how["detach"]:
-            app.note(f"follow it with: swarmlet stack ps {name}")
+        if options.detach:
+            if len(ids) == len(desired):  # else the caller goes on with an idle service
+                app.note(f"follow it with: swarmlet stack ps {name}")
             _name_unchecked(app, images.unchecked)
-            return
-        statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}")
-        print_results(app, statuses)
-        if not (releasing := in_release(statuses)):
+            return asked
+        until = None if options.patience is None else Patience(app, options.patience)
+        statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}", until=until)
+        print_results(app, [status for status in statuses if status.converged])
+        releasing = in_release(statuses)
+        # After a shorter wait, the cluster decides alone whether the deployment has succeeded.
+        if not releasing and until is None:
             _remove_obsolete(app, record, last, prune=True)
             record.mark_succeeded()
     registry.wait_for_copies(app, {"stack": name}, rollout.time_left)
-    _conclude(app, name, len(ids), releasing, seconds=app.monotonic() - start)
+    _conclude(app, name, statuses, seconds=app.monotonic() - start)
     _name_unchecked(app, images.unchecked)
+    return asked
 
 
-def _load_with_services(
+def load_with_services(
     app: App, sources: StackInputs, name: str
 ) -> tuple[LoadedStack, dict[str, EditableService]]:
     """Load the files, and the stack's services, which remember how the files are read."""
@@ -195,14 +228,16 @@ def _name_unchecked(app: App, images: Sequence[str]) -> None:
         app.note(f"not checked for a newer image: {', '.join(images)}")
 
 
-def _conclude(app: App, name: str, count: int, releasing: Sequence[str], *, seconds: float) -> None:
+def _conclude(app: App, name: str, statuses: Sequence[ServiceProgress], *, seconds: float) -> None:
     """Remove unused versions of secrets and configs, and print the result of the deployment."""
     deployed = decode(list_stack_services(app, name), list[ApiService])
     secrets.prune_files(app, name, deployed)
-    if releasing:
+    if unfinished := [status for status in statuses if not status.converged]:
+        warn_of_unfinished(app, unfinished)
+    elif releasing := in_release(statuses):
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")
     else:
-        app.note(f"{name}: {count_of(count, 'service')} converged in {seconds:.0f} s")
+        app.note(f"{name}: {count_of(len(statuses), 'service')} converged in {seconds:.0f} s")
     for line in describe_published_ports(deployed):
         app.note(line)
     if any(service.endpoint.routes for service in deployed):

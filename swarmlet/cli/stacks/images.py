@@ -9,6 +9,7 @@ from swarmlet.cli.errors import InvalidSpec
 from swarmlet.cli.service import edit, registry
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.model.specs import ServiceSpec
 
 
@@ -30,11 +31,9 @@ def resolve_images(
     loaded: LoadedStack,
     stack: str,
     existing: Mapping[str, EditableService],
-    *,
-    when: str,
-    auth: bool,
+    options: DeployOptions,
 ) -> StackImages:
-    """Resolve the images that this deployment does not build. ``when`` is ``--resolve-image``.
+    """Resolve the images that this deployment neither builds nor knows.
 
     Raises SwarmletError if a release may be missed, a login fails, or an image was never built.
     """
@@ -48,9 +47,14 @@ def resolve_images(
         service = DesiredService(spec_json, existing.get(spec_json["Name"]), None, {})
         image = _image(service.spec)
         if image not in headers:
-            headers[image] = edit.registry_headers(image, with_auth=auth)
+            headers[image] = edit.registry_headers(image, with_auth=options.auth)
         found.logins[service.spec.name] = headers[image]
-        if registry.full_name(image) not in to_build and _needs_answer(service, when, loaded):
+        if registry.full_name(image) in to_build:
+            continue
+        if service.spec.name in options.known_images:
+            if known := options.known_images[service.spec.name]:
+                found.answers[service.spec.name] = known
+        elif _needs_answer(service, options.resolve, loaded):
             users.setdefault(image, []).append(service)
     queries = {image: _query(image, users[image], loaded, stack) for image in users}
     answers = registry.resolve_digests(app, {image: headers[image] for image in users}, queries)

@@ -76,9 +76,10 @@ class Rollout:
         return statuses
 
     def run(self) -> list[str]:
-        """Create or update all services, and return their IDs. Raises DidNotConverge.
+        """Create or update all services, and return their IDs, except of idle ones.
 
         A service that others depend on is waited for; if it fails, its dependents stay unchanged.
+        Raises DidNotConverge.
         """
         ids: dict[str, str] = {}
         for wave in deployment_stages([*self._changes], self._dependencies):
@@ -91,7 +92,7 @@ class Rollout:
             ids |= {name: self._apply(name) for name in wave}
             for name in wave:
                 self._await(name, ids[name])
-        return [ids[name] for name in self._changes]
+        return [ids[name] for name, change in self._changes.items() if not change.is_idle]
 
     def _await(self, name: str, service_id: str) -> None:
         """Wait until a service meets the strictest condition of its dependents."""
@@ -101,7 +102,7 @@ class Rollout:
             for dependency in waits
             if dependency.service == name
         ]
-        if not needs:
+        if not needs or self._changes[name].is_idle:
             return
         strictest = max((dependency.condition for dependency in needs), key=_ORDER.index)
 
@@ -138,6 +139,8 @@ class Rollout:
             self._app.note(f"service {name}  created")
             return existing.id
         service_id = existing.details.id
+        if change.is_idle:
+            return service_id
         unused = [existing]
 
         def update() -> None:
@@ -167,7 +170,7 @@ class Rollout:
             "/services/create",
             change.spec_json,
             lambda: editable_services(self._app, self._stack).get(name),
-            query=self._record.query,
+            query={**self._record.query, **({"start": "false"} if change.is_idle else {})},
             headers=change.headers,
         )
 

@@ -1,0 +1,36 @@
+"""What a caller asks of a deployment, besides the stack itself."""
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from swarmlet.cli.service.registry import PinnedImage
+from swarmlet.cli.stacks.treatments import Treatment
+
+
+class DeployOptions(NamedTuple):
+    """The options of ``stack deploy``, and those that only other commands use.
+
+    Services are named in full, as in ``shop_web``.
+    """
+
+    prune: bool = False
+    #: None: as the file says.
+    atomic: bool | None = None
+    dry: bool = False
+    diff: bool = False
+    auth: bool = False
+    resolve: str = "always"
+    detach: bool = False
+    timeout: float | None = 600.0
+    is_default_timeout: bool = True
+
+    #: Services of the stack that are not obsolete, although this deployment lacks them.
+    spared: Collection[str] = ()
+    #: By service: an image that is not looked up. None keeps the one that the service has.
+    known_images: Mapping[str, PinnedImage | None] = {}
+    #: By service; the others get what the file says.
+    treatments: Mapping[str, Treatment] = {}
+    #: Seconds after which a service that has started need not become healthy; None for never.
+    patience: float | None = None
+    #: Whether the history gets a version even if no service changes.
+    is_always_recorded: bool = True

@@ -1,0 +1,61 @@
+"""What a deployment can do to a service, other than give it what the file says."""
+
+import copy
+from collections.abc import Mapping
+from enum import Enum, auto
+
+from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.model.json_types import Json
+from swarmlet.model.releases import PROMOTE, STEPS
+from swarmlet.stack.references import CONFIG, SECRET
+
+
+class Treatment(Enum):
+    """A service that does not exist yet is created from the file in any case."""
+
+    #: It gets what the file says, and new tasks even if nothing has changed.
+    REPLACE = auto()
+    #: It keeps its spec, and is started if it is stopped.
+    KEEP = auto()
+    #: As KEEP, but its secrets and configs get their present contents.
+    RELOAD = auto()
+    #: As RELOAD, and it gets new tasks even if nothing has changed.
+    RESTART = auto()
+    #: It is left alone. A new one stays stopped.
+    IDLE = auto()
+
+
+def treated_services(
+    services: Mapping[str, DesiredService], treatments: Mapping[str, Treatment]
+) -> dict[str, DesiredService]:
+    return {name: _treated(service, treatments.get(name)) for name, service in services.items()}
+
+
+def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredService:
+    if treatment is None:
+        return service
+    service = service._replace(
+        is_forced=treatment in {Treatment.REPLACE, Treatment.RESTART},
+        is_idle=treatment is Treatment.IDLE,
+    )
+    if service.existing is None or treatment is Treatment.REPLACE:
+        return service
+    spec = copy.deepcopy(service.existing.spec_json)
+    if treatment in {Treatment.RELOAD, Treatment.RESTART}:
+        _take_contents(spec, service.spec_json)
+    if treatment is Treatment.RESTART and STEPS.name in spec["Labels"]:
+        # The version is the same, so no canary need prove it, or wait for a promotion.
+        spec["Labels"][PROMOTE.name] = "full"
+    return service._replace(spec_json=spec, digest=None)
+
+
+def _take_contents(spec: Json, source: Json) -> None:
+    """Replace each secret and config of a spec by the one that ``source`` has at its path."""
+    container = spec["TaskTemplate"]["ContainerSpec"]
+    for kind in (SECRET, CONFIG):
+        offered = source["TaskTemplate"]["ContainerSpec"].get(kind.field) or ()
+        by_path = {reference["File"]["Name"]: reference for reference in offered}
+        references = container.get(kind.field) or []
+        for position, reference in enumerate(references):
+            path = (reference.get("File") or {}).get("Name")
+            references[position] = by_path.get(path, reference)
