@@ -12,6 +12,9 @@ IMAGE_LABEL: Final = "com.docker.stack.image"
 #: Label of a stack's service: its file was read as Compose reads it, and will be again.
 AS_COMPOSE_LABEL: Final = "swarmlet.as-compose"
 
+#: The key of the config in which such a stack remembers which of its paths are data.
+PATH_MEMORY: Final = "swarmlet-paths"
+
 #: Label of a version of a stack's secret or config: the name that all its versions have in common.
 VERSION_LABEL: Final = "swarmlet.version-of"
 

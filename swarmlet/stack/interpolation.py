@@ -201,7 +201,7 @@ class _Interpolator:
             raise StackError([Diagnostic(old.mark, path, TOO_LONG)])
         if self._is_name_implied and PROJECT_NAME in text and _VOLUME_PLACE.match(path):
             self._warn_of_unused_default(old, text, new, path)
-        return YamlNode(old.mark, new, new, interpolated=True)
+        return YamlNode(old.mark, new, new, interpolated=True, template=text)
 
     def _warn_of_unused_default(self, node: YamlNode, text: str, filled: str, path: str) -> None:
         """Warn if COMPOSE_PROJECT_NAME, unset in swarmlet 0.1.0, now changes a volume's name."""

@@ -82,6 +82,8 @@ class YamlNode:
     tag: str = ""
     #: The value contained a variable; it may be converted to a number or a boolean.
     interpolated: bool = False
+    #: The text before its variables were expanded, if it had any.
+    template: str = ""
     #: An error was reported for this node; readers skip it.
     bad: bool = False
     #: An alias refers to this node. Only set before variables are expanded.

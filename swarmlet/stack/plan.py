@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.model import service_labels
 from swarmlet.model.json_types import Json
+from swarmlet.model.naming import PATH_MEMORY
 from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.notices import NoticeCause
 from swarmlet.model.sidecars import OF
@@ -82,6 +83,8 @@ def convert_stack(root: YamlNode, namespace: str, findings: Diagnostics) -> Stac
         if service.labels_before_ipv6:
             labels_before_ipv6[specs[-1]["Name"]] = service.labels_before_ipv6
     check_groups(section, specs)
+    if PATH_MEMORY in top.declared(CONFIG.nouns):
+        files[CONFIG].use(PATH_MEMORY)  # no service mounts it
     return Stack(
         services=specs,
         networks=list(networks.used.values()),
@@ -124,7 +127,7 @@ def validate_stack(
 
     ``data_problems`` checks the data of secrets and configs, wherever that is stored.
     """
-    root, findings, _ = project
+    root, findings = project.root, project.findings
     schema.validate_schema(root, findings)
     _limit_ports(root, findings)
     stack = convert_stack(root, namespace, findings)

@@ -47,11 +47,18 @@ EVERY: Final = "*"
 
 
 class Project(NamedTuple):
-    """A loaded stack: its merged tree, its errors and warnings, and its variables."""
+    """A loaded stack: its merged tree, its errors and warnings, and its variables.
+
+    ``as_written`` is the tree with the services of all profiles, and with relative paths.
+    ``path_warnings`` are those of the warnings that say that such a path is not copied.
+    """
 
     root: YamlNode
     findings: Diagnostics
     variables: Environment
+    folder: str = "/"
+    as_written: YamlNode | None = None
+    path_warnings: Sequence[Diagnostic] = ()
 
 
 def load_project(
@@ -78,6 +85,7 @@ def load_project(
     root = _ProjectLoader(findings, is_name_implied=is_name_implied).load_files(
         files, folder, environ
     )
+    as_written = root
     services = root.fields.get("services")
     if services is not None:
         active_profiles = {*profiles, *environ.get("COMPOSE_PROFILES", "").split(",")}
@@ -90,7 +98,10 @@ def load_project(
         root = root.with_value({**root.fields, "services": resolved})
     if _size(root, {}) > MAX_NODES:
         raise StackError([*findings.problems, Diagnostic(root.mark, "", _TOO_LARGE)])
-    return Project(resolve_paths(root, findings), findings, environ)
+    of_paths = Diagnostics()
+    root = resolve_paths(root, of_paths)
+    findings.warnings.extend(of_paths.warnings)
+    return Project(root, findings, environ, folder, as_written, of_paths.warnings)
 
 
 def load_tree(files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
@@ -385,18 +396,22 @@ def _with(node: YamlNode, fields: dict[str, YamlNode]) -> YamlNode:
 
 
 def _file(entry: YamlNode) -> YamlNode:
-    """Make the ``file`` of a secret or config absolute."""
+    """Make the ``file`` of a secret or config absolute, or the ``path`` that it packs."""
+    if pack := entry.fields.get("pack"):
+        if _text(pack, "path"):
+            pack = pack.with_value({**pack.fields, "path": _rebase(pack.fields["path"])})
+        entry = entry.with_value({**entry.fields, "pack": pack})
     if "file" not in entry.fields or not entry.fields["file"].text:
         return entry
     return entry.with_value({**entry.fields, "file": _rebase(entry.fields["file"])})
 
 
 def _rebase(node: YamlNode) -> YamlNode:
-    path = _absolute_path(node.text, node.mark.source.folder)
+    path = absolute_path(node.text, node.mark.source.folder)
     return YamlNode(node.mark, path, path)
 
 
-def _absolute_path(path: str, folder: str) -> str:
+def absolute_path(path: str, folder: str) -> str:
     return posixpath.normpath(posixpath.join(folder, posixpath.expanduser(path)))
 
 
@@ -426,7 +441,7 @@ def _resolve_host_path(
     node: YamlNode, written: str, path: str, findings: Diagnostics, rest: str = ""
 ) -> YamlNode:
     """Make a bind mount's host path absolute, and warn that it is not copied to the nodes."""
-    full_path = _absolute_path(written, node.mark.source.folder)
+    full_path = absolute_path(written, node.mark.source.folder)
     message = f"each node has its own {full_path}: nothing is copied there from here"
     findings.warn(node.mark, path, message)
     return YamlNode(node.mark, full_path + rest, full_path + rest)

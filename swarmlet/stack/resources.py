@@ -208,14 +208,21 @@ def _is_ipv6(subnet: str) -> bool:
 #: The keys for the data's source: a file, an environment variable, or the stack file itself.
 DATA_SOURCES: Final = ("file", "environment", "content")
 
+#: The key for an archive, which the client makes of a file or a folder.
+PACK: Final = "pack"
+
 
 class DataSource(NamedTuple):
-    """Where a stack file gets a secret's or config's data: a file, a variable or inline text."""
+    """Where a stack file gets a secret's or config's data: a file, a variable or inline text.
+
+    For an archive, ``text`` is the path to pack, and ``without`` has what is left out of it.
+    """
 
     source: str
     text: str
     mark: SourceLocation
     path: str
+    without: tuple[str, ...] = ()
 
 
 class StackFileObject(NamedTuple):
@@ -275,17 +282,20 @@ class FileObjectConverter:
         full_name = reader.text("name") or f"{self._namespace}_{name}"
         sources = [source for source in DATA_SOURCES if source in reader]
         sources = [source for source in sources if reader.text(source)] or sources
+        if PACK in reader:
+            sources.append(PACK)
         if len(sources) != 1:
             expected = ", ".join(f"{source}:" for source in DATA_SOURCES)
             self._section.refuse(name, f"one of {expected} or external: is wanted")
             return StackFileObject(self._kind, full_name)
         [source] = sources
-        node = reader.fields[source]
+        node = reader.child(PACK).fields.get("path", reader.fields[source])
+        without = tuple(reader.child(PACK).parse_strings("without", str))
         return StackFileObject(
             self._kind,
             full_name,
             fixed="name" in reader,
-            origin=DataSource(source, node.text, node.mark, reader.path_of(source)),
+            origin=DataSource(source, node.text, node.mark, reader.path_of(source), without),
             labels=reader.pairs("labels") | {NAMESPACE_LABEL: self._namespace},
             driver=reader.text("template_driver") or "",
         )

@@ -113,6 +113,8 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     def remove_stack(name: str) -> None:
         nets = networks.list_stack_networks(app, name)
         files = secrets.list_stack_files(app, name)
+        memory = [file for file in files if file.is_memory]
+        files = [file for file in files if not file.is_memory]
         # After an interrupted removal, a stack has no services but still has other objects.
         may_have_leftovers = nets or files or how["volumes"]
         fetch = list_stack_services if may_have_leftovers else require_stack_services
@@ -133,6 +135,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         networks.remove_networks(app, nets)
         if how["volumes"]:
             remove_volumes(app, name, limit)
+            secrets.remove_files(app, memory)
         app.out(name)
 
     require_allowed(app, Stacks=stack, StackVolumes=stack if how["volumes"] else ())

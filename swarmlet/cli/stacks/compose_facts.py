@@ -1,19 +1,104 @@
 """Finds out what the rewrite of a Compose file must know: about this machine, and the cluster."""
 
-from collections.abc import Mapping
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import msgspec
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common import tasks
 from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.cli.stacks import packing, secrets
+from swarmlet.client.api import encode_filters
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import ComposeFacts
-from swarmlet.stack.project import Project
+from swarmlet.stack.compose.file_secrets import declared_files
+from swarmlet.stack.compose.mount_items import paths_in
+from swarmlet.stack.compose.paths import PathFacts, PathRecord, mounted_paths
+from swarmlet.stack.project import Project, absolute_path
 
 
 def gather_facts(
-    _app: App, _project: Project, stack: str, existing: Mapping[str, EditableService] | None
+    app: App, project: Project, stack: str, existing: Mapping[str, EditableService] | None
 ) -> ComposeFacts:
     """The facts for a well-formed project. ``existing`` is None if no cluster may be asked."""
-    deployed = {
-        name.removeprefix(f"{stack}_"): service.details.spec
-        for name, service in (existing or {}).items()
+    facts = local_facts(project, stack)
+    if existing is None:
+        return facts
+    services = {name.removeprefix(f"{stack}_"): service for name, service in existing.items()}
+    facts = replace(facts, deployed={name: each.details.spec for name, each in services.items()})
+    if facts.paths.mounted:
+        paths = replace(facts.paths, remembered=_remembered_paths(app, stack))
+        facts = replace(facts, paths=paths, never_started=_never_started(app, services))
+    if paths_in(project.root):
+        facts = replace(facts, volumes=_volume_names(app))
+    return facts
+
+
+def local_facts(project: Project, stack: str) -> ComposeFacts:
+    """The facts of a new stack, for which only this machine is asked."""
+    mounted = {
+        path: local._replace(found=packing.look_at(path))
+        for path, local in mounted_paths(project).items()
     }
-    return ComposeFacts(stack, deployed)
+    return ComposeFacts(
+        stack,
+        paths=PathFacts(project.folder, mounted),
+        secret_files={path: packing.look_at(path) for path in declared_files(project.root)},
+    )
+
+
+def with_path_options(
+    facts: ComposeFacts, send: Sequence[str], no_send: Sequence[str]
+) -> ComposeFacts:
+    """Add the paths of ``--send`` and ``--no-send``. Raises BadValue."""
+    sent = {_mounted_path("--send", typed, facts.paths) for typed in send}
+    unsent = {_mounted_path("--no-send", typed, facts.paths) for typed in no_send}
+    if both := sent & unsent:
+        raise BadValue(f"{min(both)} is given to --send and to --no-send", advice="choose one")
+    return replace(facts, paths=replace(facts.paths, send=sent, no_send=unsent))
+
+
+def _mounted_path(option: str, typed: str, paths: PathFacts) -> str:
+    """A path starts at the working directory, or as in messages at the Compose file's folder."""
+    for start in (os.getcwd(), paths.folder):  # noqa: PTH109
+        if (path := absolute_path(typed, start)) in paths.mounted:
+            return path
+    names = ", ".join(sorted(local.name for local in paths.mounted.values()))
+    raise BadValue(
+        f"{option} {typed}: no service mounts this path",
+        advice=f"give one of {names}" if names else f"leave out {option}",
+    )
+
+
+def _remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
+    try:
+        return msgspec.json.decode(
+            secrets.read_memory(app, stack) or b"{}", type=dict[str, PathRecord]
+        )
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise CliError(
+            f"the config {secrets.memory_name(stack)} does not tell which paths are data",
+            why=str(error),
+            advice="use the release of swarmlet that deployed the stack, as an admin or a deployer",
+        ) from error
+
+
+def _volume_names(app: App) -> frozenset[str]:
+    return frozenset(volume["Name"] for volume in app.client.get("/swarmlet/volumes")["Volumes"])
+
+
+def _never_started(app: App, services: Mapping[str, EditableService]) -> set[str]:
+    """The services that were deployed without the option, and never had a container."""
+    names = {
+        service.details.id: name
+        for name, service in services.items()
+        if AS_COMPOSE_LABEL not in service.details.spec.labels
+    }
+    if not names:
+        return set()
+    all_tasks = tasks.fetch_tasks(app, encode_filters(service=[*names]))
+    started = {task.service_id for task in all_tasks if task.status.container_status.container_id}
+    return {names[task.service_id] for task in all_tasks if task.service_id not in started}

@@ -6,6 +6,7 @@ Here and nowhere else the command line imports PyYAML and jsonschema: they cost 
 import hashlib
 import json
 import os
+import shlex
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain
@@ -18,11 +19,12 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.common.options import ENV_FILE, FILE, PROFILE
 from swarmlet.cli.common.output import count_of
-from swarmlet.cli.errors import BadValue, InvalidSpec, parse_option
+from swarmlet.cli.errors import BadValue, InvalidSpec, UsageError, parse_option
 from swarmlet.cli.https.stack_checks import certificate_problems
 from swarmlet.cli.secret import create_body, read_data
+from swarmlet.cli.stacks import packing
 from swarmlet.cli.stacks.commands import editable_services
-from swarmlet.cli.stacks.compose_facts import gather_facts
+from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
@@ -33,14 +35,15 @@ from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.compose import memory
+from swarmlet.stack.compose.paths import is_path_volume
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
 from swarmlet.stack.problems import Diagnostic, StackError
 from swarmlet.stack.project import load_project
-from swarmlet.stack.references import SECRET
-from swarmlet.stack.resources import DataSource, StackFileObject
+from swarmlet.stack.references import CONFIG, SECRET
+from swarmlet.stack.resources import PACK, DataSource, StackFileObject
 from swarmlet.stack.values import service_name
 
 #: The name that a stack has while its file is only checked.
@@ -56,11 +59,23 @@ AS_COMPOSE: Final = click.option(
 )
 
 
+SEND: Final = click.option(
+    "--send", multiple=True, metavar="PATH", type=FILE,
+    help="Send the files of this mounted data folder, now and in later deployments.",
+)  # fmt: skip
+
+NO_SEND: Final = click.option(
+    "--no-send", multiple=True, metavar="PATH", type=FILE,
+    help="Treat this mounted path as data: send none of its files, now or later.",
+)  # fmt: skip
+
+
 class StackInputs(NamedTuple):
     """The files of a stack, and how to read them. ``as_compose`` is None for "as last time".
 
     ``existing`` has the stack's services, or is None if no cluster was asked. Paths start at
     ``folder``, by default that of the first file. ``environ`` overrides the env files.
+    ``send`` and ``no_send`` are mounted paths whose files are sent from now on, or never again.
     """
 
     files: Sequence[str]
@@ -71,6 +86,8 @@ class StackInputs(NamedTuple):
     existing: Mapping[str, EditableService] | None = None
     folder: str = ""
     environ: Mapping[str, str] = os.environ
+    send: Sequence[str] = ()
+    no_send: Sequence[str] = ()
 
 
 class LoadedStack(NamedTuple):
@@ -127,10 +144,15 @@ def load_stack(
         if as_compose and not is_printed:
             require_well_formed(project)
             facts = gather_facts(app, project, name, sources.existing)
+            facts = with_path_options(facts, sources.send, sources.no_send)
             project, decisions = rewrite_project(project, facts)
+        elif sources.send or sources.no_send:
+            raise UsageError(
+                "--send and --no-send are for a Compose file", advice="add --as-compose"
+            )
 
         def data_problems(converted: Stack) -> Sequence[Diagnostic]:
-            payloads, problems = read_contents(converted.files, project.variables)
+            payloads, problems = read_contents(converted, project.variables)
             problems += certificate_problems(converted, payloads)
             data.extend(payloads)
             if deploys:
@@ -242,23 +264,46 @@ _DIGEST: Final = 5
 
 
 def read_contents(
-    files: Sequence[StackFileObject], variables: Mapping[str, str]
+    stack: Stack, variables: Mapping[str, str]
 ) -> tuple[list[bytes], list[Diagnostic]]:
     """Read the data of secrets and configs (b"" for external ones); also return all problems."""
     payloads = []
     problems = []
-    for file in files:
+    placed = _placed_archives(stack)
+    for file in stack.files:
         data = b""
         if file.origin is not None:
             try:
-                data = _read_data(file.origin, variables)
+                data = _read_data(file.origin, variables, is_placed=file.name in placed)
             except BadValue as error:
                 messages = [": ".join(filter(None, (error.message, error.why)))]
+                if is_path_volume(file.name):
+                    messages[0] += _way_for_data(file.origin.text, file.name)
             else:
                 messages = _file_refusals(file, data)
             problems += [Diagnostic(file.origin.mark, file.origin.path, text) for text in messages]
         payloads.append(data)
     return payloads, problems
+
+
+def _placed_archives(stack: Stack) -> set[str]:
+    """The names of the secrets and configs that have the target of a volume."""
+    names = set()
+    for spec in stack.services:
+        container = spec["TaskTemplate"]["ContainerSpec"]
+        targets = {mount["Target"] for mount in container.get("Mounts") or ()}
+        for kind in (SECRET, CONFIG):
+            references = container.get(kind.field) or ()
+            names |= {each[kind.name] for each in references if each["File"]["Name"] in targets}
+    return names
+
+
+def _way_for_data(path: str, volume: str) -> str:
+    typed = shlex.quote(os.path.relpath(path))
+    return (
+        f"; if it is data, deploy with --no-send {typed}; to copy it to the cluster, first run: "
+        f"swarmlet volume restore --upload {typed} {volume}"
+    )
 
 
 def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> list[DesiredFile]:
@@ -270,8 +315,10 @@ def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> li
     ]
 
 
-def _read_data(origin: DataSource, variables: Mapping[str, str]) -> bytes:
-    """Read inline content, a file or an environment variable. Raises BadValue."""
+def _read_data(origin: DataSource, variables: Mapping[str, str], *, is_placed: bool) -> bytes:
+    """Read inline content, a file, a folder or an environment variable. Raises BadValue."""
+    if origin.source == PACK:
+        return packing.pack_path(origin.text, origin.without, is_placed=is_placed)
     if origin.source == "content":
         return origin.text.encode()
     if origin.source == "file":
@@ -296,6 +343,8 @@ def content_digest(file: StackFileObject, data: bytes) -> str:
 
     Names are visible to many, so a secret's digest uses scrypt: each guess costs an attacker 40 ms.
     """
+    if file.origin and file.origin.source == PACK:
+        data = packing.comparable_form(data)
     metadata = json.dumps([sorted(file.labels.items()), file.driver]).encode() + data
     if file.kind != SECRET:
         return hashlib.sha256(metadata).hexdigest()[: 2 * _DIGEST]

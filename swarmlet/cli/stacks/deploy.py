@@ -71,6 +71,8 @@ from swarmlet.stack.resources import StackNetwork
     is_flag=True,
     help="Build the images of services with build:, and push them to the cluster.",
 )
+@config.SEND
+@config.NO_SEND
 @click.option(
     "--atomic/--no-atomic", default=None,
     help="Take all services back if one fails. Default: x-swarmlet.atomic of the file.",
@@ -122,6 +124,7 @@ def deploy(app: App, /, files: tuple[str, ...], name: str, timeout: str, **how: 
         is_default_timeout=source is ParameterSource.DEFAULT,
     )
     sources = StackInputs(files, how["env_files"], how["profiles"], how["build"], how["as_compose"])
+    sources = sources._replace(send=how["send"], no_send=how["no_send"])
     loaded, existing = load_with_services(app, sources, name)
     deploy_stack(app, loaded, name, existing, options)
 
@@ -250,6 +253,8 @@ def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> li
     desired = config.desired_files(stack.files, loaded.data)
     networks, files = resolve_externals(app, stack.networks, desired)
     files |= secrets.ensure_files(app, desired, dry=dry)
+    if not dry:
+        secrets.drop_older_memory(app, name, desired)
     networks |= stack_networks.ensure_networks(app, name, stack.networks, dry=dry)
     specs = stack.services
     if stack.labels_before_ipv6 and has_older_manager(app, name):

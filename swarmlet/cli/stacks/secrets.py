@@ -1,5 +1,6 @@
 """The secrets and configs of a stack: created before its services, removed after them."""
 
+import base64
 import copy
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -13,7 +14,7 @@ from swarmlet.cli.stacks import idempotent
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.model.https.routes import TLS_SECRET, route_secrets
 from swarmlet.model.json_types import Json
-from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
+from swarmlet.model.naming import PATH_MEMORY, STACK_LABEL, VERSION_LABEL
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
@@ -43,6 +44,8 @@ class StoredFile(NamedTuple):
     name: str
     #: Its name has the hash of its content, so each new content is another object.
     is_version: bool
+    #: It records which paths are data, so it must last as long as the stack's volumes.
+    is_memory: bool = False
 
 
 def ensure_files(
@@ -103,10 +106,48 @@ def with_file_references(
     return resolved
 
 
+def memory_name(stack: str) -> str:
+    return f"{stack}_{PATH_MEMORY}"
+
+
+def read_memory(app: App, stack: str) -> bytes:
+    """The latest record of a stack's paths; empty if it has none."""
+    versions = _memory_versions(app, stack)
+    if not versions:
+        return b""
+    stored = app.client.get(f"{CONFIG.path}/{quote_segment(versions[-1].id)}")
+    return base64.b64decode(stored["Spec"].get("Data") or "")
+
+
+def drop_older_memory(app: App, stack: str, desired: Sequence[DesiredFile]) -> None:
+    """Remove the other versions of a record that was just written.
+
+    If they stayed, a decision that is taken back would find its version, and not be the latest.
+    """
+    for file in desired:
+        if file.stack_key == memory_name(stack):
+            for other in _memory_versions(app, stack):
+                if other.spec.name != file.name:
+                    path = f"{CONFIG.path}/{quote_segment(other.id)}"
+                    idempotent.remove_if_present(app.client, path)
+
+
+def _memory_versions(app: App, stack: str) -> list[ApiObject]:
+    labels = [f"{STACK_LABEL}={stack}", f"{VERSION_LABEL}={memory_name(stack)}"]
+    answer = app.client.get(CONFIG.path, encode_filters(label=labels))
+    return sorted(decode(answer or (), list[ApiObject]), key=lambda file: file.version.index)
+
+
 def list_stack_files(app: App, stack: str) -> list[StoredFile]:
     label = encode_filters(label=[f"{STACK_LABEL}={stack}"])
     return [
-        StoredFile(kind, file.id, file.spec.name, is_version=VERSION_LABEL in file.spec.labels)
+        StoredFile(
+            kind,
+            file.id,
+            file.spec.name,
+            is_version=VERSION_LABEL in file.spec.labels,
+            is_memory=file.spec.labels.get(VERSION_LABEL) == memory_name(stack),
+        )
         for kind in (SECRET, CONFIG)
         for file in decode(app.client.get(kind.path, label) or (), list[ApiObject])
     ]
@@ -148,6 +189,6 @@ def prune_files(app: App, stack: str, services: Sequence[ApiService]) -> None:
             of_routes.update(route_secrets(spec.labels).values())
     for file in files:
         is_used = file.id in used_ids or (file.kind == SECRET and file.name in of_routes)
-        if file.is_version and not is_used:
+        if file.is_version and not is_used and not file.is_memory:
             with suppress(RemoteError):  # a service outside the stack uses it
                 remove_files(app, [file])

@@ -1,9 +1,10 @@
 """What the steps of the rewrite know besides the file, and what they have to say."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.stack.compose.paths import Found, PathFacts
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostics
 from swarmlet.stack.reader import FieldReader
@@ -17,6 +18,16 @@ class ComposeFacts:
     stack: str
     #: The services that the stack has now, by their names in the file.
     deployed: Mapping[str, ServiceSpec] = field(default_factory=dict[str, ServiceSpec])
+    #: Those of them whose tasks have all failed before they had a container.
+    never_started: Collection[str] = ()
+    #: The paths of this machine that services mount.
+    paths: PathFacts = field(default_factory=PathFacts)
+    #: What is at the ``file:`` of each secret and config.
+    secret_files: Mapping[str, Found] = field(default_factory=dict[str, Found])
+    #: The names of the cluster's volumes.
+    volumes: Collection[str] = ()
+    #: By service, the ``VOLUME``s of its image, if they are known.
+    image_volumes: Mapping[str, Collection[str]] = field(default_factory=dict[str, Collection[str]])
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,14 @@
 from collections.abc import Callable
 from typing import Final
 
-from swarmlet.stack.compose import memory
+from swarmlet.stack.compose import (
+    file_secrets,
+    host_folders,
+    local_mounts,
+    memory,
+    unnamed_volumes,
+    volume_policy,
+)
 from swarmlet.stack.compose.facts import ComposeFacts, Rewriting
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostics, StackError
@@ -15,6 +22,11 @@ RewriteStep = Callable[[YamlNode, Rewriting], YamlNode]
 #: Each step gets the tree that the one before it returned.
 STEPS: Final[tuple[RewriteStep, ...]] = (
     # One line for each concern.
+    unnamed_volumes.name_volumes,
+    local_mounts.rewrite_local_mounts,
+    file_secrets.pack_file_secrets,
+    host_folders.anchor_host_folders,
+    volume_policy.write_policies,
     memory.mark_services,
 )
 
@@ -36,7 +48,9 @@ def rewrite_project(project: Project, facts: ComposeFacts) -> tuple[Project, lis
 
     Errors are added to the project's findings, so that they are reported with those of the result.
     """
-    rewriting = Rewriting(facts, project.findings)
+    findings = project.findings
+    findings.warnings = [each for each in findings.warnings if each not in project.path_warnings]
+    rewriting = Rewriting(facts, findings)
     root = project.root
     for step in STEPS:
         root = step(root, rewriting)

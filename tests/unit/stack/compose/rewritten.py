@@ -1,11 +1,12 @@
 """Rewrites the text of a Compose file, as ``--as-compose`` does."""
 
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from swarmlet.cli.stacks.compose_facts import local_facts
 from swarmlet.model.json_types import Json
-from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.plan import Stack, validate_stack
@@ -29,13 +30,15 @@ class Rewritten(NamedTuple):
         return next(spec for spec in self.stack.services if spec["Name"] == f"shop_{name}")
 
 
-def rewritten(folder: Path, text: str, **facts) -> Rewritten:
+def rewritten(folder: Path, text: str, *, paths=None, environ=None, **facts) -> Rewritten:
     """Rewrite the stack ``shop``, and check that what is printed gives the same services."""
     file = folder / "compose.yml"
     file.write_text(text)
-    project = load_project([str(file)], {}, name="shop")
+    project = load_project([str(file)], environ or {}, name="shop")
     require_well_formed(project)
-    project, decisions = rewrite_project(project, ComposeFacts("shop", **facts))
+    known = local_facts(project, "shop")
+    known = replace(known, paths=replace(known.paths, **(paths or {})), **facts)
+    project, decisions = rewrite_project(project, known)
     stack = validate_stack(project, "shop")
     printed = dump_stack(project.root)
     file.write_text(printed)

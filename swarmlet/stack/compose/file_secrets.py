@@ -1,0 +1,72 @@
+"""Gives secrets and configs with ``file:`` Compose's effect, which mounts the file as it is."""
+
+import posixpath
+from functools import partial
+from typing import Final
+
+from swarmlet.model.secret_files import CONFIGS_AT, SECRETS_AT
+from swarmlet.stack.compose.facts import Rewriting
+from swarmlet.stack.compose.local_mounts import deployed_version
+from swarmlet.stack.compose.mount_items import stable_key, with_entries, with_items
+from swarmlet.stack.compose.nodes import NodeValue, map_entries, node_at, node_of
+from swarmlet.stack.compose.paths import Found, words_for
+from swarmlet.stack.load import YamlNode
+
+_FOLDERS: Final = {"secrets": SECRETS_AT, "configs": CONFIGS_AT}
+
+#: Keys that ask for what only a plain secret can do. Whoever writes them gets one.
+_OF_DECLARATIONS: Final = frozenset({"name", "template_driver", "external"})
+_OF_REFERENCES: Final = frozenset({"uid", "gid", "mode", "unpack"})
+
+
+def declared_files(root: YamlNode) -> list[str]:
+    """The ``file:`` of each secret and config that has one."""
+    entries = (entry for key in _FOLDERS for entry in node_at(root, key).fields.values())
+    return list(filter(None, (node_at(entry, "file").text for entry in entries)))
+
+
+def pack_file_secrets(root: YamlNode, rewriting: Rewriting) -> YamlNode:
+    """The declarations stay, since labels may name them. Unused ones are not created."""
+    packed: dict[str, YamlNode] = {}
+    rewritten = map_entries(root, "services", partial(_rewrite_service, root, rewriting, packed))
+    return with_entries(rewritten, "secrets", packed)
+
+
+def _rewrite_service(
+    root: YamlNode, rewriting: Rewriting, packed: dict[str, YamlNode], _name: str, service: YamlNode
+) -> YamlNode:
+    items: dict[str, list[YamlNode]] = {section: [] for section in _FOLDERS}
+    for section, folder in _FOLDERS.items():
+        for item in node_at(service, section).items:
+            source = node_at(item, "source").text or item.text
+            declared = node_at(root, section, source)
+            key = stable_key(f"{section}/{source}", words_for(rewriting.facts.stack))
+            declaration = _archive(key, declared, item, rewriting)
+            if declaration is None:
+                items[section].append(item)
+                continue
+            packed[key] = node_of(declaration, declared.fields["file"].mark)
+            target = posixpath.join(folder, node_at(item, "target").text or source)
+            reference = {"source": key, "target": posixpath.normpath(target), "unpack": True}
+            items["secrets"].append(node_of(reference, item.mark))
+    for section, rewritten in items.items():
+        service = with_items(service, section, rewritten)
+    return service
+
+
+def _archive(key: str, declared: YamlNode, item: YamlNode, rewriting: Rewriting) -> NodeValue:
+    """The declaration of the secret that brings a file or a folder; None for a plain one."""
+    path = node_at(declared, "file").text
+    found = rewriting.facts.secret_files.get(path)
+    if found is None or declared.fields.keys() & _OF_DECLARATIONS:
+        return None
+    if found is Found.MISSING:
+        # A fresh checkout lacks the files with passwords. A new stack gets the usual error.
+        deployed = deployed_version(rewriting.facts, key)
+        remark = f"{path} is missing, so services keep the file that they have"
+        if deployed is not None and remark not in rewriting.decisions:
+            rewriting.decisions.append(remark)
+        return deployed
+    if found is Found.FILE and item.fields.keys() & _OF_REFERENCES:
+        return None
+    return {"pack": {"path": path}}

@@ -1,0 +1,285 @@
+"""Decides what becomes of each path beside a Compose file: files that are sent, or data.
+
+Paths are absolute here. Only what is remembered uses their names, such as ``./data``, which are
+the same on every machine that deploys the stack.
+"""
+
+import enum
+import posixpath
+import re
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.system_paths import is_within
+from swarmlet.stack.compose.mount_items import (
+    bound_device,
+    clean_path,
+    mounts_of,
+    paths_in,
+    stable_key,
+)
+from swarmlet.stack.compose.nodes import node_at
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.project import Project, absolute_path
+
+_SUFFIX: Final = ".path"
+
+#: The characters for a stack's name and the words of a path. With the hash, the suffix and the
+#: digest of a version, they make the 64 that the name of a secret can have.
+_NAME_ROOM: Final = 40
+
+#: A path that begins with one of the two variables that differ between machines.
+_MACHINE_VARIABLE: Final = re.compile(r"(?:\$\{\w+:?-)*\$\{?(PWD|HOME)\b")
+
+
+class Found(enum.Enum):
+    """What this machine has at a path."""
+
+    MISSING = enum.auto()
+    EMPTY = enum.auto()
+    #: Only folders, and files such as ``.gitkeep``.
+    PLACEHOLDERS = enum.auto()
+    FILE = enum.auto()
+    FOLDER = enum.auto()
+
+    @property
+    def has_files(self) -> bool:
+        return self in (Found.FILE, Found.FOLDER)
+
+
+class Keeping(enum.Enum):
+    """Where a path is in the cluster. The values are stored."""
+
+    #: Nobody writes to it, so each task gets its files.
+    READ = "read"
+    #: A volume, into which each deployment sends the files.
+    SENT = "sent"
+    #: A volume, into which nothing is sent.
+    DATA = "data"
+    #: A folder of a node, which the stack used before its file was read as Compose does.
+    NODE = "node"
+
+
+class PathRecord(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What was decided for a path. ``source`` is the folder of the node."""
+
+    keeping: Keeping
+    is_file: bool = False
+    source: str = ""
+
+
+class LocalPath(NamedTuple):
+    """A path of this machine that a service mounts."""
+
+    name: str
+    is_written: bool
+    found: Found = Found.MISSING
+
+
+@dataclass(frozen=True)
+class PathFacts:
+    """``send`` and ``no_send`` are the paths of the options of these names."""
+
+    #: The folder from which the names of paths start.
+    folder: str = "/"
+    mounted: Mapping[str, LocalPath] = field(default_factory=dict[str, LocalPath])
+    #: By the names of the paths.
+    remembered: Mapping[str, PathRecord] = field(default_factory=dict[str, PathRecord])
+    send: Collection[str] = ()
+    no_send: Collection[str] = ()
+
+
+def volume_key(stack: str, name: str) -> str:
+    """The key of a path's volume, and of the secret with its files."""
+    return stable_key(name, words_for(stack)) + _SUFFIX
+
+
+def words_for(stack: str) -> int:
+    """How many characters of a path or a name fit into the name of a stack's secret."""
+    return max(_NAME_ROOM - len(stack), 0)
+
+
+def is_path_volume(volume: str) -> bool:
+    return volume.endswith(_SUFFIX)
+
+
+# --- the paths of a file ------------------------------------------------------------------------
+
+
+def mounted_paths(project: Project) -> dict[str, LocalPath]:
+    """The paths of this machine that a project's services mount.
+
+    A service whose profile is off counts where it shares a path with the others: what it writes
+    later, as certbot does, must reach them.
+    """
+    paths: dict[str, LocalPath] = {}
+    for source, subpath, node, is_read_only in _mounted_sources(project.as_written or project.root):
+        place = posixpath.join(source, subpath)
+        if name := _name_of(place, node, project):
+            path = clean_path(absolute_path(place, node.mark.source.folder))
+            known = paths.get(path, LocalPath(name, is_written=False))
+            paths[path] = known._replace(is_written=known.is_written or not is_read_only)
+    active = paths_in(project.root)
+    return {
+        path: local
+        for path, local in paths.items()
+        if any(is_within(path, other) or is_within(other, path) for other in active & paths.keys())
+    }
+
+
+def _mounted_sources(root: YamlNode) -> Iterator[tuple[str, str, YamlNode, bool]]:
+    """Each mounted path as written, a subpath in it, its node, and whether it is only read."""
+    for service in node_at(root, "services").fields.values():
+        for mount in mounts_of(service):
+            source = mount.node.fields.get("source", mount.node)
+            if mount.type == "bind" or mount.source.startswith((".", "~")):
+                yield mount.source, "", source, mount.is_read_only
+            elif device := bound_device(node_at(root, "volumes", mount.source)):
+                subpath = node_at(mount.node, "volume", "subpath").text
+                yield device.text, subpath, device, mount.is_read_only
+
+
+def _name_of(written: str, node: YamlNode, project: Project) -> str:
+    """The name of a path of this machine; "" for a path of the nodes."""
+    if not written:
+        return ""
+    if written.startswith("~"):
+        return clean_path(written)
+    if not written.startswith("/"):
+        return _relative(absolute_path(written, node.mark.source.folder), project.folder)
+    variable = _MACHINE_VARIABLE.match(node.template)
+    start = project.variables.get(variable[1], "") if variable else ""
+    if variable is None or not start or not is_within(written, start):
+        return ""
+    if variable[1] == "HOME":
+        return clean_path(f"~/{written.removeprefix(start)}")
+    return _relative(written, project.folder)
+
+
+def _relative(path: str, folder: str) -> str:
+    name = posixpath.relpath(path, folder)
+    return name if name.split("/")[0] in (".", "..") else f"./{name}"
+
+
+# --- decisions ----------------------------------------------------------------------------------
+
+
+class Decided(NamedTuple):
+    path: str
+    name: str
+    record: PathRecord
+
+
+class PathPlan:
+    """The decisions about a stack's paths: those that it remembers, and the new ones.
+
+    ``volumes`` are the names of the cluster's volumes. ``on_nodes`` has the folder of the nodes
+    for each path that services write to there already.
+    """
+
+    def __init__(
+        self, stack: str, facts: PathFacts, volumes: Collection[str], on_nodes: Mapping[str, str]
+    ) -> None:
+        self._stack = stack
+        self._facts = facts
+        self._volumes = volumes
+        self._on_nodes = on_nodes
+        self._decided: dict[str, Decided] = {}
+        for name, record in facts.remembered.items():
+            path = absolute_path(name, facts.folder)
+            self._decided[path] = Decided(path, name, record)
+        # Outer paths come first, since those inside them may become their parts.
+        for path, local in sorted(facts.mounted.items()):
+            name = self._decided[path].name if path in self._decided else local.name
+            if decision := self._decide(path, local):
+                self._decided[path] = Decided(path, name, decision)
+            else:
+                self._decided.pop(path, None)
+
+    @property
+    def records(self) -> dict[str, PathRecord]:
+        """What the stack must remember, by name."""
+        return {each.name: each.record for _, each in sorted(self._decided.items())}
+
+    def holder(self, path: str) -> Decided | None:
+        """The nearest volume or folder of a node that is at a path, or above it."""
+        outer = (each for each in self._holders() if is_within(path, each.path))
+        return max(outer, key=lambda each: len(each.path), default=None)
+
+    def inside(self, path: str) -> list[Decided]:
+        """The volumes and folders of nodes that are below a path."""
+        return [e for e in self._holders() if e.path != path and is_within(e.path, path)]
+
+    def has_volume(self, name: str) -> bool:
+        return f"{self._stack}_{volume_key(self._stack, name)}" in self._volumes
+
+    def lacks_files(self, path: str, found: Found) -> bool:
+        """Whether a path had files in an earlier deployment that this machine does not have."""
+        decided = self._decided.get(path)
+        if decided is None or path in self._facts.send or found.has_files:
+            return False
+        # An empty folder was emptied on purpose, unless Docker made it in place of a missing file.
+        return found is not Found.EMPTY or decided.record.is_file
+
+    def _holders(self) -> list[Decided]:
+        decided = (each for _, each in sorted(self._decided.items()))
+        return [each for each in decided if each.record.keeping is not Keeping.READ]
+
+    def _decide(self, path: str, local: LocalPath) -> PathRecord | None:
+        """None for a part of an outer path, and for one without files that is only read."""
+        before = self._decided[path].record if path in self._decided else None
+        holder = self.holder(path)
+        if holder and holder.path == path:
+            return self._revised(path, local.found, holder.record)
+        if holder and not self._may_leave(path, local, holder):
+            return None
+        keeping = self._first_keeping(path, local, had_files=before is not None)
+        if keeping is None:
+            return None
+        is_file = local.found is Found.FILE
+        if before and self.lacks_files(path, local.found):
+            is_file = before.is_file
+        source = self._on_nodes[path] if keeping is Keeping.NODE else ""
+        return PathRecord(keeping, is_file, source)
+
+    def _may_leave(self, path: str, local: LocalPath, outer: Decided) -> bool:
+        """Whether a path gets a decision of its own, although it lies in another one."""
+        earlier = self._facts.remembered.get(outer.name)
+        if earlier and earlier.keeping is not Keeping.READ:
+            return False  # its data may be in the outer volume already
+        if path in self._facts.send or path in self._facts.no_send or self.has_volume(local.name):
+            return True
+        # What a local run of Compose leaves in a data folder must not travel with the outer files.
+        is_data = local.is_written and not local.found.has_files
+        return is_data and outer.record.keeping is Keeping.SENT
+
+    def _first_keeping(self, path: str, local: LocalPath, *, had_files: bool) -> Keeping | None:
+        is_asked_for = path in self._facts.send
+        if path in self._facts.no_send:
+            return Keeping.DATA
+        if path in self._on_nodes and not is_asked_for:
+            return Keeping.NODE
+        if self.has_volume(local.name):
+            # It was imported or restored. A file from here would be mixed into a database's files.
+            return Keeping.SENT if is_asked_for or local.found is Found.FILE else Keeping.DATA
+        has_files = local.found.has_files or (had_files and self.lacks_files(path, local.found))
+        if local.is_written:
+            return Keeping.SENT if has_files or is_asked_for else Keeping.DATA
+        return Keeping.READ if has_files else None
+
+    def _revised(self, path: str, found: Found, record: PathRecord) -> PathRecord:
+        """A volume stays a volume. Only the user changes whether files are sent into it."""
+        if path in self._facts.no_send:
+            return PathRecord(Keeping.DATA, record.is_file)
+        if path in self._facts.send:
+            return PathRecord(Keeping.SENT, is_file=found is Found.FILE)
+        if record.keeping is Keeping.SENT and found.has_files:
+            return replace(record, is_file=found is Found.FILE)
+        if record.keeping is Keeping.DATA and found is Found.FILE and not record.is_file:
+            # Compose makes only folders, so the user has now written a file that was forgotten.
+            return PathRecord(Keeping.SENT, is_file=True)
+        return record

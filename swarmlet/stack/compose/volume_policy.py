@@ -1,0 +1,90 @@
+"""Writes out the volume policy of each service, so that it holds whatever the cluster's default.
+
+Under Compose, all that mount a volume see the same files. Here they do so only on one node.
+"""
+
+from typing import Final
+
+from swarmlet.model.volumes.anchors import is_anchor
+from swarmlet.model.volumes.default_policy import most_replicas
+from swarmlet.model.volumes.labels import POLICY, is_stable
+from swarmlet.stack.compose.facts import Rewriting
+from swarmlet.stack.compose.mount_items import mounts_of
+from swarmlet.stack.compose.nodes import map_entries, node_at, with_label
+from swarmlet.stack.extensions import convert_extensions
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.problems import Diagnostics
+from swarmlet.stack.reader import FieldReader
+
+_LABELS: Final = ("deploy", "labels")
+
+
+def is_global(service: YamlNode) -> bool:
+    return node_at(service, "deploy", "mode").text.startswith("global")
+
+
+def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
+    services = node_at(root, "services").fields
+    given = {name: _given_policy(service) for name, service in services.items()}
+    volumes = {
+        name: _local_volumes(service, root)
+        for name, service in services.items()
+        if given[name] != "none" and not is_global(service)
+    }
+    staying = _staying_volumes(volumes, given)
+
+    def with_policy(name: str, service: YamlNode) -> YamlNode:
+        own = volumes.get(name)
+        # The cluster refuses a policy for a volume whose name changes with the task or the node.
+        if not own or given[name] or not all(map(is_stable, own)):
+            return service
+        _say_if_replicas_gather(name, service, own, rewriting)
+        return with_label(service, _LABELS, POLICY.name, "stay" if own & staying else "move")
+
+    return map_entries(root, "services", with_policy)
+
+
+def _given_policy(service: YamlNode) -> str:
+    deploy = FieldReader(node_at(service, "deploy"), "", Diagnostics())
+    labels = deploy.pairs("labels") | convert_extensions(deploy).service
+    return labels.get(POLICY.name, "")
+
+
+def _local_volumes(service: YamlNode, root: YamlNode) -> set[str]:
+    """The names or keys of a service's volumes that are plain folders of the engine."""
+    names = set()
+    for mount in mounts_of(service):
+        declared = node_at(root, "volumes", mount.source)
+        has_driver = node_at(declared, "driver").text not in ("", "local")
+        is_plain = not has_driver and not node_at(declared, "driver_opts").fields
+        if mount.type == "volume" and mount.source and is_plain:
+            names.add(node_at(declared, "name").text or mount.source)
+    return names
+
+
+def _staying_volumes(volumes: dict[str, set[str]], given: dict[str, str]) -> set[str]:
+    """The volumes that never move, and those that services mount together with them.
+
+    They have one policy, so ``move`` on any of their services could overrule a ``stay``.
+    """
+    staying = set()
+    for name, own in volumes.items():
+        if given[name] == "stay" or any(map(is_anchor, own)):
+            staying |= own
+    while joined := [own for own in volumes.values() if own & staying and own - staying]:
+        staying.update(*joined)
+    return staying
+
+
+def _say_if_replicas_gather(
+    name: str, service: YamlNode, volumes: set[str], rewriting: Rewriting
+) -> None:
+    replicas = node_at(service, "deploy", "replicas").text or node_at(service, "scale").text
+    deployed = rewriting.facts.deployed.get(name)
+    if replicas in ("", "0", "1") or (deployed and most_replicas(deployed) > 1):
+        return
+    if any("Task.Slot" not in volume for volume in volumes):
+        rewriting.decisions.append(
+            f"all replicas of {name} run on one node, to share its files; to spread them, each "
+            "node with its own, set volumes: {policy: none} in its x-swarmlet"
+        )
