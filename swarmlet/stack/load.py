@@ -6,6 +6,7 @@ numbers, booleans, lists and mappings. Limits make hostile files fail in less th
 
 import re
 import sys
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -119,12 +120,21 @@ class YamlNode:
         return self.value
 
 
-def load_file(path: str, folder: str, findings: Diagnostics) -> list[YamlNode]:
+#: Says where on this machine a path of a stack's files can be read. The files of a project that is
+#: imported are on another machine. For all others it is ``str``.
+Locator = Callable[[str], str]
+
+
+def load_file(
+    path: str, folder: str, findings: Diagnostics, locate: Locator = str
+) -> list[YamlNode]:
     """Read the documents of one stack file; ``-`` is standard input. Raises StackError.
 
     Its relative paths start at ``folder``, by default the file's own folder.
     """
-    return load_all(read_file(path), display_name(path), folder or folder_of(path), findings)
+    return load_all(
+        read_file(path, locate), display_name(path), folder or folder_of(path), findings
+    )
 
 
 def display_name(path: str) -> str:
@@ -141,12 +151,12 @@ def folder_of(path: str) -> str:
     return str(Path(path).absolute().parent) if path != "-" else str(Path.cwd())
 
 
-def read_file(path: str) -> bytes:
+def read_file(path: str, locate: Locator = str) -> bytes:
     """Read a file, up to just over the size limit; ``-`` is standard input. Raises StackError."""
     try:
         if path == "-":
             return sys.stdin.buffer.read(MAX_BYTES + 1)
-        with Path(path).open("rb") as file:
+        with Path(locate(path)).open("rb") as file:
             return file.read(MAX_BYTES + 1)
     except (OSError, ValueError) as exc:
         reason = getattr(exc, "strerror", None) or str(exc)

@@ -15,7 +15,7 @@ from swarmlet.model.quantities import quote_input
 from swarmlet.stack import variables
 from swarmlet.stack.extensions import warn_of_ignored_extensions
 from swarmlet.stack.interpolation import PROJECT_NAME, interpolate
-from swarmlet.stack.load import MAX_NODES, YamlNode, display_name, folder_of, load_file
+from swarmlet.stack.load import MAX_NODES, Locator, YamlNode, display_name, folder_of, load_file
 from swarmlet.stack.merge import merge_documents, merge_trees
 from swarmlet.stack.problems import (
     Diagnostic,
@@ -59,9 +59,10 @@ class Project(NamedTuple):
     folder: str = "/"
     as_written: YamlNode | None = None
     path_warnings: Sequence[Diagnostic] = ()
+    locate: Locator = str
 
 
-def load_project(
+def load_project(  # noqa: PLR0913 - options by keyword
     files: Sequence[str],
     outer: Environment,
     *,
@@ -69,6 +70,7 @@ def load_project(
     env_files: Sequence[str] = (),
     profiles: Collection[str] = (),
     folder: str = "",
+    locate: Locator = str,
 ) -> Project:
     """Load a stack. Paths are relative to ``folder``, by default that of its first file.
 
@@ -78,13 +80,12 @@ def load_project(
     findings = Diagnostics()
     folder = folder or folder_of(files[0])
     env_files = [variables.locate_env_file(file, folder, findings) for file in env_files]
-    environ = variables.load_environment(folder, env_files, outer, findings)
+    environ = variables.load_environment(folder, env_files, outer, findings, locate)
     is_name_implied = bool(name) and PROJECT_NAME not in environ
     if is_name_implied:
         environ[PROJECT_NAME] = name
-    root = _ProjectLoader(findings, is_name_implied=is_name_implied).load_files(
-        files, folder, environ
-    )
+    loader = _ProjectLoader(findings, locate, is_name_implied=is_name_implied)
+    root = loader.load_files(files, folder, environ)
     as_written = root
     services = root.fields.get("services")
     if services is not None:
@@ -94,14 +95,14 @@ def load_project(
             _report_no_services(root, services, findings)
             enabled.bad = True
         _warn_of_unknown_profiles(root, profiles, findings)
-        resolved = variables.inline_env_files(enabled, environ, findings)
+        resolved = variables.inline_env_files(enabled, environ, findings, locate)
         root = root.with_value({**root.fields, "services": resolved})
     if _size(root, {}) > MAX_NODES:
         raise StackError([*findings.problems, Diagnostic(root.mark, "", _TOO_LARGE)])
     of_paths = Diagnostics()
     root = resolve_paths(root, of_paths)
     findings.warnings.extend(of_paths.warnings)
-    return Project(root, findings, environ, folder, as_written, of_paths.warnings)
+    return Project(root, findings, environ, folder, as_written, of_paths.warnings, locate)
 
 
 def load_tree(files: Sequence[str], folder: str, environ: Environment) -> YamlNode:
@@ -165,7 +166,10 @@ def string_list(node: YamlNode | None) -> list[str]:
 
 
 class _ProjectLoader:
-    def __init__(self, findings: Diagnostics, *, is_name_implied: bool) -> None:
+    def __init__(
+        self, findings: Diagnostics, locate: Locator = str, *, is_name_implied: bool
+    ) -> None:
+        self._locate = locate
         self._findings = findings
         self._is_name_implied = is_name_implied
         self._count = 0
@@ -222,7 +226,7 @@ class _ProjectLoader:
             raise StackError(
                 [Diagnostic(SourceLocation(SourceFile(display_name(file))), "", message)]
             )
-        roots = load_file(file, folder, self._findings)
+        roots = load_file(file, folder, self._findings, self._locate)
         for root in roots:
             warn_of_ignored_extensions(root, self._findings)
         if self._count > 1:  # one alone is within its limit
@@ -270,7 +274,9 @@ class _ProjectLoader:
         return self.load_files(
             files,
             project_dir,
-            variables.load_environment(project_dir, env_files, environ, self._findings),
+            variables.load_environment(
+                project_dir, env_files, environ, self._findings, self._locate
+            ),
         )
 
 

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.model.quantities import quote_input
 from swarmlet.stack.interpolation import MAX_FILLED, TOO_LONG, substitute
-from swarmlet.stack.load import MAX_NODES, YamlNode, decode_text, display_name, read_file
+from swarmlet.stack.load import MAX_NODES, Locator, YamlNode, decode_text, display_name, read_file
 from swarmlet.stack.merge import merge_trees, pairs_to_mapping
 from swarmlet.stack.problems import (
     Diagnostic,
@@ -196,13 +196,17 @@ _FILES: Final = (("env_file", "environment"), ("label_file", "labels"))
 
 
 def load_environment(
-    folder: str, files: Sequence[str], outer: Environment, findings: Diagnostics
+    folder: str,
+    files: Sequence[str],
+    outer: Environment,
+    findings: Diagnostics,
+    locate: Locator = str,
 ) -> dict[str, str]:
     """Load ``files`` or ``.env``; the process environment ``outer`` wins. Raises StackError."""
-    default = Path(folder, DOTENV)
+    default = str(Path(folder, DOTENV))
     values: dict[str, str] = {}
-    for file in files or ([str(default)] if default.is_file() else []):
-        lines = parse_dotenv(*_text(file), values | dict(outer), findings, defaults={})
+    for file in files or ([default] if Path(locate(default)).is_file() else []):
+        lines = parse_dotenv(*_text(file, locate), values | dict(outer), findings, defaults={})
         values |= {name: value for name, value, _ in lines if value is not None}
     return values | dict(outer)
 
@@ -217,23 +221,26 @@ def locate_env_file(file: str, folder: str, findings: Diagnostics) -> str:
     return str(in_folder)
 
 
-def _text(file: str) -> tuple[SourceFile, str]:
-    text = decode_text(read_file(file), display_name(file))
+def _text(file: str, locate: Locator) -> tuple[SourceFile, str]:
+    text = decode_text(read_file(file, locate), display_name(file))
     return SourceFile(display_name(file), lines_of(text)), text
 
 
-def inline_env_files(services: YamlNode, environ: Environment, findings: Diagnostics) -> YamlNode:
+def inline_env_files(
+    services: YamlNode, environ: Environment, findings: Diagnostics, locate: Locator
+) -> YamlNode:
     """Replace each service's ``env_file`` and ``label_file`` with the values of those files.
 
     A bare name in ``environment`` gets its value from ``environ``. If it is unset there, the
     container does not get the variable, even from its image; in a file, such a name is ignored.
     """
-    return _EnvFileInliner(environ, findings).inline(services)
+    return _EnvFileInliner(environ, findings, locate).inline(services)
 
 
 class _EnvFileInliner:
-    def __init__(self, environ: Environment, findings: Diagnostics) -> None:
+    def __init__(self, environ: Environment, findings: Diagnostics, locate: Locator) -> None:
         self._environ = environ
+        self._locate = locate
         self._findings = findings
         self._count = 0
         #: Cache of the files that refer to no variable, and so are the same for every service.
@@ -301,7 +308,8 @@ class _EnvFileInliner:
             raise ValueError("a path, or path: with required: and format:, is wanted")
         file = Path(path_node.mark.source.folder, path_node.text)
         required = entry.fields.get("required")
-        if required is not None and required.text.lower() in _NO and not file.exists():
+        is_optional = required is not None and required.text.lower() in _NO
+        if is_optional and not Path(self._locate(str(file))).exists():
             return YamlNode(entry.mark, {})
         form = entry.fields.get("format")
         if form is not None and form.text not in ("raw", ""):
@@ -326,7 +334,7 @@ class _EnvFileInliner:
         """The variables of a file that have a value. Raises StackError."""
         if (file, raw) in self._file_cache:
             return self._file_cache[file, raw]
-        source, text = _text(file)
+        source, text = _text(file, self._locate)
         lines = parse_dotenv(
             source, text, self._environ, self._findings, defaults=defaults, raw=raw
         )

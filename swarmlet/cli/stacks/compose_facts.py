@@ -40,13 +40,15 @@ def gather_facts(
 def local_facts(project: Project, stack: str) -> ComposeFacts:
     """The facts of a new stack, for which only this machine is asked."""
     mounted = {
-        path: local._replace(found=packing.look_at(path))
+        path: local._replace(found=packing.look_at(project.locate(path)))
         for path, local in mounted_paths(project).items()
     }
     return ComposeFacts(
         stack,
         paths=PathFacts(project.folder, mounted),
-        secret_files={path: packing.look_at(path) for path in declared_files(project.root)},
+        secret_files={
+            path: packing.look_at(project.locate(path)) for path in declared_files(project.root)
+        },
     )
 
 

@@ -9,6 +9,7 @@ import os
 import shlex
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -38,10 +39,10 @@ from swarmlet.stack.compose import memory
 from swarmlet.stack.compose.paths import is_path_volume
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.dump import dump_stack
-from swarmlet.stack.load import YamlNode
+from swarmlet.stack.load import Locator, YamlNode
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
 from swarmlet.stack.problems import Diagnostic, StackError
-from swarmlet.stack.project import load_project
+from swarmlet.stack.project import Project, load_project
 from swarmlet.stack.references import CONFIG, SECRET
 from swarmlet.stack.resources import PACK, DataSource, StackFileObject
 from swarmlet.stack.values import service_name
@@ -76,6 +77,7 @@ class StackInputs(NamedTuple):
     ``existing`` has the stack's services, or is None if no cluster was asked. Paths start at
     ``folder``, by default that of the first file. ``environ`` overrides the env files.
     ``send`` and ``no_send`` are mounted paths whose files are sent from now on, or never again.
+    ``image_volumes`` has, by service, the ``VOLUME``s of images that the cluster has yet to get.
     """
 
     files: Sequence[str]
@@ -88,6 +90,8 @@ class StackInputs(NamedTuple):
     environ: Mapping[str, str] = os.environ
     send: Sequence[str] = ()
     no_send: Sequence[str] = ()
+    locate: Locator = str
+    image_volumes: Mapping[str, Sequence[str]] = {}
 
 
 class LoadedStack(NamedTuple):
@@ -136,6 +140,7 @@ def load_stack(
             env_files=sources.env_files,
             profiles=sources.profiles,
             folder=sources.folder,
+            locate=sources.locate,
         )
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
@@ -145,6 +150,7 @@ def load_stack(
             require_well_formed(project)
             facts = gather_facts(app, project, name, sources.existing)
             facts = with_path_options(facts, sources.send, sources.no_send)
+            facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
             project, decisions = rewrite_project(project, facts)
         elif sources.send or sources.no_send:
             raise UsageError(
@@ -152,7 +158,7 @@ def load_stack(
             )
 
         def data_problems(converted: Stack) -> Sequence[Diagnostic]:
-            payloads, problems = read_contents(converted, project.variables)
+            payloads, problems = read_contents(converted, project)
             problems += certificate_problems(converted, payloads)
             data.extend(payloads)
             if deploys:
@@ -263,9 +269,7 @@ def _existing_services(app: App, stack: str) -> dict[str, EditableService] | Non
 _DIGEST: Final = 5
 
 
-def read_contents(
-    stack: Stack, variables: Mapping[str, str]
-) -> tuple[list[bytes], list[Diagnostic]]:
+def read_contents(stack: Stack, project: Project) -> tuple[list[bytes], list[Diagnostic]]:
     """Read the data of secrets and configs (b"" for external ones); also return all problems."""
     payloads = []
     problems = []
@@ -274,7 +278,7 @@ def read_contents(
         data = b""
         if file.origin is not None:
             try:
-                data = _read_data(file.origin, variables, is_placed=file.name in placed)
+                data = _read_data(file.origin, project, is_placed=file.name in placed)
             except BadValue as error:
                 messages = [": ".join(filter(None, (error.message, error.why)))]
                 if is_path_volume(file.name):
@@ -315,17 +319,17 @@ def desired_files(files: Sequence[StackFileObject], data: Sequence[bytes]) -> li
     ]
 
 
-def _read_data(origin: DataSource, variables: Mapping[str, str], *, is_placed: bool) -> bytes:
+def _read_data(origin: DataSource, project: Project, *, is_placed: bool) -> bytes:
     """Read inline content, a file, a folder or an environment variable. Raises BadValue."""
     if origin.source == PACK:
-        return packing.pack_path(origin.text, origin.without, is_placed=is_placed)
+        return packing.pack_path(project.locate(origin.text), origin.without, is_placed=is_placed)
     if origin.source == "content":
         return origin.text.encode()
     if origin.source == "file":
-        return read_data(origin.text)
-    if origin.text not in variables:
+        return read_data(project.locate(origin.text))
+    if origin.text not in project.variables:
         raise BadValue(f"the variable {origin.text} is not set")
-    return os.fsencode(variables[origin.text])  # the environment's own bytes
+    return os.fsencode(project.variables[origin.text])  # the environment's own bytes
 
 
 def _desired_object(file: StackFileObject, data: bytes) -> DesiredFile:

@@ -147,7 +147,7 @@ def deploy_stack(
     existing = {key: service for key, service in existing.items() if key not in options.spared}
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}
-    compose_projects.require_harmless(app, in_file, current)
+    compose_projects.require_harmless(app, in_file, current, imported=options.imported)
     moves = plan_routes(app, name, in_file, current, prune=prune)
     ports = moves.with_holders(port_holders(app, in_file, current, prune=prune))
     former_writers = renames.former_writers(in_file, current, prune=prune)

@@ -34,3 +34,5 @@ class DeployOptions(NamedTuple):
     patience: float | None = None
     #: Whether the history gets a version even if no service changes.
     is_always_recorded: bool = True
+    #: The Compose project that an import stops first, so the stack may have its data and ports.
+    imported: str = ""
