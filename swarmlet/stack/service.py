@@ -181,7 +181,8 @@ class ServiceConverter:
             self._reader.ignore(
                 "restart",
                 "a task that ends is started again, as in Swarm; to run it once, set "
-                "deploy.mode: replicated-job or deploy.restart_policy.condition: none",
+                "deploy.mode: replicated-job or deploy.restart_policy.condition: none, or deploy "
+                "with --as-compose",
             )
 
     def _has_only_compose_restart(self) -> bool:

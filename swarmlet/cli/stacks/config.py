@@ -36,8 +36,9 @@ from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.compose import memory
-from swarmlet.stack.compose.paths import is_path_volume
+from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
+from swarmlet.stack.compose.signs import looks_like_compose
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import Locator, YamlNode
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
@@ -56,8 +57,9 @@ STACK_FILES: Final = click.option(
 )  # fmt: skip
 
 AS_COMPOSE: Final = click.option(
-    "--as-compose", is_flag=True, help="Give the files the meaning that Docker Compose gives them."
-)
+    "--as-compose", is_flag=True, default=None,
+    help="Give the files the meaning that Docker Compose gives them.",
+)  # fmt: skip
 
 
 SEND: Final = click.option(
@@ -99,7 +101,8 @@ class LoadedStack(NamedTuple):
 
     Without ``--build``, ``unbuilt`` has the full names of the images with ``build:``. Of those,
     the ``unnamed`` ones have no ``image:``, so that no registry has them. ``as_compose``: the
-    stack is the rewrite of a Compose file.
+    stack is the rewrite of a Compose file. ``local_paths`` are the mounted paths that its files
+    give from this machine's point of view, made absolute.
     """
 
     stack: Stack
@@ -109,6 +112,7 @@ class LoadedStack(NamedTuple):
     unbuilt: frozenset[str] = frozenset()
     unnamed: frozenset[str] = frozenset()
     as_compose: bool = False
+    local_paths: Sequence[str] = ()
 
 
 def load_stack(
@@ -146,6 +150,8 @@ def load_stack(
         project, unbuilt, unnamed = name_unbuilt(project, name)
         # What stack config printed has its meaning already, whichever stack it is deployed to.
         is_printed = sources.as_compose is None and memory.is_rewritten(project.root)
+        if sources.as_compose is None and not is_printed:
+            _say_how_it_is_read(app, project, sources, is_remembered=as_compose)
         if as_compose and not is_printed:
             require_well_formed(project)
             facts = gather_facts(app, project, name, sources.existing)
@@ -173,7 +179,19 @@ def load_stack(
     for line in decisions:
         app.note(line)
     as_compose = memory.is_rewritten(project.root)
-    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed, as_compose)
+    local_paths = [] if as_compose else [*mounted_paths(project)]
+    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed, as_compose, local_paths)
+
+
+def _say_how_it_is_read(
+    app: App, project: Project, sources: StackInputs, *, is_remembered: bool
+) -> None:
+    if is_remembered:
+        app.note("the files are read with --as-compose, as last time")
+    elif not sources.existing and looks_like_compose(project.root):
+        app.note(
+            "this looks like a file for Docker Compose: with --as-compose, it runs as it does there"
+        )
 
 
 def _split_file_list(files: str) -> list[str]:

@@ -27,6 +27,7 @@ from swarmlet.cli.stacks import (
     compose_projects,
     config,
     idempotent,
+    meaning,
     renames,
     secrets,
 )
@@ -42,7 +43,7 @@ from swarmlet.cli.stacks.patience import Patience, warn_of_unfinished
 from swarmlet.cli.stacks.treatments import treated_services
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import host_access
 from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
@@ -141,6 +142,7 @@ def deploy_stack(
     stack = loaded.stack
     prune = options.prune
     confined = access.check_stack(app, loaded, name, prune=prune)
+    _require_workable(app, loaded, existing)
     images = resolve_images(app, loaded, name, existing, options)
     if built := build_images(app, loaded, name, dry=options.dry):
         existing = editable_services(app, name)  # a build takes minutes
@@ -223,6 +225,20 @@ def load_with_services(
         load(sources)  # the mistakes of a file are reported even without a cluster
         raise
     return load(sources._replace(existing=existing)), existing
+
+
+def _require_workable(
+    app: App, loaded: LoadedStack, existing: Mapping[str, EditableService]
+) -> None:
+    """Refuse what the meaning of the files dooms, before anything is built or created."""
+    desired = {spec.name: spec for spec in decode(loaded.stack.services, list[ServiceSpec])}
+    current = {name: service.details.spec for name, service in existing.items()}
+    meaning.require_same_data(app, desired, current)
+    if loaded.as_compose:
+        require_privileges(app, loaded.stack.services)
+    else:
+        meaning.require_passable_checks(desired, current)
+        meaning.require_mounted_paths(app, loaded.local_paths, desired, current)
 
 
 def _name_unchecked(app: App, images: Sequence[str]) -> None:
@@ -344,12 +360,30 @@ def drop_forbidden_privileges(app: App, specs: Sequence[Json]) -> list[Json]:
         for label in labels:
             del spec["TaskTemplate"]["ContainerSpec"]["Labels"][label]
         if labels:
-            requested = ", ".join(label.removeprefix("swarmlet.") for label in labels)
+            requested = _without_prefixes(labels)
             app.warn(
                 f"service {decode(spec, ServiceSpec).name} runs without {requested}, as in Docker "
                 "Swarm; swarmlet update --allow-privileged allows it"
             )
     return permitted_specs
+
+
+def require_privileges(app: App, specs: Sequence[Json]) -> None:
+    """Raise FailedPrecondition for forbidden privileges: under Compose, a service has them."""
+    asking = [
+        f"service {spec['Name']} needs {_without_prefixes(labels)}"
+        for spec in specs
+        if (labels := _privileged_labels(spec))
+    ]
+    if asking and not _allows_privileges(app):
+        raise FailedPrecondition(
+            f"{'; '.join(asking)}, which this cluster does not allow; nothing was deployed",
+            advice="swarmlet update --allow-privileged",
+        )
+
+
+def _without_prefixes(labels: Sequence[str]) -> str:
+    return ", ".join(label.removeprefix("swarmlet.") for label in labels)
 
 
 def _privileged_labels(spec: Json) -> list[str]:

@@ -15,6 +15,7 @@ from swarmlet.cli.stacks.history import no_history, stack_path
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.changes import OPEN_STATES, parse_fields, summarize_fields
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport, RollbackPlan
 from swarmlet.model.stacks import Action, DeploymentState
 
@@ -58,6 +59,7 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
     target = plan.returns_to
     for warning in plan.warnings:
         app.warn(warning)
+    _warn_of_other_meaning(app, stack, plan)
     limits = describe_jobs(plan) or LIMITS
     if not plan.services(*_ACTIONS):
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
@@ -83,6 +85,19 @@ def rollback(app: App, /, stack: str, to: int | None, timeout: str, **how: bool)
             advice=f"swarmlet stack ps {stack}; swarmlet stack history {stack}",
         )
     app.note(f"{stack} is back at version {target}; {limits}")
+
+
+def _warn_of_other_meaning(app: App, stack: str, plan: RollbackPlan) -> None:
+    """The label that remembers ``--as-compose`` is rolled back with its services."""
+    steps = (step for step in plan.steps if step.action == Action.UPDATE)
+    for difference in (field for step in steps for field in parse_fields(step.differences)):
+        if difference.path == f"Labels.{AS_COMPOSE_LABEL}":
+            how = "with" if difference.after else "without"
+            app.warn(
+                f"version {plan.returns_to} of {stack} was deployed {how} --as-compose, and later "
+                "deployments read its files in that way too, unless you say otherwise"
+            )
+            return
 
 
 def request(app: App, stack: str, version: int | None, *, dry_run: bool) -> RollbackPlan:

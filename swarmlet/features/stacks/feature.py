@@ -12,7 +12,7 @@ from swarmlet.api.core import shapes
 from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
-from swarmlet.api.routing import DEPLOY, VIEW, routes
+from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
 from swarmlet.control.https.route_notes import dropped_guards, write_warnings
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Step
@@ -26,6 +26,7 @@ from swarmlet.control.stacks.verdict import (
 )
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
+from swarmlet.features.stacks.host_paths import PathFinder, check_paths
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
@@ -384,6 +385,7 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/stacks/{name}/deployments/{id}", DEPLOY, report_progress),
     ("GET", "/swarmlet/stacks/{name}/files", DEPLOY, list_needed_files),
     ("POST", "/swarmlet/stacks/{name}/rollback", DEPLOY, roll_back),
+    ("POST", "/swarmlet/services/check-paths", ADMIN, check_paths),
 )
 
-STACKS: Final = Feature(routes=ROUTES)
+STACKS: Final = Feature(routes=ROUTES, parts=(PathFinder,))

@@ -533,7 +533,8 @@ def test_forbidden_privileges_are_dropped_with_a_warning(api, cli):
     ("status", "message", "ports", "labels"),
     [
         (404, "there is no stack shop", "'[::1]:80:80'", {"address": "::1"}),
-        (404, "page not found", "'[::1]:80:80'", {"ipv6": "false"}),
+        (404, "page not found", "'[2a00::1]:80:80'", {"ipv6": "false"}),
+        (404, "page not found", "'[::1]:80:80'", {"address": "::1"}),  # which it refuses
         (501, "older", "'[::1]:80:80', '0.0.0.0:80:80'", {"ipv6": "false"}),
         (501, "older", "'[::1]:80:80', '127.0.0.1:80:80'", {"address": "127.0.0.1"}),
     ],

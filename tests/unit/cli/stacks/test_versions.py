@@ -2,6 +2,7 @@
 
 import json
 import re
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -74,18 +75,24 @@ class Cluster(FakeBackend):
         return await self.run("deploy", "--resolve-image=never", "-c", str(file), *options, "shop")
 
 
-@pytest.fixture
-async def cluster(tmp_path, nursery):
+@contextmanager
+def served_cluster(tmp_path, nursery):
     cluster = Cluster(tmp_path)
     api = Api(
         cluster, EngineHttpClient(unix_connector(tmp_path / "no-engine.sock")), FEATURE_ROUTES
     )
     with listening(tmp_path / "api.sock") as listener:
         nursery.start_soon(api.http.serve, listener)
+        yield cluster
+        nursery.cancel_scope.cancel()
+
+
+@pytest.fixture
+async def cluster(tmp_path, nursery):
+    with served_cluster(tmp_path, nursery) as cluster:
         first = await cluster.deploy()
         assert first.status == 0, first.err
         yield cluster
-        nursery.cancel_scope.cancel()
 
 
 def error_of(result: Result) -> str:

@@ -1,0 +1,51 @@
+"""Finds the bind sources that no node has, before a deployment waits for tasks that need them."""
+
+import os
+from contextlib import suppress
+from typing import Annotated, Final
+
+import msgspec
+import trio
+
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.errors import SwarmletError
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.rpc.nodes import NodeMethod, for_each_node
+
+MISSING_PATHS: Final = NodeMethod[list[str], list[str]]("missing-paths", list[str], list[str])
+
+#: Seconds for a node's answer. A path may lie on a network file system that hangs.
+_PATIENCE: Final = 3.0
+
+
+class _PathQuery(msgspec.Struct, frozen=True, rename="pascal"):
+    paths: Annotated[list[str], msgspec.Meta(max_length=1000)] = []
+
+
+class PathFinder(NodePart):
+    """Says which paths this node lacks."""
+
+    def __init__(self, context: FeatureContext) -> None:
+        context.nodes.handle(MISSING_PATHS, self._missing)
+
+    async def _missing(self, paths: list[str], _caller: str) -> list[str]:
+        def missing() -> list[str]:
+            return [path for path in paths if not os.path.exists(path)]  # noqa: PTH110 - never raises
+
+        return await trio.to_thread.run_sync(missing, abandon_on_cancel=True)
+
+
+async def check_paths(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/services/check-paths``: those of some paths that every node lacks."""
+    paths = (await call.body(_PathQuery)).paths
+    view = await fresh_view(call)
+    nowhere = set(paths)
+
+    async def ask(node_id: str) -> None:
+        missing: list[str] = []  # a node that does not answer may have them all
+        with trio.move_on_after(_PATIENCE), suppress(SwarmletError):
+            missing = await call.backend.nodes().call(node_id, MISSING_PATHS, paths)
+        nowhere.intersection_update(missing)
+
+    await for_each_node([node.id for node in view.nodes()], ask)
+    return ApiResponse({"Missing": sorted(nowhere)})
