@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.labels import Label, LabelGroup, Place, one_of
 from swarmlet.model.quantities import parse_size, quote_input
 
 ALL_GPUS: Final = -1
@@ -36,6 +36,7 @@ class HostAccess(NamedTuple):
     shm_size: int = 0
     security: tuple[str, ...] = ()
     gpus: int = 0
+    namespaces: tuple[str, ...] = ()
 
     @property
     def privileged_labels(self) -> list[str]:
@@ -46,6 +47,7 @@ class HostAccess(NamedTuple):
             DEVICES.name: self.devices,
             SECURITY.name: unsafe_options,
             GPUS.name: self.gpus,
+            NAMESPACES.name: self.namespaces,
         }
         return [name for name, value in requested.items() if value]
 
@@ -103,6 +105,11 @@ def _gpus(text: str) -> int:
     return int(text)
 
 
+def _namespaces(text: str) -> tuple[str, ...]:
+    parse = one_of("pid", "ipc", "uts", "cgroup")
+    return tuple(parse(word.strip()) for word in text.split(","))
+
+
 _PLACES: Final = (Place.SERVICE, Place.CONTAINER)
 
 PRIVILEGED: Final = Label(
@@ -123,12 +130,16 @@ SECURITY: Final = Label(
 GPUS: Final = Label(
     "swarmlet.gpus", _gpus, "--gpus", "all|N", "GPUs of the host for each task.", _PLACES
 )
+NAMESPACES: Final = Label(
+    "swarmlet.host-namespaces", _namespaces, places=_PLACES,
+    help="Namespaces that the containers share with their node: pid, ipc, uts, cgroup.",
+)  # fmt: skip
 ALLOWED: Final = Label(
     "swarmlet.allow-privileged", _parse_bool, "--allow-privileged", "",
     "Allow services to use devices, GPUs and privileged containers.", (Place.CLUSTER,),
 )  # fmt: skip
 
-GROUP: Final = LabelGroup((PRIVILEGED, DEVICES, SHM_SIZE, SECURITY, GPUS, ALLOWED))
+GROUP: Final = LabelGroup((PRIVILEGED, DEVICES, SHM_SIZE, SECURITY, GPUS, NAMESPACES, ALLOWED))
 _NAMES: Final = tuple(label.name for label in GROUP.on(Place.CONTAINER))
 
 
@@ -148,4 +159,5 @@ def parse_host_access(labels: Mapping[str, str]) -> HostAccess:
         shm_size=SHM_SIZE.get(labels, 0),
         security=SECURITY.get(labels, ()),
         gpus=GPUS.get(labels, 0),
+        namespaces=NAMESPACES.get(labels, ()),
     )

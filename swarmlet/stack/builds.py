@@ -20,7 +20,11 @@ from swarmlet.stack.reader import FieldReader, standard_fields
 #: Keys and their options, by the form of their values.
 _TEXTS: Final = {"target": "--target", "network": "--network", "shm_size": "--shm-size"}
 _SWITCHES: Final = {"no_cache": "--no-cache", "pull": "--pull"}
-_LISTS: Final = {"cache_from": "--cache-from", "cache_to": "--cache-to"}
+_LISTS: Final = {
+    "cache_from": "--cache-from",
+    "cache_to": "--cache-to",
+    "no_cache_filter": "--no-cache-filter",
+}
 _ATTESTATIONS: Final = ("provenance", "sbom")
 _SCALARS: Final = (
     *("context", "dockerfile", "dockerfile_inline"),

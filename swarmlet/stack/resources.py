@@ -80,7 +80,7 @@ DEFAULT_NETWORK: Final = "default"
 _IPV4_ONLY: Final = "networks that span nodes have IPv4 only"
 
 #: The option of a bridge that limits the ports of all its containers to one address.
-_PORT_ADDRESS: Final = "com.docker.network.bridge.host_binding_ipv4"
+PORT_ADDRESS: Final = "com.docker.network.bridge.host_binding_ipv4"
 
 
 class StackNetwork(NamedTuple):
@@ -142,13 +142,15 @@ class NetworkConverter:
         """Refuse what an overlay cannot stand in for. Unused networks are not created."""
         driver = reader.text("driver")
         if network.body is not None and driver not in ("overlay", "bridge", "", None):
-            reader.refuse("driver", f"services join overlay networks, not {driver} ones")
+            reader.refuse(
+                "driver", f"services join overlay networks, not {driver} ones; remove this key"
+            )
         options = reader.child("driver_opts")
-        if network.body is not None and options.text(_PORT_ADDRESS) not in (ANY_IPV4, "", None):
+        if network.body is not None and options.text(PORT_ADDRESS) not in (ANY_IPV4, "", None):
             options.refuse(
-                _PORT_ADDRESS,
+                PORT_ADDRESS,
                 "ports would be open at every address; write this one before each port, as in "
-                f"{options.text(_PORT_ADDRESS)}:8080:80",
+                f"{options.text(PORT_ADDRESS)}:8080:80",
             )
 
     def _parse_network(self, name: str) -> StackNetwork:

@@ -98,12 +98,14 @@ def _report_whitespace_error(
 def load_schema(*, as_compose: bool = False) -> Json:
     """The schema of stack files, without references."""
     text = resources.files("swarmlet.stack").joinpath("schema.json").read_text(encoding="utf-8")
-    document = json.loads(text)
-    if as_compose:
-        for part in (document, *document["$defs"].values()):
-            if "x-compose" in part:
-                part["properties"] |= part["x-compose"]
+    document = json.loads(text, object_hook=_with_compose_keys if as_compose else None)
     return _inline_refs(document, document)
+
+
+def _with_compose_keys(part: Json) -> Json:
+    if "x-compose" in part:
+        part["properties"] |= part["x-compose"]
+    return part
 
 
 @cache

@@ -199,6 +199,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     host_access.PRIVILEGED.name: partial(_host_access, host_access.PRIVILEGED),
     host_access.DEVICES.name: partial(_host_access, host_access.DEVICES),
     host_access.GPUS.name: partial(_host_access, host_access.GPUS),
+    host_access.NAMESPACES.name: partial(_host_access, host_access.NAMESPACES),
     host_access.SECURITY.name: partial(_host_access, host_access.SECURITY),
     **{
         f"swarmlet.publish.{key}": partial(_publishing_denials, f"swarmlet.publish.{key}")

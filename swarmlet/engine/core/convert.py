@@ -46,6 +46,13 @@ SERVICE_LABEL: Final = f"{_SWARM_PREFIX}service.id"
 SERVICE_NAME_LABEL: Final = f"{_SWARM_PREFIX}service.name"
 
 
+_NAMESPACE_MODES: Final = {
+    "pid": "PidMode",
+    "ipc": "IpcMode",
+    "uts": "UTSMode",
+    "cgroup": "CgroupnsMode",
+}
+
 #: The shell for commands in shell form, unless the image sets another.
 _SHELL: Final = ("/bin/sh", "-c")
 
@@ -184,6 +191,7 @@ def _host_config(
         "Isolation": spec.isolation,
         "Runtime": spec.runtime,
     }
+    config |= {_NAMESPACE_MODES[namespace]: "host" for namespace in access.namespaces}
     if (mode := _network_mode(task.spec)) is not None:
         config["NetworkMode"] = mode
     if dns is not None:

@@ -6,8 +6,10 @@ from typing import Final
 from swarmlet.stack.compose import (
     file_secrets,
     host_folders,
+    keys,
     local_mounts,
     memory,
+    networks,
     unnamed_volumes,
     volume_policy,
 )
@@ -22,11 +24,16 @@ RewriteStep = Callable[[YamlNode, Rewriting], YamlNode]
 #: Each step gets the tree that the one before it returned.
 STEPS: Final[tuple[RewriteStep, ...]] = (
     # One line for each concern.
+    keys.translate_keys,
+    networks.translate_modes,
+    networks.translate_networks,
+    networks.translate_attachments,
     unnamed_volumes.name_volumes,
     local_mounts.rewrite_local_mounts,
     file_secrets.pack_file_secrets,
     host_folders.anchor_host_folders,
     volume_policy.write_policies,
+    keys.join_domain_names,
     memory.mark_services,
 )
 

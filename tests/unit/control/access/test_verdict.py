@@ -264,6 +264,7 @@ REFUSED_LABELS = [
     ("swarmlet.privileged", "malformed", ""),
     ("swarmlet.devices", "/dev/sda", ""),
     ("swarmlet.gpus", "all", ""),
+    ("swarmlet.host-namespaces", "pid", ""),
     ("swarmlet.runtime", "runc", "--runtime runc"),
     ("swarmlet.runtime", "", ""),
     ("swarmlet.security-opt", "no-new-privileges,seccomp=unconfined", ""),

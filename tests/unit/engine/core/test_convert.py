@@ -279,6 +279,11 @@ def test_a_runtime_reaches_the_engine_also_for_a_sidecar():
     assert convert.in_namespace_of(body, "main")["HostConfig"]["Runtime"] == "runsc"
 
 
+def test_namespaces_of_the_host_are_shared_by_a_label():
+    host = create_body(assignment(labels={"swarmlet.host-namespaces": "pid,cgroup"}))["HostConfig"]
+    assert [key for key, value in host.items() if value == "host"] == ["PidMode", "CgroupnsMode"]
+
+
 def test_host_access_labels_set_privileges_devices_and_gpus():
     labels = {
         "swarmlet.privileged": "true",
