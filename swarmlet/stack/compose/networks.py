@@ -146,7 +146,8 @@ def _check_attachment(
         if not (text := attachment.text(key)):
             continue
         if user := next(_users_of(root, text), None):
-            way_out = "remove it there" if key == "interface_name" else f"write {name} there"
+            takes_name = key != "interface_name" and not user.endswith((".dns", ".extra_hosts"))
+            way_out = f"write {name} there" if takes_name else "remove it there"
             attachment.refuse(key, f"a task cannot choose this, but {user} counts on it; {way_out}")
         elif key == "ipv4_address":
             # A mounted file may name the address.

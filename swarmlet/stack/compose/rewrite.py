@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from swarmlet.stack.compose import (
+    dotted_names,
     file_secrets,
     host_folders,
     keys,
@@ -24,6 +25,8 @@ RewriteStep = Callable[[YamlNode, Rewriting], YamlNode]
 #: Each step gets the tree that the one before it returned.
 STEPS: Final[tuple[RewriteStep, ...]] = (
     # One line for each concern.
+    dotted_names.rename_services,
+    dotted_names.rename_networks,
     keys.translate_keys,
     networks.translate_modes,
     networks.translate_networks,
