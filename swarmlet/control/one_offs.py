@@ -24,7 +24,7 @@ from swarmlet.model.objects import (
     TaskState,
     TaskStatus,
 )
-from swarmlet.model.specs import ContainerSpec
+from swarmlet.model.specs import ContainerSpec, ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.model.volumes.uses import written_volumes
@@ -70,6 +70,16 @@ def has_tasks(view: StoreView, service: Service) -> bool:
 
 
 # --- drafts -------------------------------------------------------------------------------------
+
+
+def with_spec(view: StoreView, service: Service, spec: ServiceSpec) -> Service:
+    """A service as a finished update would leave it, to draft a one-off from. It is not stored."""
+    named = [each.target for each in spec.effective_networks if view.network(each.target)]
+    before = {each.target for each in service.spec.effective_networks}
+    # The cluster adds networks that no spec names, as for ports.
+    added = [each.network_id for each in service.attachments if each.network_id not in before]
+    attachments = tuple(map(Attachment, dict.fromkeys([*added, *named])))
+    return replace(service, spec=spec, attachments=attachments, update_status=None)
 
 
 def draft(view: StoreView, service: Service, ident: str, slot: str) -> Task:

@@ -7,7 +7,8 @@ from pathlib import PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.model.specs import ContainerSpec, Mount
+from swarmlet.model.json_types import Json
+from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
 from swarmlet.model.volumes.labels import holds_local_data
 
 
@@ -16,6 +17,9 @@ class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", 
 
     ``slot`` is a slot's number or a node's name, as in ``web.1``. ``image`` and ``privileged`` are
     for tools beside a task; ``slot`` and ``write_volumes`` are for a service's one-off.
+
+    With a ``task_template``, the one-off has that in place of its service's, which does not change.
+    With ``shares_volumes``, a program other than the service's own writes beside any task.
     """
 
     cmd: tuple[str, ...] = ()
@@ -29,6 +33,8 @@ class OneOffRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", 
     write_volumes: bool = False
     image: str = ""
     privileged: bool = False
+    task_template: TaskSpec | None = None
+    shares_volumes: bool = False
 
 
 class ForwardRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -109,6 +115,16 @@ def runs_own_program(spec: ContainerSpec, request: OneOffRequest, image_cmd: Seq
     own = spec.args or tuple(image_cmd)
     rest = request.cmd[len(own) :] if request.cmd[: len(own)] == own else request.cmd
     return not rest or rest[0].startswith("-")
+
+
+def may_run_own_program(spec: ContainerSpec, request: OneOffRequest, image_config: Json) -> bool:
+    """Whether a one-off starts the program of the service's tasks, perhaps with other arguments."""
+    words = request.entrypoint if any(request.entrypoint) else request.cmd
+    if not words or words[0].startswith("-"):  # entry points pass options on to their program
+        return True
+    entrypoint = spec.command or image_config.get("Entrypoint") or ()
+    cmd = spec.args or image_config.get("Cmd") or ()
+    return posixpath.basename(words[0]) in map(posixpath.basename, (*entrypoint[:1], *cmd[:1]))
 
 
 def is_image_data(mount: Mount, declared: Collection[str]) -> bool:

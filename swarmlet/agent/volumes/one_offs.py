@@ -3,6 +3,9 @@
 Two databases on the same files destroy them. But a command that collects static files, or imports
 uploads, must write beside the running service. So only a program's own data is read-only: all of
 it for the service's own command, else the paths that the image declares with ``VOLUME``.
+
+The guides of Compose projects write even that beside a service, as to add a user to its SQLite
+file. For them (``shares_volumes``), tasks count only against a second copy of their own program.
 """
 
 from collections.abc import Sequence
@@ -40,7 +43,12 @@ async def plan_mounts(
         data = [mount for mount in written if one_offs.is_image_data(mount, declared)]
     if start.request.write_volumes:
         return MountPlan(spec.mounts, bool(data), [])
-    live = written if start.has_tasks else await _written_by_others(engine, written)
+    counts_tasks = not start.request.shares_volumes
+    is_twin = one_offs.may_run_own_program(spec, start.request, image_config)
+    if start.has_tasks and (counts_tasks or is_twin):
+        live = written
+    else:
+        live = await _written_by_others(engine, written, counts_tasks=counts_tasks)
     guarded = [mount for mount in data if mount in live]
     shared = [mount for mount in live if mount not in guarded]
     notes = []
@@ -54,11 +62,14 @@ async def plan_mounts(
     return MountPlan(mounts, len(data) > len(guarded), notes)
 
 
-async def _written_by_others(engine: Engine, mounts: Sequence[Mount]) -> list[Mount]:
+async def _written_by_others(
+    engine: Engine, mounts: Sequence[Mount], *, counts_tasks: bool
+) -> list[Mount]:
     """The volumes that another service, a plain container or another one-off can write to."""
     names = [mount.source for mount in mounts if mount.type == "volume"]
     users = await engine.volume_users(names) if names else []
-    live = [container for container in users if _may_write_soon(container)]
+    counted = (user for user in users if counts_tasks or not convert.task_id_of(user))
+    live = [container for container in counted if _may_write_soon(container)]
     return [m for m in mounts if any(convert.can_write(other, [m.source]) for other in live)]
 
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.api.access import policy
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_upgrade, upgrade
+from swarmlet.api.routes import admission
 from swarmlet.api.routes.tasks import named_task
 from swarmlet.control import one_offs
 from swarmlet.control.access import confinement, quota, verdict
@@ -29,6 +30,7 @@ from swarmlet.manager.core.assignments import all_payloads, one_off_assignment
 from swarmlet.model.access.grants import MANAGERS
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.one_offs import OneOffRequest, with_request
+from swarmlet.model.specs import TaskSpec
 from swarmlet.rpc import one_offs as streams
 from swarmlet.rpc.channel import OlderPeer
 from swarmlet.rpc.nodes import for_each_node
@@ -37,6 +39,7 @@ from swarmlet.runtime.splice import splice
 from swarmlet.state import formats
 from swarmlet.state.commands import AttachContainer
 from swarmlet.state.lookup import node_name
+from swarmlet.state.secrets import missing_references
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 
@@ -54,8 +57,12 @@ async def run_one_off(call: ApiCall) -> ApiResponse:
     request = await _read_request(call)
     if request.image or request.privileged:
         raise InvalidInput("a service's one-off has the image and the privileges of its service")
+    asked = service
+    if request.task_template is not None:
+        asked = await _with_template(call, service, request.task_template)
+        request = replace(request, task_template=None)  # the node gets it in the assignment
     view = call.unfiltered.view()
-    task = one_offs.draft(view, service, call.backend.new_id(), request.slot)
+    task = one_offs.draft(view, asked, call.backend.new_id(), request.slot)
     _require_allowed(call, service, task, request)
     if main := main_of(view, service):
         beside = _running_main_task(view, service, main, request.slot)
@@ -63,6 +70,16 @@ async def run_one_off(call: ApiCall) -> ApiResponse:
         return await _connect(call, service, tasks, request, beside=beside.container_id)
     nodes = await _nodes_for(call, service, task, request.slot)
     return await _connect(call, service, [replace(task, node_id=n) for n in nodes], request)
+
+
+async def _with_template(call: ApiCall, service: Service, template: TaskSpec) -> Service:
+    """A service with another template, checked as an update would be. Raises SwarmletError."""
+    spec = replace(service.spec, task_template=template, networks=())
+    admitted = await admission.admit(call, spec, service)
+    changed = one_offs.with_spec(call.unfiltered.view(), service, admitted.spec)
+    if refusal := missing_references(call.backend.view(), changed, service):
+        raise InvalidInput(refusal.message)
+    return changed
 
 
 async def run_tools(call: ApiCall) -> ApiResponse:

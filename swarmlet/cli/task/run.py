@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from typing import Final
 
 import click
 from msgspec.structs import replace
@@ -13,6 +14,16 @@ from swarmlet.cli.task import one_off, streams
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model.json_types import Json
+from swarmlet.model.one_offs import OneOffRequest
+
+ENTRYPOINT: Final = click.option(
+    "--entrypoint", metavar="COMMAND", help='Replace the entry point; "" for none.'
+)
+WRITE_VOLUMES: Final = click.option(
+    "--write-volumes",
+    is_flag=True,
+    help="Write even to data that the service uses now. This can destroy a database.",
+)
 
 
 @click.command(
@@ -24,12 +35,8 @@ from swarmlet.model.json_types import Json
     ),
 )
 @streams.command_options
-@click.option("--entrypoint", metavar="COMMAND", help='Replace the entry point; "" for none.')
-@click.option(
-    "--write-volumes",
-    is_flag=True,
-    help="Write even to data that the service uses now. This can destroy a database.",
-)
+@ENTRYPOINT
+@WRITE_VOLUMES
 # People type these from habit, and both always hold.
 @click.option("-i", "--interactive", is_flag=True, hidden=True, help="Pass stdin to the command.")
 @click.option("--rm", is_flag=True, hidden=True, help="Remove the one-off at its end.")
@@ -43,25 +50,25 @@ def run(app: App, /, service: str, command: tuple[str, ...], **given: Json) -> i
     works even if the service crashes or is stopped. It gets stdin, and a terminal if stdin and
     stdout are terminals. It ends with this command, and the exit status is that of COMMAND.
     """
-    entrypoint: tuple[str, ...] = ()
-    if given["entrypoint"] is not None:
-        # An engine drops the image's entry point only for one empty word.
-        entrypoint = tuple(parse_option("--entrypoint", shlex.split, given["entrypoint"]) or [""])
-    remote = RemoteCommand.parse(command, given)
-    return run_one_off(
-        app, service, remote, entrypoint=entrypoint, write_volumes=given["write_volumes"]
+    settings = OneOffRequest(
+        entrypoint=parse_entrypoint(given["entrypoint"]), write_volumes=given["write_volumes"]
     )
+    return run_one_off(app, service, RemoteCommand.parse(command, given), settings)
 
 
-def run_one_off(
-    app: App,
-    service: str,
-    command: RemoteCommand,
-    *,
-    entrypoint: tuple[str, ...] = (),
-    write_volumes: bool = False,
-) -> int:
-    """Run a one-off of ``web``, ``web.SLOT`` or ``web.NODE``, and return its exit status."""
+def parse_entrypoint(text: str | None) -> tuple[str, ...]:
+    """Read the value of ``--entrypoint``. Raises BadValue."""
+    if text is None:
+        return ()
+    # An engine drops the image's entry point only for one empty word.
+    return tuple(parse_option("--entrypoint", shlex.split, text) or [""])
+
+
+def run_one_off(app: App, service: str, command: RemoteCommand, settings: OneOffRequest) -> int:
+    """Run a one-off of ``web``, ``web.SLOT`` or ``web.NODE``, and return its exit status.
+
+    ``settings`` has the parts of the request that a command in a task lacks.
+    """
     tty = streams.has_terminals() if command.tty is None else command.tty
     if tty and command.interactive:
         streams.require_terminal_input()
@@ -71,7 +78,12 @@ def run_one_off(
         streams.warn_of_dropped_input(app, "leave out -t")
     name, _, slot = service.partition(".")
     request = replace(
-        command.as_one_off(tty=tty), slot=slot, entrypoint=entrypoint, write_volumes=write_volumes
+        command.as_one_off(tty=tty),
+        slot=slot,
+        entrypoint=settings.entrypoint,
+        write_volumes=settings.write_volumes,
+        shares_volumes=settings.shares_volumes,
+        task_template=settings.task_template,
     )
     path = f"/swarmlet/services/{quote_segment(name)}/run"
     try:

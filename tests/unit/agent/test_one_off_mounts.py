@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.agent.volumes.one_offs import plan_mounts
+from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.model.one_offs import OneOffRequest, with_request
 from swarmlet.model.specs import ContainerSpec, Mount
 from swarmlet.rpc.core.messages import Payloads
@@ -21,6 +22,7 @@ SPEC = ContainerSpec(
 )
 IMAGE = {"Cmd": ["db"], "Volumes": {"/var/lib/db": {}}}
 WRITER = {"State": "running", "Mounts": [{"Name": "data", "RW": True}]}
+TASK = WRITER | {"Labels": {TASK_LABEL: "t1"}}
 
 
 async def plan(*others, has_tasks=True, **asked):
@@ -67,6 +69,26 @@ async def test_a_one_off_that_writes_the_data_keeps_tasks_from_starting(how):
 
 async def test_a_writer_of_another_service_counts_too():
     assert read_only(await plan(WRITER, has_tasks=False)) == ["data"]
+
+
+@pytest.mark.parametrize(
+    ("asked", "guarded"),
+    [
+        ({"cmd": ("add-user",)}, []),
+        ({"entrypoint": ("sh",), "cmd": ("-c", "true")}, []),
+        ({}, ["data", "/srv/files"]),
+        ({"cmd": ("--single",)}, ["data"]),
+        ({"cmd": ("/usr/bin/db", "--single")}, ["data"]),
+        ({"entrypoint": ("",), "cmd": ("db", "--single")}, ["data"]),
+    ],
+)
+async def test_a_one_off_that_shares_volumes_is_only_kept_from_doubling_its_service(asked, guarded):
+    assert read_only(await plan(TASK, shares_volumes=True, **asked)) == guarded
+
+
+@pytest.mark.parametrize(("writer", "guarded"), [(TASK, []), (WRITER, ["data"])])
+async def test_it_writes_beside_other_services_but_not_beside_a_plain_container(writer, guarded):
+    assert read_only(await plan(writer, has_tasks=False, shares_volumes=True)) == guarded
 
 
 def test_a_command_keeps_the_entry_point_and_a_new_entry_point_drops_the_arguments():

@@ -130,6 +130,39 @@ async def test_the_node_checks_a_deployers_volumes_and_gets_the_login_only_for_i
     assert of_admin.spec.container.capability_add == ("CAP_SYS_PTRACE",)
 
 
+async def test_a_one_off_with_another_template_changes_no_service(api, backend, ids, offered):
+    service = backend.store.service(ids["shop_web"])
+    backend.store.put_service(replace(service, registry_auth="login"))
+    await post(api, RUN, {"TaskTemplate": {"ContainerSpec": {"Image": "elsewhere.test/web:2"}}})
+    [start] = offered()
+    assert (start.task.spec.container.image, start.task.registry_auth) == (
+        "elsewhere.test/web:2",
+        "",
+    )
+    assert backend.store.service(service.id).spec == service.spec
+
+
+@pytest.mark.parametrize(
+    ("caller", "container", "status"),
+    [
+        (DEPLOYER, {"Mounts": [{"Type": "bind", "Source": "/srv", "Target": "/srv"}]}, 403),
+        (LOCAL_ADMIN, {"Labels": {"swarmlet.privileged": "true"}}, 403),
+        (LOCAL_ADMIN, {"Dir": "relative"}, 400),
+        (
+            LOCAL_ADMIN,
+            {"Secrets": [{"SecretID": "x", "SecretName": "x", "File": {"Name": "x"}}]},
+            400,
+        ),
+    ],
+)
+async def test_another_template_is_refused_as_in_an_update(
+    api, ids, offered, *, caller, container, status
+):
+    body = {"TaskTemplate": {"ContainerSpec": {"Image": "busybox"} | container}}
+    assert (await post(api, RUN, body, caller)).status == status
+    assert offered() == []
+
+
 async def test_one_offs_count_against_the_quota_together(api, backend, engine, offered):
     body = service_body("shop")
     body["TaskTemplate"]["Resources"] = {"Limits": {"MemoryBytes": 1 << 30}}
