@@ -1,5 +1,6 @@
 """``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
 
+from collections.abc import Iterable
 from typing import Final
 
 import click
@@ -124,13 +125,10 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         question = f"This removes the stack {name} with {count} and all containers{data}."
         secrets.warn_of_backup_secrets(app, files, stack_services)
         app.confirm(question, assume_yes=how["yes"])
-        for service in stack_services:
-            if idempotent.remove_if_present(app.client, f"/services/{quote_segment(service.id)}"):
-                app.note(f"Removing service {service.spec.name}")
+        remove_services(app, stack_services)
         if how["wait"] or how["volumes"]:
-            _wait_for_removal(app, [service.id for service in stack_services], name, limit)
-        history = f"/swarmlet/stacks/{quote_segment(name)}/deployments"
-        idempotent.remove_if_present(app.client, history)
+            wait_for_removal(app, [service.id for service in stack_services], name, limit)
+        remove_history(app, name)
         secrets.remove_files(app, files)
         networks.remove_networks(app, nets)
         if how["volumes"]:
@@ -142,7 +140,17 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
     for_each_name(app, stack, remove_stack)
 
 
-def _wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
+def remove_services(app: App, members: Iterable[ApiObject | ApiService]) -> None:
+    for service in members:
+        if idempotent.remove_if_present(app.client, f"/services/{quote_segment(service.id)}"):
+            app.note(f"Removing service {service.spec.name}")
+
+
+def remove_history(app: App, stack: str) -> None:
+    idempotent.remove_if_present(app.client, f"/swarmlet/stacks/{quote_segment(stack)}/deployments")
+
+
+def wait_for_removal(app: App, ids: list[str], name: str, limit: float | None) -> None:
     """Wait until the tasks of removed services have ended, except on nodes that are down."""
     polling.wait_until_gone(
         app,
@@ -162,10 +170,14 @@ VOLUME_REMOVAL_TIMEOUT: Final = 60.0
 _POLL: Final = 0.5
 
 
-def remove_volumes(app: App, stack: str, limit: float | None) -> None:
-    """Remove a stack's volumes on all nodes. Raises PartialFailure if some remain in the end."""
+def remove_volumes(app: App, stack: str, limit: float | None, *, only: str = "") -> None:
+    """Remove a stack's volumes, or ``only`` one, on all nodes. Raises PartialFailure."""
     client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
     path = f"/swarmlet/stacks/{quote_segment(stack)}/volumes"
+    again = f"swarmlet stack rm --yes --volumes {stack}"
+    if only:
+        path += f"/{quote_segment(only)}"
+        again = "the command"
     deadline = app.monotonic() + (VOLUME_REMOVAL_TIMEOUT if limit is None else limit)
     while True:
         failed = []
@@ -185,5 +197,5 @@ def remove_volumes(app: App, stack: str, limit: float | None) -> None:
         raise PartialFailure(
             f"volumes of {stack} may be left on {len({outcome.node for outcome in failed})} nodes",
             why=f"{subject}: {first.error}",
-            advice=f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}",
+            advice=f"solve that, then repeat: {again}",
         )

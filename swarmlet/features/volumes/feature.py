@@ -20,6 +20,7 @@ ROUTES: Final = routes(
     ("PUT", "/volumes/{name}", ADMIN, engine_volumes.refuse_csi),
     ("DELETE", "/volumes/{name}", ADMIN, engine_volumes.remove_volume),
     ("DELETE", "/swarmlet/stacks/{name}/volumes", OPERATE, engine_volumes.remove_stack_volumes),
+    ("DELETE", "/swarmlet/stacks/{name}/volumes/{volume}", OPERATE, engine_volumes.remove_of_stack),
     ("POST", "/swarmlet/volumes/{name}/move", DEPLOY, operations.move_volume),
     ("POST", "/swarmlet/volumes/{name}/backup", DEPLOY, operations.back_up_volume),
     ("POST", "/swarmlet/volumes/{name}/restore", DEPLOY, operations.restore_volume),

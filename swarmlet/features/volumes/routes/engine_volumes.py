@@ -135,12 +135,20 @@ _ENGINE_TIMEOUT: Final = Seconds(30.0)
 
 async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
     """``DELETE /swarmlet/stacks/{name}/volumes``: remove a stack's volumes on all nodes."""
-    stack = call.params["name"]
+    return await _remove_on_all_nodes(call, call.params["name"], only="")
+
+
+async def remove_of_stack(call: ApiCall) -> ApiResponse:
+    """``DELETE /swarmlet/stacks/{name}/volumes/{volume}``: remove one of them on all nodes."""
+    return await _remove_on_all_nodes(call, call.params["name"], only=call.params["volume"])
+
+
+async def _remove_on_all_nodes(call: ApiCall, stack: str, *, only: str) -> ApiResponse:
     view = await fresh_view(call)
     outcomes: list[VolumeRemoval] = []
 
     async def clear(node: Node) -> None:
-        outcomes.extend(await _remove_on_node(call, node, stack))
+        outcomes.extend(await _remove_on_node(call, node, stack, only))
 
     if is_service_name(stack):
         await for_each_node(list(view.nodes()), clear)
@@ -148,7 +156,7 @@ async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
     return ApiResponse(msgspec.to_builtins(outcomes))
 
 
-async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeRemoval]:
+async def _remove_on_node(call: ApiCall, node: Node, stack: str, only: str) -> list[VolumeRemoval]:
     name = node.description.hostname if node.description else node.id
     if node.status.state is not NodeState.READY:
         return [VolumeRemoval(name, "", f"the node is {node.status.state.value}")]
@@ -162,6 +170,8 @@ async def _remove_on_node(call: ApiCall, node: Node, stack: str) -> list[VolumeR
         return [VolumeRemoval(name, "", exc.message)]
     outcomes = []
     for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
+        if only and volume.name != only:
+            continue
         group = call.backend.view().volumes.get(volume.name)
         try:
             if not call.caller.is_admin:

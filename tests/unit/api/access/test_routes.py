@@ -70,7 +70,7 @@ VERDICTS = {
     Permission.OPERATE: """
         DELETE /swarmlet/stacks/{name}/volumes, DELETE /swarmlet/volumes/{name},
         POST /swarmlet/services/{id}/run, POST /swarmlet/services/{id}/forward,
-        POST /swarmlet/tasks/{id}/exec,
+        POST /swarmlet/tasks/{id}/exec, DELETE /swarmlet/stacks/{name}/volumes/{volume},
     """,
 }
 

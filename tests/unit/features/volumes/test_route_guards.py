@@ -309,6 +309,14 @@ async def test_removing_the_volumes_of_a_stack_spares_one_that_a_service_uses(cl
     assert not any(visit.method == "DELETE" for visit in engine.visits)
 
 
+async def test_removing_one_volume_of_a_stack_spares_the_others(cluster, engine):
+    reply_with(engine, "/volumes", {"Volumes": [{"Name": "cache"}, {"Name": "cache2"}]})
+    reply_with(engine, "/volumes/cache", None)
+    await ask(cluster.api, "DELETE", "/swarmlet/stacks/shop/volumes/cache")
+    removed = {visit.target for visit in engine.visits if visit.method == "DELETE"}
+    assert {target.rpartition("/")[2] for target in removed} == {"cache"}
+
+
 async def test_removing_a_stacks_leftover_volume_spares_the_managed_one_on_another_node(
     cluster, backend, engine
 ):
