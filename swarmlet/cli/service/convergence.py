@@ -96,6 +96,14 @@ class ServiceProgress(NamedTuple):
         return self.health.state == ServiceState.STOPPED
 
     @property
+    def has_ended(self) -> bool:
+        """Whether no task runs, and none will start without a command."""
+        if self.job or self.stopped:
+            return self.converged or bool(self.failed)
+        is_final = self.health.state in {ServiceState.ENDED, ServiceState.FAILED}
+        return is_final and not self.running
+
+    @property
     def partial(self) -> bool:
         """Whether some tasks run, and no node has room for the missing ones."""
         return self.health.state == ServiceState.WAITING and self.running > 0

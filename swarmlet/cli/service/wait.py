@@ -410,7 +410,8 @@ class _ConvergenceWatcher:
                 raise _failure_error(status, failure, self._failed_checks.get(status.name))
         if self._until is not None:
             view.show(statuses, stable_in=None)
-            return all(map(self._until, statuses))
+            # It is asked about each service, since it may keep time.
+            return all(list(map(self._until, statuses)))
         if not all(self._is_satisfied(status, now) for status in statuses):
             self._all_since = None
             view.show(statuses, stable_in=None)

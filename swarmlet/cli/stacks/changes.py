@@ -31,6 +31,7 @@ class DesiredService(NamedTuple):
     ``digest`` is the resolved image, and ``headers`` has its registry login. ``is_unbuilt``: a dry
     run has skipped the build of the image. ``is_forced``: its tasks are replaced in any case.
     ``is_idle``: if it exists, it is left alone; else it is created, and stays stopped.
+    ``is_start_wanted``: the user expects that it is started if it is stopped.
     """
 
     spec_json: Json
@@ -40,6 +41,7 @@ class DesiredService(NamedTuple):
     is_unbuilt: bool = False
     is_forced: bool = False
     is_idle: bool = False
+    is_start_wanted: bool = False
 
     @property
     def spec(self) -> ServiceSpec:
@@ -183,7 +185,9 @@ def print_plan(app: App, changes: Mapping[str, DesiredService], *, fields: bool)
             if fields:
                 show_fields(app, diff_specs(before, changed))
             find_effects(app, change.existing, changed).show(app)
-        if change.needs_start:
+        if change.needs_start and change.is_start_wanted:
+            app.out(f"service {name}  would be started")
+        elif change.needs_start:
             app.warn(f"service {name} was stopped by hand, and would be started")
 
 

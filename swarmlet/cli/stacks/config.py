@@ -36,6 +36,7 @@ from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.compose import memory
+from swarmlet.stack.compose.nodes import map_entries, without_keys
 from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.compose.signs import looks_like_compose
@@ -90,6 +91,8 @@ class StackInputs(NamedTuple):
     existing: Mapping[str, EditableService] | None = None
     folder: str = ""
     environ: Mapping[str, str] = os.environ
+    #: The caller chooses the builds afterwards, with :func:`load_builds`.
+    builds_later: bool = False
     send: Sequence[str] = ()
     no_send: Sequence[str] = ()
     locate: Locator = str
@@ -137,17 +140,11 @@ def load_stack(
         as_compose = memory.is_remembered([service.details.spec for service in existing])
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
-        project = load_project(
-            [*chain.from_iterable(map(_split_file_list, sources.files))],
-            sources.environ,
-            name=name if has_name else "",
-            env_files=sources.env_files,
-            profiles=sources.profiles,
-            folder=sources.folder,
-            locate=sources.locate,
-        )
+        project = read_project(sources, name if has_name else "")
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
+        if sources.builds_later:  # or a warning would say that nothing is built
+            project = project._replace(root=map_entries(project.root, "services", _without_build))
         # What stack config printed has its meaning already, whichever stack it is deployed to.
         is_printed = sources.as_compose is None and memory.is_rewritten(project.root)
         if sources.as_compose is None and not is_printed:
@@ -192,6 +189,32 @@ def _say_how_it_is_read(
         app.note(
             "this looks like a file for Docker Compose: with --as-compose, it runs as it does there"
         )
+
+
+def _without_build(_name: str, service: YamlNode) -> YamlNode:
+    return without_keys(service, "build")
+
+
+def read_project(sources: StackInputs, name: str) -> Project:
+    """Merge stack files; their mistakes are in the findings. Raises StackError."""
+    return load_project(
+        [*chain.from_iterable(map(_split_file_list, sources.files))],
+        sources.environ,
+        name=name,
+        env_files=sources.env_files,
+        profiles=sources.profiles,
+        folder=sources.folder,
+        locate=sources.locate,
+    )
+
+
+def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBuild]:
+    """The builds of a stack that was loaded without them. Raises InvalidSpec."""
+    with report_stack_errors(app, after="nothing was built."):
+        project, builds = extract_builds(read_project(sources, name), name)
+        if project.findings.problems:
+            raise StackError(project.findings.problems)
+    return builds
 
 
 def _split_file_list(files: str) -> list[str]:

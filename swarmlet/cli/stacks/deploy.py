@@ -202,14 +202,15 @@ def deploy_stack(
             return asked
         until = None if options.patience is None else Patience(app, options.patience)
         statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}", until=until)
-        print_results(app, [status for status in statuses if status.converged])
+        unfinished = [status for status in statuses if until and not until.has_settled(status)]
+        print_results(app, [status for status in statuses if status not in unfinished])
         releasing = in_release(statuses)
         # After a shorter wait, the cluster decides alone whether the deployment has succeeded.
         if not releasing and until is None:
             _remove_obsolete(app, record, last, prune=True)
             record.mark_succeeded()
     registry.wait_for_copies(app, {"stack": name}, rollout.time_left)
-    _conclude(app, name, statuses, seconds=app.monotonic() - start)
+    _conclude(app, name, statuses, unfinished, seconds=app.monotonic() - start)
     _name_unchecked(app, images.unchecked)
     return asked
 
@@ -247,11 +248,18 @@ def _name_unchecked(app: App, images: Sequence[str]) -> None:
         app.note(f"not checked for a newer image: {', '.join(images)}")
 
 
-def _conclude(app: App, name: str, statuses: Sequence[ServiceProgress], *, seconds: float) -> None:
+def _conclude(
+    app: App,
+    name: str,
+    statuses: Sequence[ServiceProgress],
+    unfinished: Sequence[ServiceProgress],
+    *,
+    seconds: float,
+) -> None:
     """Remove unused versions of secrets and configs, and print the result of the deployment."""
     deployed = decode(list_stack_services(app, name), list[ApiService])
     secrets.prune_files(app, name, deployed)
-    if unfinished := [status for status in statuses if not status.converged]:
+    if unfinished:
         warn_of_unfinished(app, unfinished)
     elif releasing := in_release(statuses):
         app.note(f"{name}: waits for the promotion of {', '.join(releasing)}")

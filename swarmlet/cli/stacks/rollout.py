@@ -156,7 +156,10 @@ class Rollout:
 
     def _start(self, name: str, service_id: str) -> None:
         set_stopped(self._app, service_id, stopped=False)
-        self._app.warn(f"service {name} was stopped by hand, and is started")
+        if self._changes[name].is_start_wanted:
+            self._app.note(f"service {name}  started")
+        else:
+            self._app.warn(f"service {name} was stopped by hand, and is started")
         _, status = fetch_progress(self._app.client, service_id)
         if status.updating:
             # The update has waited for this start. Its rollback must fail the deployment.

@@ -161,7 +161,7 @@ def remove_files(app: App, files: Sequence[StoredFile]) -> None:
 
 
 def warn_of_backup_secrets(
-    app: App, files: Sequence[StoredFile], services: Sequence[ApiObject]
+    app: App, files: Sequence[StoredFile], services: Sequence[ApiObject | ApiService]
 ) -> None:
     """Warn of each secret among ``files`` that has the password of these services' backups."""
     passwords = {service.spec.labels.get(volume_labels.SECRET.name) for service in services}

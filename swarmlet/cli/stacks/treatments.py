@@ -1,4 +1,4 @@
-"""What a deployment can do to a service, other than give it what the file says."""
+"""What a deployment can do to a service at its caller's wish."""
 
 import copy
 from collections.abc import Mapping
@@ -13,6 +13,8 @@ from swarmlet.stack.references import CONFIG, SECRET
 class Treatment(Enum):
     """A service that does not exist yet is created from the file in any case."""
 
+    #: It gets what the file says, as in any deployment.
+    UPDATE = auto()
     #: It gets what the file says, and new tasks even if nothing has changed.
     REPLACE = auto()
     #: It keeps its spec, and is started if it is stopped.
@@ -37,8 +39,9 @@ def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredSer
     service = service._replace(
         is_forced=treatment in {Treatment.REPLACE, Treatment.RESTART},
         is_idle=treatment is Treatment.IDLE,
+        is_start_wanted=True,
     )
-    if service.existing is None or treatment is Treatment.REPLACE:
+    if service.existing is None or treatment in {Treatment.UPDATE, Treatment.REPLACE}:
         return service
     spec = copy.deepcopy(service.existing.spec_json)
     if treatment in {Treatment.RELOAD, Treatment.RESTART}:

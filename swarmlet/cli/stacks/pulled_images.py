@@ -1,0 +1,141 @@
+"""The images that a Compose project has pulled: what its tags stand for until the next pull.
+
+Under Compose, a tag that has moved upgrades nothing before ``pull``. Here a service's own digest
+is that memory. One config of the stack has the rest: digests that were pulled and do not run yet,
+and those of services that ``down`` has removed.
+"""
+
+import base64
+from collections.abc import Collection, Iterable, Mapping, Sequence
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.secret import create_body
+from swarmlet.cli.service import registry
+from swarmlet.cli.service.edit import image_of
+from swarmlet.cli.service.registry import PinnedImage
+from swarmlet.cli.stacks import changes, idempotent
+from swarmlet.client.api import quote_segment
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.stack.references import CONFIG
+
+
+class PulledTag(msgspec.Struct, frozen=True):
+    """A tag's image with its digest. ``replaces`` has what services ran when it was pulled.
+
+    A service that runs anything else was deployed since, and must not be taken back.
+    """
+
+    image: str
+    platforms: list[Json] = []
+    replaces: list[str] = []
+
+
+#: By tag, as :func:`.registry.full_name` spells it.
+PulledTags = Mapping[str, PulledTag]
+
+
+def tag_of(spec: Json) -> str:
+    return registry.full_name(image_of(spec).partition("@")[0])
+
+
+def known_images(
+    specs: Iterable[Json], existing: Mapping[str, EditableService], pulled: PulledTags
+) -> dict[str, PinnedImage | None]:
+    """By service: the image that its tag stands for without a look-up; None to keep its own."""
+    present = present_images(existing.values(), pulled)
+    known: dict[str, PinnedImage | None] = {}
+    for spec in specs:
+        if registry.is_pinned(image_of(spec)):
+            continue  # the file has chosen
+        own = existing.get(spec["Name"])
+        if own is not None and changes.DesiredService(spec, own, None, {}).has_same_image:
+            known[spec["Name"]] = _successor(own, pulled)
+        elif image := present.get(tag_of(spec)):
+            # A migration must not get a newer version than the services of the same tag.
+            known[spec["Name"]] = image
+    return known
+
+
+def present_images(
+    services: Iterable[EditableService], pulled: PulledTags
+) -> dict[str, PinnedImage]:
+    """By tag: the image that it stands for in a project with these services."""
+    present = {tag: PinnedImage(each.image, each.platforms) for tag, each in pulled.items()}
+    for service in sorted(services, key=lambda service: service.document["Version"]["Index"]):
+        if registry.is_pinned(image_of(service.spec_json)):
+            own = changes.pinned_image(service.spec_json)
+            present[tag_of(service.spec_json)] = _successor(service, pulled) or own
+    return present
+
+
+def _successor(service: EditableService, pulled: PulledTags) -> PinnedImage | None:
+    newer = pulled.get(tag_of(service.spec_json))
+    if newer is None or image_of(service.spec_json) not in newer.replaces:
+        return None
+    return PinnedImage(newer.image, newer.platforms)
+
+
+def as_pulled(
+    images: Mapping[str, PinnedImage], services: Collection[EditableService]
+) -> dict[str, PulledTag]:
+    """The record of images, by tag, that these services are to get at their next deployment."""
+
+    def running(tag: str) -> list[str]:
+        specs = (service.spec_json for service in services)
+        return sorted({image_of(spec) for spec in specs if tag_of(spec) == tag})
+
+    return {
+        tag: PulledTag(image.image, image.platforms, running(tag)) for tag, image in images.items()
+    }
+
+
+def pushed_tags(app: App) -> set[str]:
+    """The tags that were built or pushed for the cluster. They count at once, without a pull."""
+    listed: Sequence[Json] = app.client.find("/swarmlet/images") or ()
+    return {
+        registry.full_name(f"{image['Repository']}:{tag}")
+        for image in listed
+        if not image["Cached"]
+        for tag in image["Tags"]
+    }
+
+
+# --- the config ---------------------------------------------------------------------------------
+
+
+def record_name(stack: str) -> str:
+    return f"{stack}_swarmlet-images"
+
+
+def _path(stack: str) -> str:
+    return f"{CONFIG.path}/{quote_segment(record_name(stack))}"
+
+
+def read_pulled(app: App, stack: str) -> PulledTags:
+    """Raises CliError."""
+    stored = app.client.find(_path(stack))
+    if stored is None:
+        return {}
+    try:
+        data = base64.b64decode(stored["Spec"].get("Data") or "")
+        return msgspec.json.decode(data, type=dict[str, PulledTag])
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise CliError(
+            f"the config {record_name(stack)} does not tell which images were pulled",
+            why=str(error),
+            advice=f"remove it, and pull again: swarmlet config rm {record_name(stack)}",
+        ) from error
+
+
+def write_pulled(app: App, stack: str, pulled: PulledTags) -> None:
+    idempotent.remove_if_present(app.client, _path(stack))
+    if pulled:
+        body = create_body(
+            record_name(stack), msgspec.json.encode(pulled), {STACK_LABEL: stack}, ""
+        )
+        app.client.post(f"{CONFIG.path}/create", body)

@@ -1,0 +1,37 @@
+"""Narrows a loaded stack to some of its services, for a deployment that spares the others."""
+
+import copy
+from collections.abc import Collection, Mapping
+
+from swarmlet.cli.errors import BadValue
+from swarmlet.cli.stacks.config import LoadedStack
+
+
+def only_services(loaded: LoadedStack, names: Collection[str]) -> LoadedStack:
+    """The stack with only the services of these full names, which wait only for each other."""
+    stack = loaded.stack
+    services = [spec for spec in stack.services if spec["Name"] in names]
+    # An external network that only the others join need not exist yet.
+    joined = {each["Target"] for s in services for each in s["TaskTemplate"].get("Networks") or ()}
+    networks = [network for network in stack.networks if network.name in joined]
+    after = {
+        name: tuple(dependency for dependency in waits if dependency.service in names)
+        for name, waits in stack.after.items()
+        if name in names
+    }
+    return loaded._replace(stack=stack._replace(services=services, networks=networks, after=after))
+
+
+def with_replicas(loaded: LoadedStack, replicas: Mapping[str, int]) -> LoadedStack:
+    """The stack with other replicas for services, by their full names. Raises BadValue."""
+    services = copy.deepcopy(loaded.stack.services)
+    for spec in services:
+        if (count := replicas.get(spec["Name"])) is None:
+            continue
+        if "Replicated" not in spec["Mode"]:
+            raise BadValue(
+                f"{spec['Name']} is a job or a global service, and has no replicas to set",
+                advice="leave it out of --scale",
+            )
+        spec["Mode"]["Replicated"]["Replicas"] = count
+    return loaded._replace(stack=loaded.stack._replace(services=services))
