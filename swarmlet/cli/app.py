@@ -70,6 +70,8 @@ class App:
         #: What the user has been told. A daemon's warning that repeats one of these is skipped.
         self.explained: set[SpecNotice] = set()
         self._capture: CapturedOutput | None = None
+        #: Whether lines of data are printed. Where Compose prints none, scripts expect none.
+        self.prints_data = True
 
     def configure(
         self, *, flags: contexts.ConnectionFlags, color: str, style: str, quiet: bool
@@ -139,6 +141,8 @@ class App:
 
     def out(self, text: str) -> None:
         """Print a line of data to stdout."""
+        if not self.prints_data:
+            return
         if self._capture is None:
             console.echo(text)
         else:

@@ -18,7 +18,7 @@ _LIKENESS: Final = 0.7
 _PROGRAMS: Final = ("docker", "kubectl", "swarmlet")
 
 #: The nouns of what runs. A verb that one of them lacks may be that of another.
-_APPLICATIONS: Final = ("service", "stack", "task")
+_APPLICATIONS: Final = ("service", "stack", "task", "compose")
 
 #: The top-level commands that act on services, and those that show them among other things.
 _ACTIONS: Final = ("exec", "run", "cp", "forward", "logs", "restart", "stop", "start")

@@ -92,12 +92,12 @@ def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
         if status.job or status.scheduled:
             app.note(f"service {status.name}: a job, which does not run again")
             continue
-        _require_decided(status)
+        require_decided(status)
         chosen.append(service)
     return chosen
 
 
-def _require_decided(status: ServiceProgress) -> None:
+def require_decided(status: ServiceProgress) -> None:
     """Refuse a restart that would give all tasks a version which has failed, or is on test."""
     name = status.name
     if status.step:

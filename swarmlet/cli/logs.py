@@ -2,12 +2,13 @@
 
 import queue
 import re
+import socket
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -42,6 +43,24 @@ from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line, shown_text
 
 _COUNT: Final = re.compile(r"all|[0-9]{1,9}")
+
+
+class LogOptions(NamedTuple):
+    """The options of the commands for logs, as they were typed."""
+
+    follow: bool = False
+    tail: str = "all"
+    last: str = "all"
+    since: str = ""
+    until: str = ""
+    grep: str = ""
+    ignore_case: bool = False
+    timestamps: bool = False
+    raw: bool = False
+    #: The tasks' stderr goes to stdout too.
+    merges_streams: bool = False
+    #: Gets the socket of the log's stream, by which another thread can end it.
+    on_open: Callable[[socket.socket], object] | None = None
 
 
 def _options(function: F) -> F:
@@ -104,11 +123,14 @@ def logs(app: App, /, names: tuple[str, ...], **how: Json) -> None:
 @pass_app
 def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
     """Show the logs of services, from all nodes, also of tasks that were removed."""
+    show_service_logs(app, service, LogOptions(**how))
 
+
+def show_service_logs(app: App, names: Sequence[str], options: LogOptions) -> None:
     def older_sources() -> list[LogSource]:
-        return [service_log_source(services.get_service(app, name)) for name in service]
+        return [service_log_source(services.get_service(app, name)) for name in names]
 
-    _show(app, {"service": ",".join(service)}, older_sources, how)
+    _show(app, {"service": ",".join(names)}, older_sources, options._asdict())
 
 
 @click.command(epilog=example("swarmlet stack logs -f --last 100 shop"))
@@ -117,12 +139,15 @@ def service(app: App, /, service: tuple[str, ...], **how: Json) -> None:
 @pass_app
 def stack(app: App, /, stack: tuple[str, ...], **how: Json) -> None:
     """Show the logs of all tasks of stacks, also of tasks that were removed."""
+    show_stack_logs(app, stack, LogOptions(**how))
 
+
+def show_stack_logs(app: App, names: Sequence[str], options: LogOptions) -> None:
     def older_sources() -> list[LogSource]:
-        members = (member for name in stack for member in require_stack_services(app, name))
+        members = (member for name in names for member in require_stack_services(app, name))
         return list(map(service_log_source, members))
 
-    _show(app, {"stack": ",".join(stack)}, older_sources, how)
+    _show(app, {"stack": ",".join(names)}, older_sources, options._asdict())
 
 
 @click.command(epilog=example("swarmlet task logs web.1", "swarmlet task logs q3x0f8c1a2"))
@@ -175,10 +200,14 @@ def _show(
 ) -> None:
     query = _log_query(options)
     printer = LogPrinter(
-        app, timestamps=options["timestamps"], show_names=show_names and not options["raw"]
+        app,
+        timestamps=options["timestamps"],
+        show_names=show_names and not options["raw"],
+        merges_streams=options.get("merges_streams", False),
     )
     try:
-        printer.show_all(read_log_parts(app.client.stream(LOGS_PATH, {**targets, **query})))
+        chunks = app.client.stream(LOGS_PATH, {**targets, **query}, on_open=options.get("on_open"))
+        printer.show_all(read_log_parts(chunks))
     except RemoteError as error:
         if not is_unknown_route(error):
             raise _with_advice(error, targets) from None
@@ -237,8 +266,11 @@ _SHORTEST_PIECE: Final = 4096
 class LogPrinter:
     """Prints the log lines of many tasks behind their names; their stderr goes to stderr."""
 
-    def __init__(self, app: App, *, timestamps: bool, show_names: bool) -> None:
+    def __init__(
+        self, app: App, *, timestamps: bool, show_names: bool, merges_streams: bool = False
+    ) -> None:
         self._app = app
+        self._merges_streams = merges_streams
         self._timestamps = timestamps
         self._show_names = show_names
         self._tasks: dict[str, tuple[str, str]] = {}  # by ID: its name, and its colour
@@ -254,7 +286,7 @@ class LogPrinter:
             for task in part.tasks:
                 self._add_task(task)
             for stream, lines in groupby(part.lines, attrgetter("stream")):
-                err = stream == STDERR
+                err = stream == STDERR and not self._merges_streams
                 self._app.out_lines([self._format_line(line, err=err) for line in lines], err=err)
             for notice in part.missing:
                 if notice.get("Failed"):

@@ -36,7 +36,6 @@ from swarmlet.cli.tree import (
     COMPLETING,
     NOT_SUPPORTED,
     ROOT,
-    CommandEntry,
     CommandTree,
     GroupEntry,
 )
@@ -52,7 +51,7 @@ GROUP_EXAMPLES: Final = {
     "volume": ("swarmlet volume ls", "swarmlet volume move shop_data wrk-2"),
     "swarmlet": (
         "swarmlet setup root@203.0.113.1 root@203.0.113.2 root@203.0.113.3",
-        "swarmlet stack deploy -c compose.yaml shop",
+        "swarmlet compose up -d",
         "swarmlet service --help",
     ),
     "node": ("swarmlet node ls", "swarmlet node add root@203.0.113.4"),
@@ -65,6 +64,7 @@ GROUP_EXAMPLES: Final = {
     "job": ("swarmlet job ls", "swarmlet job history backup"),
     "task": ("swarmlet task ls --filter service=web",),
     "stack": ("swarmlet stack deploy -c shop.yml shop",),
+    "compose": ("swarmlet compose up -d", "swarmlet compose -f production.yml logs -f web"),
     "network": ("swarmlet network create backend", "swarmlet network ls"),
     "image": ("swarmlet image push app:2", "swarmlet image ls"),
     "secret": ("swarmlet secret create site.key ./site.key",),
@@ -83,6 +83,8 @@ GROUP_EXAMPLES: Final = {
 #: What people look for in a group's help, and would not find among its commands.
 GROUP_NOTES: Final = {
     "certificate": "Each route gets its certificate by itself; see swarmlet route --help.",
+    "compose": "A project is a stack, so stack history and stack rollback apply. Put replicas, "
+    "HTTPS and backups into compose.swarmlet.yml, which is merged last.",
     "config": "A config cannot change. One from a stack file is replaced by the next deployment. "
     "Else create another, and give it to the service with service update --config-rm and "
     "--config-add.",
@@ -128,9 +130,10 @@ class LazyGroup(click.Group):
                 help=f"{entry.help}.\n\n{GROUP_NOTES.get(cmd_name, '')}".rstrip(),
                 epilog=example(*GROUP_EXAMPLES[cmd_name]),
                 hidden=entry.hidden,
+                params=list(_load(entry.options).params) if entry.options else [],
             )
         if entry is not None:
-            return _load(entry)
+            return _load(entry.target)
         path = f"{self.prefix} {cmd_name}".strip()
         reason = NOT_SUPPORTED.get(path)
         return None if reason is None else _unsupported_command(path, reason)
@@ -162,8 +165,8 @@ class LazyGroup(click.Group):
         write_sections(formatter, option_sections(ctx, self.get_params(ctx)))
 
 
-def _load(entry: CommandEntry) -> click.Command:
-    module, _, attribute = entry.target.partition(":")
+def _load(target: str) -> click.Command:
+    module, _, attribute = target.partition(":")
     command: click.Command = getattr(importlib.import_module(module), attribute)
     return command
 

@@ -21,9 +21,12 @@ CommandTree = dict[str, "CommandEntry | GroupEntry"]
 
 
 class GroupEntry(NamedTuple):
+    """``options`` is the ``module:attribute`` of a command whose options the group takes."""
+
     help: str
     verbs: CommandTree
     hidden: bool = False
+    options: str = ""
 
 
 _CLI: Final = "swarmlet.cli."
@@ -214,6 +217,27 @@ ROOT: Final[CommandTree] = {
             ),
         },
     ),
+    "compose": GroupEntry(
+        "Run this folder's Compose file, with the commands of docker compose",
+        {
+            "up": _entry("compose.up:up", "Create, update and start services"),
+            "down": _entry("compose.down:down", "Remove services, and keep their data"),
+            "ps": _entry("compose.ps:ps", "List the containers of services"),
+            "logs": _entry("compose.logs:logs", "Show the logs of services"),
+            "exec": _entry("compose.inside:execute", "Run a command in a running service"),
+            "run": _entry("compose.run:run", "Run a one-off command, also before the first up"),
+            "cp": _entry("compose.inside:copy", "Copy files into a service, or out of it"),
+            "restart": _entry("compose.start:restart", "Restart services with their changed files"),
+            "stop": _entry("compose.down:stop", "Stop services until you start them"),
+            "start": _entry("compose.start:start", "Start stopped services"),
+            "rm": _entry("compose.down:rm", "Remove stopped services, and keep their data"),
+            "pull": _entry("compose.images:pull", "Let the next up take the newest images"),
+            "build": _entry("compose.images:build", "Build images, and push them to the cluster"),
+            "config": _entry("compose.config:config", "Check the files, and show them merged"),
+            "version": _entry("compose.options:version", "Show the version of swarmlet"),
+        },
+        options=_CLI + "compose.options:project_options",
+    ),
     "network": GroupEntry(
         "Manage networks",
         {
@@ -330,8 +354,8 @@ ROOT: Final[CommandTree] = {
 #: The sections of ``swarmlet --help``. A command that is in none stands under "Other commands".
 COMMAND_HEADINGS: Final = {
     "Daily commands": (
-        "stack deploy", "service ls", "status", "top", "logs", "exec", "run", "restart", "cp",
-        "forward",
+        "compose", "stack deploy", "service ls", "status", "top", "logs", "exec", "run", "restart",
+        "cp", "forward",
     ),
     "Applications": (
         "stack", "service", "task", "job", "stop", "start", "route", "certificate",
@@ -371,11 +395,17 @@ _ENGINE_COMMANDS: Final = (
     "container", "plugin", "manifest", "trust", "buildx",
 )  # fmt: skip
 
+_COMPOSE: Final = "swarmlet compose has the commands that install guides use"
+
+_COMPOSE_COMMANDS: Final = (
+    "attach", "bridge", "commit", "create", "events", "export", "images", "kill", "ls", "pause",
+    "port", "publish", "push", "scale", "stats", "top", "unpause", "volumes", "wait", "watch",
+)  # fmt: skip
+
 #: The unsupported commands by path, mostly Docker's, each with the reason or the alternative.
 NOT_SUPPORTED: Final = {
     **{name: _ENGINE.format(name) for name in _ENGINE_COMMANDS},
-    "compose": "docker compose runs a file on one machine; "
-    "swarmlet stack deploy -c FILE NAME runs it on the cluster",
+    **{f"compose {verb}": _COMPOSE for verb in _COMPOSE_COMMANDS},
     "checkpoint": "checkpoints are an experimental feature for single containers",
     **{f"network {verb}": _ENGINE.format(f"network {verb}") for verb in ("connect", "disconnect")},
     **{f"volume {verb}": _ENGINE.format(f"volume {verb}") for verb in ("create", "prune")},

@@ -127,6 +127,8 @@ def refused_commands(text: str) -> dict[str, str]:
 
 def whole_stack(example: str) -> str:
     """Complete an example that shows only a part of a stack file."""
+    if example.startswith("# compose.swarmlet.yml"):
+        return "services: {web: {image: shop}, db: {image: db}}\n---\n" + example
     if re.search(r"^services:", example, re.MULTILINE):
         return example
     parents = PARENTS[example.partition(":")[0]]

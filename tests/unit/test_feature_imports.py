@@ -57,6 +57,8 @@ def optional_features_of(module: str) -> set[str]:
     """The optional features that a module belongs to, by its path. Empty for the core."""
     if module in NAMESAKES:
         return set()
+    if module.startswith("swarmlet.cli.compose."):  # the commands of stacks, in Compose's words
+        return {"stacks"}
     return OPTIONAL & set(module.split("."))
 
 

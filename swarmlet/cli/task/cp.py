@@ -72,6 +72,11 @@ def copy(app: App, /, source: str, destination: str, *, archive: bool, follow_li
     stdout.
     """
     options = CopyOptions(keeps_owners=archive, follows_link=follow_link)
+    copy_between(app, source, destination, options)
+
+
+def copy_between(app: App, source: str, destination: str, options: CopyOptions) -> None:
+    """Copy in the direction that the arguments give. Raises UsageError unless one is in a task."""
     source_task, source_path = split_argument(source)
     target_task, target_path = split_argument(destination)
     if bool(source_task) == bool(target_task):

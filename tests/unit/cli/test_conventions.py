@@ -136,11 +136,14 @@ def _list_unless(filters: str, item: Json, request: Request) -> Json:
 @pytest.fixture(autouse=True)
 def _one_of_everything(api, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    monkeypatch.setenv("COMPOSE_PROJECT_NAME", "shop")
     web = swarm.service("shop_web", Labels={"com.docker.stack.namespace": "shop"})
     shops = '"com.docker.stack.namespace=nope"'
     api.on("GET /services", partial(_list_unless, shops, web))
     api.on("GET /services/shop_web", web)
-    api.on("GET /tasks", [swarm.task(web, 1)])
+    task = swarm.task(web, 1)
+    task["Status"]["ContainerStatus"] = {"ContainerID": "c1"}
+    api.on("GET /tasks", [task])
     job = {"ID": "j", "Name": "dump", "Schedule": "@daily", "Zone": "UTC", "State": "scheduled"}
     fields = ("State", "Message", "Source", "Issuer", "Fingerprint", "ExpiresAt", "RenewAt")
     api.on("GET /swarmlet/certificates", [dict.fromkeys(fields, "") | {"Host": "shop.test"}])
@@ -235,6 +238,7 @@ MORE = {
     "node update": ["--role", "worker"],
     "client update": ["--role", "viewer"],
     "cp": ["nope:/file"],
+    "compose cp": ["nope:/file"],
     "forward": ["nope"],
     "network why": ["nodes"],
     "stack rm": ["--yes"],

@@ -28,7 +28,7 @@ def flags_of(path: str) -> list[str]:
 def test_the_help_begins_with_the_daily_commands_and_ends_with_the_options(cli):
     shown = sections(cli("--help").out)
     assert list(shown) == [*COMMAND_HEADINGS, "Other commands", "Options"]
-    assert shown["Daily commands"][:3] == ["stack deploy", "service ls", "status"]
+    assert shown["Daily commands"][:3] == ["compose", "stack deploy", "service ls"]
     assert all(shown[heading] == list(names) for heading, names in COMMAND_HEADINGS.items())
     assert max(map(len, shown.values())) <= 12
 

@@ -43,11 +43,12 @@ def test_no_existing_command_is_listed_as_unsupported():
 
 
 @pytest.mark.parametrize(
-    ("noun", "libraries"), [("", []), ("client", ["cryptography"]), ("stack", ["yaml"])]
+    ("noun", "libraries"),
+    [("", []), ("client", ["cryptography"]), ("stack", ["yaml"]), ("compose", ["yaml"])],
 )
 def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
     lists = [list(path) for path in paths() if path[-1] in {"ls", "ps", "services", "history"}]
-    apart = {"client", "context", "stack"}
+    apart = {"client", "compose", "context", "stack"}
     lists = [path for path in lists if (path[0] == noun if noun else path[0] not in apart)]
     code = (
         "import sys; from swarmlet.cli.main import run;"

@@ -22,17 +22,23 @@ from tests.unit.test_docs import refusal
 #: What people type, and the beginnings of the commands that they are shown.
 MEANT = """
 deploy -c config/shop.yml shop: stack deploy -c
-up -d: stack deploy -c
+up -d: stack deploy -c | compose up -d
 apply -f shop.yml: stack deploy -c
-docker compose -f shop.yml up -d: stack deploy -c
+docker compose -f shop.yml up -d: compose up -d
+docker-compose ps: compose ps
 stack update shop: stack deploy -c
-down: stop STACK | stack rm
-compose down: stop STACK | stack rm
-compose: stack deploy -c | stack ls
-compose ps: stack ps
-compose exec web sh: exec
-compose logs -f: stack logs
-compose build: stack deploy -c FILE --build
+down: compose down | stop STACK | stack rm
+compose attach web: compose logs -f
+compose events: events
+compose images: compose ps
+compose kill web: compose stop
+compose ls: stack ls
+compose port web 80: compose ps
+compose scale web=2: compose up -d --scale
+compose stats: stats
+compose top: top
+compose unpause: compose start
+compose volumes: volume ls
 ps -a: service ls | task ls
 ls: service ls | stack ls | node ls
 services: service ls
@@ -199,6 +205,11 @@ PROMISED = {
     "context use": "current context", "context ls": "which one is used",
     "context rm": "Remove contexts", "notify add": "message when a problem",
     "grant add": "Allow the deployers",
+    "compose up -d": "Create, update and start", "compose up": "until the services end",
+    "compose up -d --scale": "Run N replicas", "compose up -d --build": "Build also",
+    "compose down": "The data stays", "compose stop": "Stop services", "stack ls": "List stacks",
+    "compose ps": "List the containers", "compose build": "push them to the cluster",
+    "compose logs -f": "show new lines", "volume ls": "List",
     "service rollback": "previous version", "stack rollback": "earlier version",
 }  # fmt: skip
 

@@ -89,6 +89,13 @@ def test_completion_offers_matching_candidates_with_descriptions(
     assert complete(line, monkeypatch, capsys) == expected
 
 
+def test_a_projects_services_are_completed_from_its_file(api, tmp_path, monkeypatch, capsys):
+    (tmp_path / "a.yml").write_text("services: {web: {}, worker: {profiles: [x]}, db: {}}")
+    assert complete(f"compose -f {tmp_path}/a.yml logs w", monkeypatch, capsys) == "web|_; worker|_"
+    assert complete(f"compose -f {tmp_path}/b.yml logs w", monkeypatch, capsys) == ""
+    assert api.requests == []
+
+
 def test_completion_offers_nothing_if_the_daemon_does_not_answer(api, monkeypatch, capsys):
     finished = threading.Event()
     api.on("GET /services", lambda _: finished.wait(60))
@@ -114,7 +121,7 @@ FREE = {
     "exec command", "join remote", "network create name", "secret create name",
     "service create args", "service create image", "stack config name", "image push image",
     "notify add url", "setup destinations", "node add destinations", "upgrade machine",
-    "import host", "forward ports", "run command",
+    "import host", "forward ports", "run command", "compose exec command", "compose run command",
 }  # fmt: skip
 
 

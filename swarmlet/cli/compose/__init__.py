@@ -1,0 +1,1 @@
+"""``swarmlet compose``: the commands of Docker Compose, for the stack of a project."""

@@ -1,0 +1,147 @@
+"""Deploys some services of a project with Compose's rules for images, through ``stack deploy``."""
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.service import edit, registry
+from swarmlet.cli.stacks import pulled_images
+from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_builds, load_stack
+from swarmlet.cli.stacks.deploy import deploy_stack
+from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.selection import only_services
+from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.json_types import Json
+from swarmlet.stack.builds import builders_of
+from swarmlet.stack.compose.outline import profiles_of
+
+#: Seconds for which ``up`` waits, without ``--wait``, that a started service becomes healthy.
+PATIENCE: Final = 20.0
+
+#: The values of ``pull_policy`` that ask for no look-up of a tag that is known.
+_KEEPING_POLICIES: Final = ("", "missing", "if_not_present", "never", "build")
+
+
+class ImageChoice(NamedTuple):
+    """The options ``--pull``, ``--build`` and ``--no-build``."""
+
+    pull: str = "policy"
+    builds_all: bool = False
+    builds_none: bool = False
+
+
+def load_services(
+    app: App, project: ComposeProject, names: Collection[str], sources: StackInputs
+) -> LoadedStack:
+    """Load a project's files, and keep these services. Raises SwarmletError."""
+    # The rewrite of a service depends on the others. So one that runs for a profile stays in view.
+    profiles = sorted({*sources.profiles, *profiles_of(project.outline, project.deployed)})
+    sources = sources._replace(profiles=profiles, existing=project.existing)
+    loaded = load_stack(app, sources, project.name, after="nothing was changed.", deploys=True)
+    return only_services(loaded, set(map(project.full_name, names)))
+
+
+def waiting_options(*, wait: bool, wait_timeout: int) -> DeployOptions:
+    """The options for ``--wait`` and ``--wait-timeout``."""
+    options = DeployOptions(patience=None if wait else PATIENCE)
+    if wait_timeout:
+        return options._replace(timeout=wait_timeout, is_default_timeout=False)
+    return options
+
+
+def deploy_services(
+    app: App,
+    project: ComposeProject,
+    loaded: LoadedStack,
+    treatments: Mapping[str, Treatment],
+    options: DeployOptions,
+) -> dict[str, DesiredService]:
+    """Deploy the loaded services. Of the others, only orphans are named, or pruned."""
+    in_hand = {spec["Name"] for spec in loaded.stack.services}
+    if options.prune or not project.is_set("COMPOSE_IGNORE_ORPHANS"):
+        in_hand.update(map(project.full_name, project.orphans))
+    options = options._replace(
+        spared=project.existing.keys() - in_hand,
+        treatments={project.full_name(name): each for name, each in treatments.items()},
+        is_always_recorded=False,
+    )
+    return deploy_stack(app, loaded, project.name, project.existing, options)
+
+
+def choose_images(
+    app: App,
+    project: ComposeProject,
+    loaded: LoadedStack,
+    options: DeployOptions,
+    choice: ImageChoice,
+) -> tuple[LoadedStack, DeployOptions]:
+    """Add the builds and the known images: only what is missing, or asked for, is fetched."""
+    pushed = pulled_images.pushed_tags(app)
+    specs = {project.short_name(spec["Name"]): spec for spec in loaded.stack.services}
+    settled = [
+        spec
+        for name, spec in specs.items()
+        if pulled_images.tag_of(spec) not in pushed and not _is_pulled(project, name, choice)
+    ]
+    pulled = pulled_images.read_pulled(app, project.name)
+    known = pulled_images.known_images(settled, project.existing, pulled)
+    to_build = []
+    for name, spec in specs.items():
+        if not project.outline[name].has_build or choice.builds_none:
+            continue
+        is_at_hand = spec["Name"] in known or pulled_images.tag_of(spec) in pushed
+        if choice.builds_all or project.outline[name].pull_policy == "build":
+            to_build.append(name)
+        elif not is_at_hand and not _can_pull(app, project, loaded, spec, auth=options.auth):
+            to_build.append(name)
+    return with_builds(app, project, loaded, to_build), options._replace(known_images=known)
+
+
+def _is_pulled(project: ComposeProject, name: str, choice: ImageChoice) -> bool:
+    if choice.pull == "policy":
+        return project.outline[name].pull_policy not in _KEEPING_POLICIES
+    return choice.pull == "always"
+
+
+def has_registry_image(project: ComposeProject, loaded: LoadedStack, spec: Json) -> bool:
+    """Whether a service's image may come from a registry. Else a stranger may have its name."""
+    policy = project.outline[project.short_name(spec["Name"])].pull_policy
+    return policy not in {"never", "build"} and pulled_images.tag_of(spec) not in loaded.unnamed
+
+
+def _can_pull(
+    app: App, project: ComposeProject, loaded: LoadedStack, spec: Json, *, auth: bool
+) -> bool:
+    if not has_registry_image(project, loaded, spec):
+        return False
+    image = edit.image_of(spec)
+    answers = registry.resolve_digests(app, {image: edit.registry_headers(image, with_auth=auth)})
+    return isinstance(answers.get(image), registry.PinnedImage)
+
+
+def with_builds(
+    app: App,
+    project: ComposeProject,
+    loaded: LoadedStack,
+    names: Collection[str],
+    arguments: Sequence[str] = (),
+) -> LoadedStack:
+    """Add the builds of these services, with further ``arguments`` of ``docker build``."""
+    if not names:
+        return loaded
+    builds = load_builds(app, project.sources(), project.name)
+    full_names = set(map(project.full_name, names))
+    wanted = [edit.image_of(spec) for spec in loaded.stack.services if spec["Name"] in full_names]
+    chosen = {}
+    while wanted:
+        for image in builders_of(wanted.pop(), builds):
+            if image not in chosen:
+                *own, context = builds[image].arguments
+                more = (argument for argument in arguments if argument not in own)
+                chosen[image] = replace(builds[image], arguments=(*own, *more, context))
+                # The images of "additional_contexts: service:NAME" must exist first.
+                wanted += builds[image].base_images("")
+    return loaded._replace(builds={image: chosen[image] for image in builds if image in chosen})

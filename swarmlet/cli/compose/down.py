@@ -1,0 +1,216 @@
+"""``compose stop``, ``down`` and ``rm``: services end before those that they depend on."""
+
+import re
+from collections.abc import Collection, Iterable, Sequence
+
+import click
+
+from swarmlet.cli import contexts, lifecycle
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import decode
+from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.options import YES
+from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.cli.service.convergence import fetch_progress
+from swarmlet.cli.stacks import commands, networks, pulled_images, secrets
+from swarmlet.cli.stacks.config import load_stack
+from swarmlet.model.json_types import Json
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.specs import Mount
+from swarmlet.model.volumes.anchors import is_anchor
+from swarmlet.stack.compose.outline import ending_stages, with_dependents
+from swarmlet.stack.compose.paths import is_path_volume
+
+
+@click.command(epilog=example("swarmlet compose stop", "swarmlet compose stop worker"))
+@flags.SERVICES
+@flags.STOP_TIMEOUT
+@pass_app
+def stop(app: App, names: tuple[str, ...]) -> None:
+    """Stop services, each before those that it depends on. They stay stopped until start or up."""
+    project = ComposeProject(app, names)
+    stop_in_order(app, project, project.named or project.enabled)
+
+
+def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> None:
+    """Stop those of the services that are deployed, and wait until they have ended."""
+    chosen = {name: project.deployed[name].details for name in names if name in project.deployed}
+    require_allowed(app, Services=[service.id for service in chosen.values()])
+    full_names = {service.spec.name for service in chosen.values()}
+    # A sidecar ends with its main service, and cannot be stopped before it.
+    own = [
+        name for name, each in chosen.items() if main_name_in(each.spec.labels) not in full_names
+    ]
+    if not own:
+        app.note(f"{project.name}: no service to stop")
+    app.prints_data = False
+    for stage in ending_stages(project.outline, own):
+        lifecycle.stop_services(app, [chosen[name] for name in stage], lifecycle.Waiting())
+
+
+@click.command(epilog=example("swarmlet compose down", "swarmlet compose down -v --yes"))
+@flags.SERVICES
+@click.option(
+    "-v", "--volumes", is_flag=True,
+    help="Also remove the named and anonymous volumes with their data. Folders stay.",
+)  # fmt: skip
+@click.option(
+    "--rmi", type=click.Choice(["local", "all"]),
+    help="With all, forget the pulled images. The cluster removes unused ones by itself.",
+)  # fmt: skip
+@flags.REMOVE_ORPHANS
+@YES
+@flags.STOP_TIMEOUT
+@pass_app
+def down(app: App, /, names: tuple[str, ...], **how: Json) -> None:
+    """Remove the project's services and networks, or SERVICE with those that depend on it.
+
+    The data stays, and the next up finds it. Services of other profiles go on running.
+    """
+    project = ComposeProject(app, names)
+    with_orphans = how["remove_orphans"] or project.is_set("COMPOSE_REMOVE_ORPHANS")
+    meant = _meant_services(project, with_orphans=with_orphans)
+    others = [name for name in project.deployed if name not in meant]
+    # What a one-off or a finished setup has left must not keep the project's networks for ever.
+    is_whole = not names and not any(_is_active(app, project, name) for name in others)
+    staying = [] if is_whole else others
+    leaving = [name for name in project.deployed if name not in staying]
+    volumes = _own_volumes(app, project, meant, staying) if how["volumes"] else []
+    if is_whole:
+        require_allowed(app, Stacks=[project.name], StackVolumes=[project.name] if volumes else [])
+    else:
+        require_allowed(app, Services=[project.deployed[name].details.id for name in leaving])
+    if volumes:
+        _confirm_removal(app, volumes, assume_yes=how["yes"])
+    forgets_images = is_whole and (how["volumes"] or how["rmi"] == "all")
+    _record_images(app, project, forgets=forgets_images)
+    _remove_services(app, project, leaving, is_whole=is_whole)
+    for volume in volumes:
+        commands.remove_volumes(app, project.name, None, only=volume)
+    for volume in sorted(_listed_volumes(app) & {*volumes}) if volumes else ():
+        app.warn(f"volume {volume} stays, since {project.name} did not create it")
+    if staying and not names:
+        app.note(f"still deployed: {', '.join(staying)}; add --profile, or --remove-orphans")
+
+
+@click.command(epilog=example("swarmlet compose stop web && swarmlet compose rm -f web"))
+@flags.SERVICES
+@click.option("-s", "--stop", "stops", is_flag=True, help="Also services that run.")
+@flags.ignored("-f", "--force", "-v", "--volumes")
+@pass_app
+def rm(app: App, names: tuple[str, ...], *, stops: bool) -> None:
+    """Remove services that are stopped or have ended. All their volumes stay."""
+    project = ComposeProject(app, names)
+    deployed = [name for name in project.named or project.enabled if name in project.deployed]
+    leaving = [name for name in deployed if stops or not _is_active(app, project, name)]
+    require_allowed(app, Services=[project.deployed[name].details.id for name in leaving])
+    _record_images(app, project, forgets=False)
+    _remove_services(app, project, leaving, is_whole=False)
+
+
+def _meant_services(project: ComposeProject, *, with_orphans: bool) -> set[str]:
+    meant = {*project.named, *with_dependents(project.outline, project.named, restarting=False)}
+    return (meant or {*project.enabled}).union(project.orphans if with_orphans else ())
+
+
+def _is_active(app: App, project: ComposeProject, name: str) -> bool:
+    _, status = fetch_progress(app.client, project.deployed[name].details.id)
+    return not status.has_ended
+
+
+def _record_images(app: App, project: ComposeProject, *, forgets: bool) -> None:
+    """Without their digests, the next ``up`` would upgrade the services that are removed."""
+    if forgets:
+        pulled_images.write_pulled(app, project.name, {})
+        return
+    services = project.deployed.values()
+    pulled = pulled_images.read_pulled(app, project.name)
+    pushed = pulled_images.pushed_tags(app)
+    present = pulled_images.present_images(services, pulled)
+    fetched = {tag: image for tag, image in present.items() if tag not in pushed}
+    if (record := pulled_images.as_pulled(fetched, services)) != pulled:
+        pulled_images.write_pulled(app, project.name, record)
+
+
+def _remove_services(
+    app: App, project: ComposeProject, names: Collection[str], *, is_whole: bool
+) -> None:
+    """Remove services; with the whole project also its history, files and networks."""
+    stack = project.name
+    record = pulled_images.record_name(stack)
+    stored = secrets.list_stack_files(app, stack) if is_whole else []
+    files = [file for file in stored if not file.is_memory and file.name != record]
+    secrets.warn_of_backup_secrets(app, files, [each.details for each in project.deployed.values()])
+    if not names:
+        app.note(f"{stack}: no service to remove")
+    for stage in ending_stages(project.outline, names):
+        members = [project.deployed[name].details for name in stage]
+        commands.remove_services(app, members)
+        commands.wait_for_removal(app, [member.id for member in members], stack, None)
+    if is_whole:
+        commands.remove_history(app, stack)
+        secrets.remove_files(app, files)
+        networks.remove_networks(app, networks.list_stack_networks(app, stack))
+
+
+# --- volumes ------------------------------------------------------------------------------------
+
+
+def _own_volumes(
+    app: App, project: ComposeProject, meant: Collection[str], staying: Collection[str]
+) -> list[str]:
+    """The volumes that Compose would remove with these services. Raises SwarmletError.
+
+    Not all volumes of the stack: one that the files no longer name may be the data from before an
+    upgrade, and a folder such as ``./library`` outlasts ``down -v`` under Compose.
+    """
+    specs = [project.deployed[name].spec_json for name in meant if name in project.deployed]
+    if project.found.files:
+        sources = project.sources()._replace(existing=project.existing)
+        loaded = load_stack(app, sources, project.name, after="nothing was removed.")
+        specs = [
+            spec for spec in loaded.stack.services if project.short_name(spec["Name"]) in meant
+        ]
+    needed = {mount.source for mount in _mounts(project.deployed[n].spec_json for n in staying)}
+    patterns = [
+        "[0-9]+".join(map(re.escape, re.split(r"\{\{ *\.Task\.Slot *\}\}", mount.source)))
+        for mount in _mounts(specs)
+        if _is_removable(mount, project.name) and mount.source not in needed
+    ]
+    listed = _listed_volumes(app)
+    return sorted(name for name in listed if any(re.fullmatch(p, name) for p in patterns))
+
+
+def _mounts(specs: Iterable[Json]) -> list[Mount]:
+    containers = (spec["TaskTemplate"]["ContainerSpec"] for spec in specs)
+    return decode([mount for each in containers for mount in each.get("Mounts") or ()], list[Mount])
+
+
+def _is_removable(mount: Mount, stack: str) -> bool:
+    options = mount.volume_options
+    is_external = options is None or options.labels.get(STACK_LABEL) != stack
+    return not (is_external or is_path_volume(mount.source) or is_anchor(mount.source))
+
+
+def _listed_volumes(app: App) -> set[str]:
+    listing = app.client.get("/swarmlet/volumes")
+    for warning in listing.get("Warnings") or ():  # about nodes whose volumes are not known
+        app.warn(warning)
+    return {volume["Name"] for volume in listing["Volumes"]}
+
+
+def _confirm_removal(app: App, volumes: Sequence[str], *, assume_yes: bool) -> None:
+    """Name the cluster: people type this in the folder in which they also develop."""
+    if is_before_0_5(app):
+        raise UnsupportedCommand(
+            "this manager's release of swarmlet cannot remove only some volumes of a stack",
+            advice="leave out -v, and use swarmlet volume rm; or upgrade swarmlet on all managers",
+        )
+    context = app.context_selection().context
+    cluster = app.path if context == contexts.DEFAULT else f"{context} ({app.path})"
+    app.warn(f"this removes data from the cluster {cluster}")
+    app.confirm(f"This removes {', '.join(volumes)} with all data.", assume_yes=assume_yes)

@@ -1,0 +1,111 @@
+"""``compose up`` without ``-d``: shows the logs until the services end, and stops them at ^C."""
+
+import signal
+import socket
+import threading
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.times import to_unix_time
+from swarmlet.cli.compose.down import stop_in_order
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.logs import LogOptions, show_service_logs
+from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.client.api import Client, RemoteError
+from swarmlet.errors import SwarmletError
+
+#: Seconds between two looks at the services. The last lines of a log get as long to arrive.
+_PERIOD: Final = 1.5
+
+
+def attend(
+    app: App,
+    project: ComposeProject,
+    deploy: Callable[[], None],
+    attached: Sequence[str],
+    log: LogOptions,
+) -> None:
+    """Deploy, then follow the ``attached`` services. Raises DidNotConverge if one has failed."""
+    # By the cluster's clock, which the lines have. A laptop's may be minutes ahead.
+    began = to_unix_time("--since", app.client.get("/info").get("SystemTime") or "0s")
+    log = log._replace(since=began)
+    names = list(map(project.full_name, attached))
+    awaited = list(map(project.full_name, project.named or project.enabled))
+    # A supervisor ends this command by SIGTERM, and means the services.
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        _deploy(app, deploy, names, log)
+        _follow(app, names, awaited, log)
+    except KeyboardInterrupt:
+        app.note("stopping the services; press Ctrl-C again not to wait for that")
+        stop_in_order(app, ComposeProject(app), project.named or project.enabled)
+        raise
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    for status in _statuses(app.client, awaited):
+        if status.failed:
+            advice = f"swarmlet service why {status.name}"
+            raise DidNotConverge(f"{status.name} has failed", why=status.failed, advice=advice)
+
+
+def _deploy(app: App, deploy: Callable[[], None], names: Sequence[str], log: LogOptions) -> None:
+    try:
+        deploy()
+    except DidNotConverge:
+        for name in names:
+            with suppress(SwarmletError):  # the deployment did not get to it
+                show_service_logs(app, [name], log)
+        raise
+
+
+def _follow(app: App, names: Sequence[str], awaited: Sequence[str], log: LogOptions) -> None:
+    if _have_ended(app.client, awaited):
+        if names:
+            show_service_logs(app, names, log)
+        return
+    app.note("Ctrl-C stops the services; with -d, they run without this command")
+    ended = threading.Event()
+    client = app.client_with_timeout(timeout=app.timeout)
+
+    def end_with_services(stream: socket.socket | None) -> None:
+        while not ended.wait(_PERIOD):
+            with suppress(SwarmletError):  # the next look may find a manager
+                if _have_ended(client, awaited):
+                    ended.wait(_PERIOD)
+                    ended.set()
+        if stream is not None:
+            with suppress(OSError):
+                stream.shutdown(socket.SHUT_RDWR)
+
+    def watch(stream: socket.socket) -> None:
+        threading.Thread(target=end_with_services, args=(stream,), daemon=True).start()
+
+    try:
+        if names:
+            show_service_logs(app, names, log._replace(follow=True, on_open=watch))
+        else:
+            end_with_services(None)
+    except (SwarmletError, ValueError):
+        if not ended.is_set():  # else the stream was cut on purpose
+            raise
+    finally:
+        ended.set()
+
+
+def _statuses(client: Client, names: Sequence[str]) -> list[ServiceProgress]:
+    """The progress of those services that have not been removed."""
+    statuses = []
+    for name in names:
+        try:
+            statuses.append(fetch_progress(client, name)[1])
+        except RemoteError as error:
+            if error.status != 404:
+                raise
+    return statuses
+
+
+def _have_ended(client: Client, names: Sequence[str]) -> bool:
+    return all(status.has_ended for status in _statuses(client, names))

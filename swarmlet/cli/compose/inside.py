@@ -1,0 +1,82 @@
+"""``compose exec`` and ``cp``: ``exec`` and ``cp`` with the short names of a project."""
+
+import click
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.options import FILE, F
+from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored, refused
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.task import cp, streams
+from swarmlet.cli.task.exec import run_inside
+from swarmlet.cli.task.streams import RemoteCommand
+from swarmlet.model.json_types import Json
+
+
+def command_options(function: F) -> F:
+    """Add the options of a remote command, in all spellings that Compose has."""
+    function = click.option("--no-TTY", is_flag=True, hidden=True, help="The same as -T.")(function)
+    return streams.command_options(ignored("-i", "--interactive")(function))
+
+
+def parse_command(words: tuple[str, ...], how: Json) -> RemoteCommand:
+    """A command that always gets stdin. Even with ``-t``, no terminal changes a pipe's bytes."""
+    tty = streams.has_terminals() and how["tty"] is not False and not how["no_tty"]
+    return RemoteCommand.parse(words, how | {"interactive": True, "tty": tty})
+
+
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog=example(
+        "swarmlet compose exec web sh",
+        "swarmlet compose exec -T db pg_dump -U shop > dump.sql",
+    ),
+)
+@command_options
+@INDEX
+@click.option("--privileged", is_flag=True, help="Give the command all privileges on the host.")
+@refused("-d", "--detach", way="let a shell detach it: sh -c 'COMMAND >/dev/null 2>&1 &'")
+@click.argument("service", type=SHORT_NAME)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@pass_app
+def execute(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int:
+    """Run COMMAND (default: a shell) in a running container of SERVICE.
+
+    The command gets stdin, and the exit status is its own.
+    """
+    remote = parse_command(command, how)
+    return run_inside(app, _task(app, service, how["index"]), remote, privileged=how["privileged"])
+
+
+@click.command(epilog=example("swarmlet compose cp db:/backups ./backups"))
+@click.option("-a", "--archive", is_flag=True, help="Keep the files' user and group IDs.")
+@click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a link, copy its target.")
+@INDEX
+@ignored("--all")
+@click.argument("source", type=FILE)
+@click.argument("destination", type=FILE)
+@pass_app
+def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
+    """Copy a file or a folder into a running container, or out of it.
+
+    Write the container's side as SERVICE:PATH. Of several replicas, one gets the copy.
+    """
+
+    def in_full(argument: str) -> str:
+        service, path = cp.split_argument(argument)
+        return f"{_task(app, service, how['index'])}:{path}" if service else argument
+
+    options = cp.CopyOptions(keeps_owners=how["archive"], follows_link=how["follow_link"])
+    cp.copy_between(app, in_full(source), in_full(destination), options)
+
+
+def _task(app: App, service: str, index: int) -> str:
+    """The name by which ``exec`` and ``cp`` find a task of a service. Raises NoSuchObject."""
+    project = ComposeProject(app, [service])
+    if project.named[0] not in project.deployed:
+        raise NoSuchObject(
+            f"the service {service} is not deployed",
+            advice=f"swarmlet compose up -d {service}; swarmlet compose run needs no container",
+        )
+    name = project.full_name(service)
+    return f"{name}.{index}" if index else name

@@ -1,0 +1,182 @@
+"""The project that a ``compose`` command means: its files, and its services in the cluster."""
+
+import os
+import tempfile
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.errors import NoSuchObject, UsageError
+from swarmlet.cli.stacks.commands import editable_services
+from swarmlet.stack.compose import discovery
+from swarmlet.stack.compose.discovery import STDIN, FoundProject, ProjectOptions, Surroundings
+from swarmlet.stack.compose.dotted_names import without_dots
+from swarmlet.stack.compose.nodes import node_at
+from swarmlet.stack.compose.outline import Outline, enabled_services, outline_of, profiles_of
+from swarmlet.stack.interpolation import substitute
+from swarmlet.stack.load import display_name, load_file, read_file
+from swarmlet.stack.problems import Diagnostics, StackError, did_you_mean
+from swarmlet.stack.project import load_tree
+from swarmlet.stack.variables import Environment, load_environment
+
+if TYPE_CHECKING:
+    from swarmlet.cli.stacks.config import StackInputs
+
+
+class ComposeProject:
+    """The project of the running command. Its services have the short names of its files.
+
+    Raises SwarmletError if it is not found, or if one of the ``named`` services is unknown.
+    """
+
+    def __init__(self, app: App, named: Iterable[str] = ()) -> None:
+        self._app = app
+        try:
+            self.found = find(click.get_current_context())
+            #: Empty for a project that is known only by its name.
+            self.outline = read_outline(self.found)
+        except StackError:
+            from swarmlet.cli.stacks import config  # noqa: PLC0415 - ps needs no schema
+
+            with config.report_stack_errors(app, after="nothing was done"):
+                raise
+        self.name = self.found.name
+        self.named = list(dict.fromkeys(map(without_dots, named)))
+        self._deployed: dict[str, EditableService] | None = None
+        for file in self.found.passed_over:
+            app.warn(f"{display_name(file)} is not read: another file's name is preferred")
+        for name in self.named:
+            self._require_known(name)
+
+    def _require_known(self, name: str) -> None:
+        if name not in self.outline and name not in self.deployed:
+            hint = did_you_mean(name, [*self.outline, *self.deployed])
+            raise NoSuchObject(
+                f"the project {self.name} has no service {name}{hint}",
+                advice="swarmlet compose config --services lists them",
+            )
+
+    def full_name(self, service: str) -> str:
+        return f"{self.name}_{without_dots(service)}"
+
+    def short_name(self, service: str) -> str:
+        return service.removeprefix(f"{self.name}_")
+
+    @property
+    def deployed(self) -> dict[str, EditableService]:
+        """The services that the cluster had when it was first asked."""
+        if self._deployed is None:
+            members = editable_services(self._app, self.name)
+            self._deployed = {self.short_name(name): each for name, each in members.items()}
+        return self._deployed
+
+    @property
+    def existing(self) -> dict[str, EditableService]:
+        """The same by their full names, as a deployment takes them."""
+        return {service.details.spec.name: service for service in self.deployed.values()}
+
+    @property
+    def profiles(self) -> set[str]:
+        """The active profiles. Naming a service activates its own."""
+        return {*self.found.profiles, *profiles_of(self.outline, self.named)}
+
+    @property
+    def enabled(self) -> list[str]:
+        """The services of the active profiles; without files, those that are deployed."""
+        if not self.found.files:
+            return [*self.deployed]
+        return enabled_services(self.outline, self.profiles)
+
+    @property
+    def orphans(self) -> list[str]:
+        """The deployed services that the files lack in all profiles."""
+        return [name for name in self.deployed if self.outline and name not in self.outline]
+
+    def is_set(self, variable: str) -> bool:
+        return discovery.is_set(self.found.variables, variable)
+
+    def sources(self) -> "StackInputs":
+        """How to load the files. Raises SwarmletError if there are none, or they lack a service."""
+        from swarmlet.cli.stacks.config import StackInputs  # noqa: PLC0415 - ps needs no schema
+
+        found = self.found
+        if not found.files:
+            raise UsageError(
+                f"neither {found.folder} nor a folder above it has a compose.yaml",
+                advice="go to the project's folder, or name its file with -f",
+            )
+        for name in self.named:
+            if name not in self.outline:
+                raise NoSuchObject(
+                    f"the files of {self.name} have no service {name}",
+                    advice="name the file that has it with -f",
+                )
+        return StackInputs(
+            found.files,
+            # Without any, the loader would read a .env that was switched off.
+            env_files=found.env_files or [os.devnull],
+            profiles=sorted(self.profiles),
+            as_compose=True,
+            builds_later=True,
+            folder=found.folder,
+            environ=found.variables,
+        )
+
+
+def find(context: click.Context) -> FoundProject:
+    """Find the project by the options of a command's group. Raises UsageError or StackError."""
+    given = context.parent.params if context.parent else {}
+    options = ProjectOptions(**{key: value for key, value in given.items() if value})
+    # The files are read more than once.
+    stdin = _saved_input(context) if STDIN in options.files else STDIN
+
+    def readable(files: Sequence[str]) -> tuple[str, ...]:
+        return tuple(stdin if file == STDIN else file for file in files)
+
+    around = Surroundings(
+        cwd=_working_folder(),
+        environ=os.environ,
+        is_file=lambda path: Path(path).is_file(),
+        read_variables=_read_variables,
+        read_name=lambda files, variables: _read_name(readable(files), variables),
+    )
+    try:
+        found = discovery.find_project(options, around)
+    except ValueError as error:
+        advice = "go to the project's folder, or name its file with -f and the project with -p"
+        raise UsageError(str(error), advice=advice) from error
+    return found._replace(files=readable(found.files))
+
+
+def read_outline(found: FoundProject) -> Outline:
+    """Raises StackError if a file cannot be read."""
+    return outline_of(load_tree(found.files, found.folder, found.variables)) if found.files else {}
+
+
+def _working_folder() -> str:
+    """The folder as the shell shows it. Compose names a project after a link, not its target."""
+    shown = Path(os.environ.get("PWD", ""))
+    is_current = shown.is_absolute() and shown.is_dir() and shown.samefile(".")
+    return str(shown if is_current else Path.cwd())
+
+
+def _saved_input(context: click.Context) -> str:
+    file = context.with_resource(tempfile.NamedTemporaryFile(prefix="stdin-", suffix=".yml"))  # noqa: SIM115
+    file.write(read_file(STDIN))
+    file.flush()
+    return file.name
+
+
+def _read_variables(files: Sequence[str], outer: Environment) -> Environment:
+    # Their mistakes are reported when the stack is loaded.
+    return load_environment("", files, outer, Diagnostics()) if files else outer
+
+
+def _read_name(files: Sequence[str], variables: Environment) -> str:
+    documents = (root for file in files for root in load_file(file, "", Diagnostics()))
+    names = [name.text for root in documents if (name := node_at(root, "name")).value]
+    return substitute(names[-1], variables, lambda _unset: None) if names else ""

@@ -1,0 +1,110 @@
+"""``compose run``: a one-off of a service as its file is now, after its dependencies."""
+
+from typing import Final
+
+import click
+from msgspec.structs import replace
+
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.api_objects import decode
+from swarmlet.cli.common.options import HUSH
+from swarmlet.cli.compose import deploying
+from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.inside import command_options, parse_command
+from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.service import registry
+from swarmlet.cli.stacks.changes import preserve_unmanaged_fields
+from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack
+from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.cli.task.run import ENTRYPOINT, WRITE_VOLUMES, parse_entrypoint, run_one_off
+from swarmlet.model.json_types import Json
+from swarmlet.model.one_offs import OneOffRequest
+from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.stack.compose.outline import with_dependencies
+
+_NO_CLIENTS: Final = "a one-off gets no clients; start the service: swarmlet compose up -d SERVICE"
+_IN_THE_FILE: Final = "write it into compose.swarmlet.yml, below the service"
+
+
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog=example(
+        "swarmlet compose run --rm web ./manage.py migrate",
+        "swarmlet compose run --rm -T --no-deps web tar -c /data > data.tar",
+    ),
+)
+@command_options
+@ENTRYPOINT
+@WRITE_VOLUMES
+@flags.NO_DEPS
+@flags.BUILD
+@flags.PULL
+@flags.REGISTRY_AUTH
+@flags.REMOVE_ORPHANS
+@SEND
+@NO_SEND
+@HUSH
+@ignored("--rm", "--quiet-pull", "--quiet-build")
+@ignored("--name", "-l", "--label", takes_value=True)
+@refused("-P", "--use-aliases", "--service-ports", way=_NO_CLIENTS)
+@refused("-p", "--publish", way=_NO_CLIENTS, takes_value=True)
+@refused("--cap-add", way=_IN_THE_FILE, takes_value=True)
+@refused("--cap-drop", way=_IN_THE_FILE, takes_value=True)
+@refused("--env-from-file", way="give each variable with -e", takes_value=True)
+@refused("-d", "--detach", way="a one-off ends with this command, so leave the option out")
+@refused(
+    "-v", "--volume", takes_value=True,
+    way="the one-off runs on a node, so pass files through its stdin and stdout, or add the mount "
+    "to the service in compose.swarmlet.yml",
+)  # fmt: skip
+@click.argument("service", type=SHORT_NAME)
+@click.argument("command", nargs=-1, type=click.UNPROCESSED)
+@pass_app
+def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int:
+    """Run COMMAND once, in a new container of SERVICE as the files describe it now.
+
+    The services that it depends on are started first. SERVICE itself is neither started nor
+    changed. The container is removed at its end, and the exit status is that of COMMAND.
+    """
+    remote = parse_command(command, how)
+    settings = OneOffRequest(
+        entrypoint=parse_entrypoint(how["entrypoint"]),
+        write_volumes=how["write_volumes"],
+        shares_volumes=True,
+    )
+    project = ComposeProject(app, [service])
+    [service] = project.named
+    selected = [service] if how["no_deps"] else with_dependencies(project.outline, [service])
+    selected = [name for name in selected if name in project.enabled]
+    sources = project.sources()._replace(send=how["send"], no_send=how["no_send"])
+    loaded = deploying.load_services(app, project, selected, sources)
+    _require_idle_possible(project, loaded, service)
+    options = DeployOptions(
+        prune=how["remove_orphans"], auth=how["auth"], atomic=False, detach=True
+    )
+    images = deploying.ImageChoice(how["pull"], builds_all=how["build"])
+    loaded, options = deploying.choose_images(app, project, loaded, options, images)
+    treatments = dict.fromkeys(selected, Treatment.UPDATE) | {service: Treatment.IDLE}
+    asked = deploying.deploy_services(app, project, loaded, treatments, options)
+    name = project.full_name(service)
+    change = asked[name]
+    if change.existing is not None:  # else it has just been created from the file
+        registry.renew_login(app, change.existing.details, change.headers)
+        spec = preserve_unmanaged_fields(change.spec_json, change.existing.spec_json, change.digest)
+        settings = replace(settings, task_template=decode(spec, ServiceSpec).task_template)
+    return run_one_off(app, name, remote, settings)
+
+
+def _require_idle_possible(project: ComposeProject, loaded: LoadedStack, service: str) -> None:
+    """A new sidecar cannot stay stopped: it would start beside its main service."""
+    labels = {spec["Name"]: spec["Labels"] for spec in loaded.stack.services}
+    main = main_name_in(labels[project.full_name(service)])
+    if main and service not in project.deployed:
+        raise NoSuchObject(
+            f"{service} shares the network of {project.short_name(main)}, and is not deployed",
+            advice=f"swarmlet compose up -d {service}",
+        )

@@ -1,0 +1,90 @@
+"""``compose start`` and ``restart``: services keep their settings, and get their changed files.
+
+Under Compose, a container that starts again reads the present files of its project's folder.
+"""
+
+from collections.abc import Mapping
+
+import click
+
+from swarmlet.cli import lifecycle
+from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.compose import deploying
+from swarmlet.cli.compose import options as flags
+from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.service.convergence import fetch_progress
+from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.stack.compose.outline import with_dependencies, with_dependents
+
+
+@click.command(epilog=example("swarmlet compose start"))
+@flags.SERVICES
+@flags.WAIT
+@flags.WAIT_TIMEOUT
+@pass_app
+def start(app: App, names: tuple[str, ...], wait_timeout: int, *, wait: bool) -> None:
+    """Start stopped services, each after those that it depends on."""
+    project = ComposeProject(app, names)
+    chosen = _deployed_choice(project)
+    if not project.outline:
+        services = [project.deployed[name].details for name in chosen]
+        app.prints_data = False
+        lifecycle.start_services(app, services, lifecycle.Waiting())
+        return
+    treatments = {
+        name: Treatment.RELOAD if project.deployed[name].details.stopped else Treatment.KEEP
+        for name in with_dependencies(project.outline, chosen)
+        if name in project.deployed
+    }
+    options = deploying.waiting_options(wait=wait, wait_timeout=wait_timeout)
+    _deploy_as_they_are(app, project, treatments, options)
+
+
+@click.command(epilog=example("swarmlet compose restart", "swarmlet compose restart web"))
+@flags.SERVICES
+@flags.NO_DEPS
+@flags.STOP_TIMEOUT
+@pass_app
+def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
+    """Replace the tasks of services, and send them the mounted files that have changed.
+
+    As in Compose, changes of the Compose file or of variables need compose up.
+    """
+    project = ComposeProject(app, names)
+    chosen = _deployed_choice(project)
+    if not project.outline:
+        services = [project.deployed[name].details for name in chosen]
+        app.prints_data = False
+        lifecycle.restart_services(app, services, lifecycle.Waiting())
+        return
+    if not no_deps:
+        dependents = with_dependents(project.outline, chosen, restarting=True)
+        chosen = [name for name in dependents if name in project.deployed]
+    for name in chosen:
+        _, status = fetch_progress(app.client, project.deployed[name].details.id)
+        lifecycle.require_decided(status)
+    options = deploying.waiting_options(wait=False, wait_timeout=0)
+    _deploy_as_they_are(app, project, dict.fromkeys(chosen, Treatment.RESTART), options)
+
+
+def _deployed_choice(project: ComposeProject) -> list[str]:
+    """The services that are meant. Raises NoSuchObject if there is none, or a named one lacks."""
+    chosen = [name for name in project.named or project.enabled if name in project.deployed]
+    missing = [name for name in project.named if name not in chosen]
+    if missing or not chosen:
+        subject = f"the service {missing[0]}" if missing else f"the project {project.name}"
+        advice = " ".join(["swarmlet compose up -d", *missing])
+        raise NoSuchObject(f"{subject} is not deployed", advice=advice)
+    return chosen
+
+
+def _deploy_as_they_are(
+    app: App, project: ComposeProject, treatments: Mapping[str, Treatment], options: DeployOptions
+) -> None:
+    # The files get the meaning that they had in the last deployment.
+    sources = project.sources()._replace(as_compose=None)
+    loaded = deploying.load_services(app, project, treatments, sources)
+    options = options._replace(known_images=dict.fromkeys(project.existing), atomic=False)
+    deploying.deploy_services(app, project, loaded, treatments, options)

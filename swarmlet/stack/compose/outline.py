@@ -1,0 +1,101 @@
+"""What the commands of a Compose project must know of its services, before any check. Pure.
+
+``stop`` and ``down`` must work with a file that could not be deployed, so nothing here is an error.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from graphlib import CycleError
+from typing import NamedTuple
+
+from swarmlet.stack.compose.dotted_names import without_dots
+from swarmlet.stack.compose.nodes import node_at
+from swarmlet.stack.dependencies import Dependency, deployment_stages
+from swarmlet.stack.load import YamlNode
+from swarmlet.stack.merge import names_to_mapping
+from swarmlet.stack.project import EVERY, string_list
+
+
+class ServiceOutline(NamedTuple):
+    """``restarts_with`` are those of its ``needs`` that it names with ``restart: true``."""
+
+    profiles: frozenset[str] = frozenset()
+    needs: frozenset[str] = frozenset()
+    restarts_with: frozenset[str] = frozenset()
+    pull_policy: str = ""
+    has_build: bool = False
+    is_attached: bool = True
+
+
+#: The services of all profiles, by their short names in the stack.
+Outline = Mapping[str, ServiceOutline]
+
+
+def outline_of(root: YamlNode) -> Outline:
+    services = node_at(root, "services").fields
+    return {without_dots(name): _service(node, services) for name, node in services.items()}
+
+
+def _service(node: YamlNode, declared: Collection[str]) -> ServiceOutline:
+    depends_on = names_to_mapping(node_at(node, "depends_on")).fields
+    needs = set(depends_on)
+    for key in ("links", "volumes_from"):
+        needs.update(text.partition(":")[0] for text in string_list(node.fields.get(key)))
+    for key in ("network_mode", "ipc", "pid"):
+        needs.add(node_at(node, key).text.partition("service:")[2])
+    restarting = (
+        name for name, how in depends_on.items() if node_at(how, "restart").text == "true"
+    )
+    return ServiceOutline(
+        profiles=frozenset(string_list(node.fields.get("profiles"))),
+        needs=frozenset(map(without_dots, needs.intersection(declared))),
+        restarts_with=frozenset(map(without_dots, restarting)),
+        pull_policy=node_at(node, "pull_policy").text,
+        has_build="build" in node.fields,
+        is_attached=node_at(node, "attach").text != "false",
+    )
+
+
+def profiles_of(outline: Outline, names: Iterable[str]) -> set[str]:
+    return {profile for name in names if name in outline for profile in outline[name].profiles}
+
+
+def enabled_services(outline: Outline, profiles: Collection[str]) -> list[str]:
+    return [
+        name
+        for name, service in outline.items()
+        if not service.profiles or EVERY in profiles or not service.profiles.isdisjoint(profiles)
+    ]
+
+
+def with_dependencies(outline: Outline, names: Iterable[str]) -> list[str]:
+    return _closure({name: service.needs for name, service in outline.items()}, names)
+
+
+def with_dependents(outline: Outline, names: Iterable[str], *, restarting: bool) -> list[str]:
+    """Add the services that need these; with ``restarting``, only those that restart with them."""
+    dependents: dict[str, set[str]] = {name: set() for name in outline}
+    for name, service in outline.items():
+        for other in service.needs:
+            if not restarting or other in service.restarts_with:
+                dependents[other].add(name)
+    return _closure(dependents, names)
+
+
+def _closure(edges: Mapping[str, Collection[str]], names: Iterable[str]) -> list[str]:
+    """The names with all that they lead to, in the order of the file."""
+    reached = set[str]()
+    pending = list(names)
+    while pending:
+        if (name := pending.pop()) not in reached:
+            reached.add(name)
+            pending += edges.get(name, ())
+    return [name for name in edges if name in reached]
+
+
+def ending_stages(outline: Outline, names: Collection[str]) -> list[list[str]]:
+    """Group services so that each ends before those that it needs, and can save its work there."""
+    after = {name: list(map(Dependency, service.needs)) for name, service in outline.items()}
+    try:
+        return deployment_stages([*names], after)[::-1]
+    except CycleError:
+        return [[*names]]
