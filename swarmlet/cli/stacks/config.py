@@ -185,7 +185,7 @@ def _say_how_it_is_read(
 ) -> None:
     if is_remembered:
         app.note("the files are read with --as-compose, as last time")
-    elif not sources.existing and looks_like_compose(project.root):
+    elif not sources.existing and looks_like_compose(project):
         app.note(
             "this looks like a file for Docker Compose: with --as-compose, it runs as it does there"
         )

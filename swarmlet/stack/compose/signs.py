@@ -7,7 +7,7 @@ from typing import Final
 
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.compose.nodes import node_at
-from swarmlet.stack.load import YamlNode
+from swarmlet.stack.project import Project
 
 #: Keys that Swarm ignores or refuses, so that its files seldom have them.
 _OF_COMPOSE: Final = frozenset({"container_name", "links", "restart", "volumes_from"})
@@ -17,12 +17,12 @@ _OF_CLUSTERS: Final = frozenset({"labels", "mode", "placement", "update_config",
 _DEFAULT_NAMES: Final = re.compile(r"(docker-)?compose\.ya?ml")
 
 
-def looks_like_compose(root: YamlNode) -> bool:
+def looks_like_compose(project: Project) -> bool:
     """Whether a stack's files seem to be written for Compose, and not for a cluster."""
-    services = node_at(root, "services").fields.values()
+    services = node_at(project.root, "services").fields.values()
     if any(node_at(service, "deploy").fields.keys() & _OF_CLUSTERS for service in services):
         return False
-    if any(service.fields.keys() & _OF_COMPOSE for service in services):
+    if project.path_warnings or any(service.fields.keys() & _OF_COMPOSE for service in services):
         return True
     if any("deploy" in service.fields for service in services):
         return False
