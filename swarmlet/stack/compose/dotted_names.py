@@ -74,6 +74,6 @@ def _with_alias(service: YamlNode, alias: str) -> YamlNode:
         return service
     networks = names_to_mapping(node_at(service, "networks"))
     for network in networks.fields or [DEFAULT_NETWORK]:
-        aliases = [*node_at(networks, network, "aliases").items, alias]
+        aliases = [*node_at(networks, network, "aliases").items, node_of(alias, service.mark)]
         networks = with_key(networks, [network, "aliases"], aliases)
     return with_key(service, ["networks"], networks)

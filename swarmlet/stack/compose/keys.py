@@ -168,8 +168,8 @@ def _with_gpu_capabilities(service: YamlNode) -> YamlNode:
 def _with_engine_socket(service: YamlNode) -> YamlNode:
     wish = node_at(service, "use_api_socket")
     if wish.value:
-        mounts = [*node_at(service, "volumes").items, f"{_SOCKET}:{_SOCKET}"]
-        service = with_key(service, ["volumes"], mounts, wish.mark)
+        socket = node_of(f"{_SOCKET}:{_SOCKET}", wish.mark)
+        service = with_key(service, ["volumes"], [*node_at(service, "volumes").items, socket])
     return without_keys(service, "use_api_socket")
 
 

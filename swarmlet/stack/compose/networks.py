@@ -6,7 +6,7 @@ from typing import Final
 
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import Rewriting
-from swarmlet.stack.compose.nodes import map_entries, node_at, with_key, without_keys
+from swarmlet.stack.compose.nodes import NodeValue, map_entries, node_at, with_key, without_keys
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.reader import FieldReader
 from swarmlet.stack.resources import PORT_ADDRESS
@@ -17,7 +17,7 @@ HOST_NETWORK: Final = "host-mode"
 
 #: The network that stands for each mode, and its declaration. Containers on the engine's own
 #: bridge reach each other, but not the networks of their project.
-_MODES: Final = {
+_MODES: Final[dict[str, tuple[str, NodeValue]]] = {
     "host": (HOST_NETWORK, {"external": True, "name": "host"}),
     "bridge": ("bridge-mode", {}),
     "default": ("bridge-mode", {}),
