@@ -4,12 +4,14 @@ import re
 from collections.abc import Iterator
 from typing import Final
 
+from swarmlet.model.access.viewer_socket import DOCKER_SOCKETS, normalize_path
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import Rewriting
+from swarmlet.stack.compose.mount_items import mounts_of
 from swarmlet.stack.compose.nodes import NodeValue, map_entries, node_at, with_key, without_keys
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.reader import FieldReader
-from swarmlet.stack.resources import PORT_ADDRESS
+from swarmlet.stack.resources import DEFAULT_NETWORK, PORT_ADDRESS
 
 # --- network modes ------------------------------------------------------------------------------
 
@@ -86,6 +88,20 @@ def translate_networks(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         return _without_bridge_options(network, reader.child("driver_opts"))
 
     return map_entries(root, "networks", translated)
+
+
+def open_to_containers(root: YamlNode, _rewriting: Rewriting) -> YamlNode:
+    """A service with the engine's socket may start containers in the project's networks."""
+    mounts = (
+        m for service in node_at(root, "services").fields.values() for m in mounts_of(service)
+    )
+    if not any(normalize_path(mount.source) in DOCKER_SOCKETS for mount in mounts):
+        return root
+    for name in (DEFAULT_NETWORK, *node_at(root, "networks").fields):
+        network = node_at(root, "networks", name)
+        if not node_at(network, "external").value and "attachable" not in network.fields:
+            root = with_key(root, ["networks", name, "attachable"], value=True)
+    return root
 
 
 def _reduced_to(node: YamlNode, *keys: str) -> YamlNode:

@@ -185,3 +185,9 @@ def test_the_network_of_a_container_of_this_file_is_that_of_its_service(tmp_path
     vpn = "vpn: {image: x, container_name: tunnel}"
     text = f"services: {{{vpn}, web: {{image: x, network_mode: 'container:tunnel'}}}}"
     assert rewritten(tmp_path, text).spec("web")["Labels"]["swarmlet.sidecar.of"] == "shop_vpn"
+
+
+def test_containers_that_a_service_starts_through_the_socket_may_join_its_networks(tmp_path):
+    text = "services: {web: {image: x, use_api_socket: true}, db: {image: x, networks: [back]}}"
+    networks = rewritten(tmp_path, text + "\nnetworks: {back: }").stack.networks
+    assert [network.body["Attachable"] for network in networks] == [True, True]
