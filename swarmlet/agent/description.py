@@ -8,7 +8,7 @@ import trio
 
 from swarmlet.agent.host_subnets import own_subnets
 from swarmlet.engine.client import Engine
-from swarmlet.model.objects import NodeDescription, Plugin
+from swarmlet.model.objects import ARCHIVE_PLUGIN, NodeDescription, Plugin
 from swarmlet.model.specs import GenericResource, Platform, Resources
 
 #: Maps Go's architecture names to the kernel's, which Docker shows for nodes.
@@ -22,7 +22,8 @@ async def describe_node(engine: Engine) -> NodeDescription:
     """Describe this node from the engine's info, but with the machine's current hostname."""
     info = await engine.info()
     subnets = await trio.to_thread.run_sync(own_subnets)  # the kernel prints a route for each task
-    return parse_node_description(info, socket.gethostname(), subnets)
+    description = parse_node_description(info, socket.gethostname(), subnets)
+    return msgspec.structs.replace(description, plugins=(*description.plugins, ARCHIVE_PLUGIN))
 
 
 def parse_node_description(

@@ -18,6 +18,7 @@ from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate, has_same_endpoint, is_same_version
 from swarmlet.model.objects import EvictionState, Fallback, Service, Task, TaskCause, TaskState
+from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
@@ -206,6 +207,8 @@ def is_taken(view: StoreView, fallback: Service, tasks: list[Task]) -> bool:
     has_data = has_local_data(fallback.spec.task_template, fallback.spec.labels)
     new_tasks = (task for task in tasks if task.spec_version > fallback.spec_version)
     started_new = list(filter(_may_have_started, new_tasks))
+    # So may one that need not serve to do its work, in the database of another service.
+    has_data = has_data or any(is_optional(task.spec) for task in started_new)
 
     if last_old is None or not (last_old.is_active or last_old.running_at):
         # The update has stopped nothing that ran; the slot may have been added meanwhile.
@@ -230,7 +233,8 @@ def last_that_ran(fallback: Service, tasks: Iterable[Task]) -> Task | None:
     """A slot's latest task of the new version that came up, or may have changed its data."""
     new = [task for task in tasks if task.spec_version > fallback.spec_version]
     mounts = fallback.spec.task_template.container.mounts
-    if any(mount.type != "tmpfs" and not mount.read_only for mount in mounts):
+    writes = any(mount.type != "tmpfs" and not mount.read_only for mount in mounts)
+    if writes or any(is_optional(task.spec) for task in new):
         ran = list(filter(_may_have_started, new))
     else:
         ran = [task for task in new if task.running_at]

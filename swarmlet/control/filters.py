@@ -20,6 +20,7 @@ from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, normalize_architecture
 from swarmlet.model.objects import Node, Task
 from swarmlet.model.secret_files import has_archives
+from swarmlet.model.serving import is_optional
 from swarmlet.model.specs import Platform, Resources, TaskSpec, total_resources
 from swarmlet.state.sidecars import sidecars_of, version_to_start
 from swarmlet.state.store import StoreView
@@ -43,6 +44,7 @@ class FilterReason(enum.IntEnum):
     SIDECARS = 11
     RUNTIME = 12
     ARCHIVES = 13
+    OPTIONAL_READINESS = 14
 
 
 #: The filters that reject a node because of the tasks that run there.
@@ -74,6 +76,7 @@ _WORDS: Final = {
     FilterReason.SIDECARS: "swarmlet is too old for sidecars{on}",
     FilterReason.RUNTIME: "missing runtime{on}",
     FilterReason.ARCHIVES: "swarmlet is too old to unpack a secret or config{on}",
+    FilterReason.OPTIONAL_READINESS: "swarmlet is too old for Compose's health checks{on}",
 }
 
 
@@ -91,6 +94,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
     has_network_policy: bool = False
     runtime: str = ""
     has_archives: bool = False
+    is_ready_optional: bool = False
     #: What the task's sidecars require of a node, apart from resources and constraints.
     sidecars: "tuple[TaskRequirements, ...]" = ()
 
@@ -113,6 +117,7 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             has_viewer_socket=viewer_socket.is_requested(task.spec.container.labels),
             runtime=task.spec.container.runtime,
             has_archives=has_archives(task.spec.container),
+            is_ready_optional=is_optional(task.spec),
         )
 
     def with_sidecars(self, view: StoreView, task: Task) -> "TaskRequirements":
@@ -158,6 +163,8 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.RUNTIME
         if self.has_archives and not _unpacks_archives(node):
             return FilterReason.ARCHIVES
+        if self.is_ready_optional and node.is_before_0_5:
+            return FilterReason.OPTIONAL_READINESS
         if self.encrypted and not _can_encrypt(node):
             return FilterReason.ENCRYPTION
         is_current = node.description and node.description.network_version
@@ -256,6 +263,8 @@ def would_run_wrongly(spec: TaskSpec, node: Node) -> bool:
     """Whether a node might ignore a task's runtime, or mount its archives as plain files."""
     if not has_runtime(spec.container.runtime, node):
         return True
+    if is_optional(spec) and node.is_before_0_5:
+        return True  # it would stop a slow first start again and again
     return has_archives(spec.container) and not _unpacks_archives(node)
 
 

@@ -16,9 +16,10 @@ from swarmlet.control.https.route_notes import passwords_of
 from swarmlet.control.network_policies.records import policy_record
 from swarmlet.model.allowed_clients import allowed_ranges
 from swarmlet.model.autoscaling import is_load_balanced, is_switched_off, scaling_policy
-from swarmlet.model.basic_labels import STICKY, WEIGHT
+from swarmlet.model.basic_labels import LINKS, STICKY, WEIGHT
 from swarmlet.model.encryption import Encryption, encryption_of
 from swarmlet.model.forwarding import (
+    Attachment,
     ForwardingRecord,
     NetworkRecord,
     PeerRecord,
@@ -31,6 +32,7 @@ from swarmlet.model.forwarding import (
 from swarmlet.model.https.routes import CANARY_HEADER, RouteRecord, is_near_guard
 from swarmlet.model.https.settings import PROXY_PROTOCOL, TRUSTED_PROXIES, runs_proxy
 from swarmlet.model.ids import SHORT_ID
+from swarmlet.model.naming import SLOT_TEMPLATE
 from swarmlet.model.objects import (
     AttachedContainer,
     Network,
@@ -48,6 +50,7 @@ from swarmlet.model.publish_addresses import (
     PublishAddresses,
     publish_addresses,
 )
+from swarmlet.model.serving import is_optional
 from swarmlet.model.specs import Platform
 from swarmlet.model.template_expansion import TemplateContext, expand_text, is_template
 from swarmlet.model.templates import BadTemplate, TemplateScope
@@ -137,6 +140,7 @@ def service_record(service: Service, routes: tuple[RouteRecord, ...] = ()) -> Se
         canary_header=CANARY_HEADER.read(service.spec.labels) if routes else None,
         stopped=bool(routes) and is_switched_off(service.spec),
         starts_first=starts_successor_first(service.spec),
+        links=LINKS.get(service.spec.labels, ()),
     )
     return published_at(record, service.spec.labels)
 
@@ -179,6 +183,9 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
     service = view.service(task.service_id)
     is_canary = service is not None and service.is_canary(task)
     no_process = task.status.state < TaskState.STARTING or task.status.halted
+    is_ready_optional = is_optional(task.spec)
+    # A task that is about to stop would lose requests, which could wait for its successor.
+    stays = task.is_active and not (is_canary or host.is_shutting_down)
     return TaskRecord(
         id=task.id,
         service_id=task.service_id,
@@ -186,7 +193,7 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         slot=task.slot,
         node=host.number,
         hostname=_task_hostname(view, task, host) or _default_hostname(task),
-        attachments=enforced_attachments(view, task),
+        attachments=tuple(_with_slot(each, task) for each in enforced_attachments(view, task)),
         serving=task.serves and not task.status.stands_by,
         weight=0 if is_canary else _task_weight(task),
         canary_weight=_task_weight(task) if is_canary else 0,
@@ -194,7 +201,17 @@ def task_record(view: StoreView, task: Task) -> TaskRecord | None:
         listens=task.status.listens or ()
         if task.serves and view.routes.of(task.service_id)
         else (),
+        is_ready_optional=is_ready_optional,
+        fills_in=is_ready_optional and stays and not (no_process or task.serves),
     )
+
+
+def _with_slot(attachment: Attachment, task: Task) -> Attachment:
+    """An attachment in whose aliases the task's number has replaced its template."""
+    if not any(SLOT_TEMPLATE in alias for alias in attachment.aliases):
+        return attachment
+    aliases = (alias.replace(SLOT_TEMPLATE, str(task.number)) for alias in attachment.aliases)
+    return replace(attachment, aliases=tuple(aliases))
 
 
 def container_record(view: StoreView, attached: AttachedContainer) -> TaskRecord | None:

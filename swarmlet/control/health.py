@@ -23,7 +23,7 @@ from swarmlet.control.updater import is_unschedulable
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.generic_resources import count_by_kind
-from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.objects import Service, Task, TaskCause, TaskState
 from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
@@ -194,7 +194,7 @@ def evaluate_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
     template = TaskTemplate(view, service)
     updated, since, warnings = yield from _survey_serving_tasks(template, steady, slots)
     unreachable = yield from _unreachable_tasks(view, service)
-    failing_checks = yield from _failing_checks([*task_batches(steady), *slots])
+    failing_checks = yield from _failing_checks(template, [*task_batches(steady), *slots])
     completed = others["complete"]
     state = _service_state(service, counts, completed, [reason.cause for reason in reasons])
     has_all_tasks = state in {ServiceState.RUNNING, ServiceState.ENDED}
@@ -238,19 +238,26 @@ def _count_unended(view: StoreView, service: Service) -> int:
     return len(view.active_tasks(service.id)) + stopping
 
 
-def _failing_checks(batches: Iterable[Iterable[Task]]) -> Steps[list[SlotProblem]]:
+def _failing_checks(
+    template: TaskTemplate, batches: Iterable[Iterable[Task]]
+) -> Steps[list[SlotProblem]]:
     problems: list[SlotProblem] = []
     for tasks in batches:
-        problems += _check_problems(tasks)
+        problems += _check_problems(template, tasks)
         yield None
     return sorted(problems, key=attrgetter("task.slot_key"))
 
 
-def _check_problems(tasks: Iterable[Task]) -> list[SlotProblem]:
-    unhealthy = SlotProblemCause.CHECK_FAILS
-    unready = SlotProblemCause.UNREADY
+def _check_problems(template: TaskTemplate, tasks: Iterable[Task]) -> list[SlotProblem]:
     failing = (t for t in tasks if (t.status.failed_check or t.status.unready) and t.is_active)
-    return [SlotProblem(unhealthy if t.status.failed_check else unready, t) for t in failing]
+    return [SlotProblem(_check_cause(template, task), task) for task in failing]
+
+
+def _check_cause(template: TaskTemplate, task: Task) -> SlotProblemCause:
+    # A client gives up on an unhealthy dependency, but must not on one that it has just corrected.
+    if task.status.cause is TaskCause.UNHEALTHY and template.is_up_to_date(task):
+        return SlotProblemCause.UNHEALTHY
+    return SlotProblemCause.CHECK_FAILS if task.status.failed_check else SlotProblemCause.UNREADY
 
 
 def _explain_slots(
@@ -529,7 +536,7 @@ def _schedule_health(view: StoreView, service: Service) -> ServiceHealth:
         converged=not reasons and not failed,
         counts=TaskCounts(sum(task.serves for task in active), len(active), completed),
         reasons=reasons,
-        failing_checks=_check_problems(active),
+        failing_checks=_check_problems(TaskTemplate(view, service), active),
     )
 
 
@@ -557,7 +564,7 @@ def _job_health(view: StoreView, service: Service) -> Steps[ServiceHealth]:
         others={word: number for word, number in others.items() if number},
         reasons=reasons,
         unreachable=(yield from _unreachable_tasks(view, service)),
-        failing_checks=(yield from _failing_checks(open_slots)),
+        failing_checks=(yield from _failing_checks(TaskTemplate(view, service), open_slots)),
     )
 
 

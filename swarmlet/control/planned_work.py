@@ -12,6 +12,7 @@ from swarmlet.control.filters import is_eligible
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.control.updater import active_policy, is_unschedulable
 from swarmlet.model.budgets import MIN_AVAILABLE
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.reboots import turn_of
 from swarmlet.model.stacks import stack_of
@@ -140,6 +141,9 @@ def _fellow_services(view: StoreView, service: Service | None) -> list[Service]:
         and other.spec.template.container.image in images
         and exclusive_sources(other.spec)
     ]
+    sources = [source for fellow in fellows for source in set(exclusive_sources(fellow.spec))]
+    if AS_COMPOSE_LABEL in service.spec.labels and len(set(sources)) < len(sources):
+        return []  # an application and its workers, which share their files
     return fellows if sum(member_count(view, fellow) for fellow in fellows) > 2 else []
 
 

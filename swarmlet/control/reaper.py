@@ -102,6 +102,7 @@ def _surplus_history(
     needed_by_move = _needed_by_move(view, service, tasks, newest_first)
     schedule = view.schedule(service.id)
     last_attempt = restart.newest_attempt(newest_first)
+    needed_by_restart = _needed_by_restart(service, tasks)
     wake_at: Instant | None = None
     for index, task in enumerate(newest_first):
         if schedule is not None and run_needs(schedule, task):
@@ -117,6 +118,8 @@ def _surplus_history(
             continue  # the update would forget that it has taken this slot, or failed in it
         if task.id in needed_by_move:
             continue
+        if task is needed_by_restart:
+            continue  # a server that was moved would be in its first run again, and stay down
         # A scheduled job is left out, or it would keep a task of every run that it has ever had.
         if schedule is None and is_done(service, task):
             continue  # the job would do the work of this slot again
@@ -153,6 +156,14 @@ def _needed_by_move(
         return set()
     # Without the failed successors, the scheduler would choose the same bad node again and again.
     return moving | {task.id for task in newest_ended[:_FAILED_SUCCESSORS]}
+
+
+def _needed_by_restart(service: Service, tasks: list[Task]) -> Task | None:
+    """The task which shows that a slot's first run is over, if its restart policy asks that."""
+    if not restart_policy(service.spec.task_template).after_first_run:
+        return None
+    latest = restart.newest_attempt(tasks)
+    return restart.earlier_run(tasks, latest) if latest else None
 
 
 def _end_order(task: Task) -> tuple[int, Instant, str]:

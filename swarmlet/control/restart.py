@@ -12,10 +12,11 @@ from swarmlet.control.decision import is_far_ahead
 from swarmlet.model.defaults import (
     GUARD_PERIOD,
     GUARD_STARTS,
+    LONG_RUN,
     EffectiveRestartPolicy,
     restart_policy,
 )
-from swarmlet.model.objects import Task, TaskState
+from swarmlet.model.objects import Task, TaskCause, TaskState
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
 
@@ -65,7 +66,8 @@ def next_start(
     if last is None or not ended_by_itself(last):
         # Otherwise a drain or a lost node would empty the slot for good under the condition "none".
         return now
-    if not should_restart(policy, last) or _is_exhausted(policy, history, last):
+    is_wanted = should_restart(policy, last) or _fails_after_first_run(policy, history, last)
+    if not is_wanted or _is_exhausted(policy, history, last):
         return None
     # A rejected task ended while it was prepared, where its successor would end as well and at
     # once: that one is not made before its time, so the delay counts from the end, not from now.
@@ -102,9 +104,38 @@ def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
     return policy.condition == "any"
 
 
+def _fails_after_first_run(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:
+    """Whether a failure is restarted because it cannot be that of a one-time task.
+
+    Nothing in the spec tells such a task from a server. But a server that was rebooted or moved, or
+    has run for long, may have failed only because the cluster took its database away for a moment.
+    """
+    if not policy.after_first_run or last.status.state is TaskState.COMPLETE:
+        return False
+    is_rebooted = last.status.cause is TaskCause.FAILED_AFTER_BOOT
+    return is_rebooted or has_run_long(last) or earlier_run(history, last) is not None
+
+
+def earlier_run(tasks: Iterable[Task], latest: Task) -> Task | None:
+    """The last task of the same version that had a process before a slot's latest one."""
+    others = (t for t in tasks if t.id != latest.id and t.spec_version == latest.spec_version)
+    return newest_attempt(filter(_has_had_process, others))
+
+
+def _has_had_process(task: Task) -> bool:
+    container = task.status.container
+    has_process = container is not None and (container.pid > 0 or container.exit_code is not None)
+    return has_process or bool(task.running_at)
+
+
+def has_run_long(task: Task) -> bool:
+    return 0 < task.running_at <= task.ended_at - LONG_RUN
+
+
 def runs_once(spec: ServiceSpec) -> bool:
     """Whether a service's tasks are meant to run only once: a job, or restart condition none."""
-    return spec.is_job or restart_policy(spec.task_template).condition == "none"
+    policy = restart_policy(spec.task_template)
+    return spec.is_job or (policy.condition == "none" and not policy.after_first_run)
 
 
 def _is_exhausted(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:

@@ -12,10 +12,12 @@ from swarmlet.model.constraints import node_matches
 from swarmlet.model.https.routes import changed_ports
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
+from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.serving import (
     DEFAULT_TIMEOUT,
     TIMEOUT,
     ServingRule,
+    is_optional,
     moved_targets,
     readiness_check,
 )
@@ -89,6 +91,14 @@ def standby_notes(view: StoreView, service: Service) -> Iterator[str]:
         yield f"{name} counts as a standby: it gets no clients until it listens as the other does"
 
 
+def _ignored_by_older_nodes(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    names = set_since_0_5(spec)
+    if not names or is_optional(spec.task_template):
+        return  # with optional readiness, no older node gets a task
+    if older := [node.display_name for node in view.nodes() if node.is_before_0_5]:
+        yield f"{', '.join(names)} does not hold on {name_some(older)}: upgrade swarmlet there"
+
+
 def warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None = None) -> Iterator[str]:
     """Warnings for a service that is created, or updated from ``old``; also for ``service why``."""
     if old and old.template != spec.template:
@@ -98,6 +108,7 @@ def warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None = None)
                 "there; to lose none, first deploy a version that listens on "
                 f"{before} and on {after}"
             )
+    yield from _ignored_by_older_nodes(view, spec)
     if spec.is_job or not readiness_check(spec.task_template.container.labels):
         return
     constraints = spec.task_template.effective_placement.constraints

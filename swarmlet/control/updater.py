@@ -276,6 +276,10 @@ def progress_deadline(service: Service, task: Task) -> Instant | None:
     A task that no node has room for has no deadline: the update's message says what it waits for.
     One that has a process must serve by then, whatever it reports.
     """
+    has_process = task.status.state >= TaskState.STARTING and task.status.container is not None
+    has_own_timeout = serving.TIMEOUT.name in service.spec.labels
+    if serving.is_optional(task.spec) and has_process and not has_own_timeout:
+        return None  # a late task is replaced, which could end a long migration of its data
     if timeout := ready_timeout(service, task):
         since = task.unready_since or task.updated_at
         return Instant(since + timeout - progress_grace(service, task))

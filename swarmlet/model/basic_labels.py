@@ -1,11 +1,11 @@
-"""The labels of load balancing, of job reruns and of failure detection (docs/stack-files.md)."""
+"""The labels of load balancing, names, reruns and failure detection (docs/stack-files.md)."""
 
 import re
 from functools import partial
 from typing import Final
 
 from swarmlet.model.labels import Label, LabelGroup, Place
-from swarmlet.model.quantities import NANOS
+from swarmlet.model.quantities import NANOS, parse_bool, quote_input
 
 MAX_WEIGHT: Final = 1000
 DEFAULT_DRAIN: Final = 15
@@ -34,6 +34,16 @@ def _parse_seconds(text: str) -> int:
     return int(float(text) * NANOS)
 
 
+def _parse_links(text: str) -> tuple[tuple[str, str], ...]:
+    links = {}
+    for item in text.split(","):
+        match = re.fullmatch(r"([\w.-]{1,253}):([\w.-]{1,253})", item.strip(), re.ASCII)
+        if match is None:
+            raise ValueError(f"NAME:ALIAS is wanted, such as db:database, not {quote_input(item)}")
+        links[match[2].lower()] = match[1].lower()
+    return tuple(links.items())
+
+
 STICKY: Final = Label(
     "swarmlet.lb.sticky",
     partial(_parse_word, ("client-ip",)),
@@ -60,6 +70,21 @@ RERUN: Final = Label(
     help="Which updates run a job again: always (default), or on-change of more than labels.",
     strict=True,
 )
+RESTART_LATER: Final = Label(
+    "swarmlet.restart.after-first-run",
+    parse_bool,
+    help="Despite the condition none, restart a task that fails after a reboot, a move or an hour.",
+    places=(Place.CONTAINER,),
+    strict=True,
+)
+#: Its value is read as pairs of an alias and the name that this stands for.
+LINKS: Final = Label(
+    "swarmlet.dns.links",
+    _parse_links,
+    help="NAME:ALIAS,... For this service's tasks only, each alias stands for that name.",
+    strict=True,
+    is_list=True,
+)
 
 # Both are set in seconds, and read as nanoseconds.
 SUSPECT_AFTER: Final = Label(
@@ -76,4 +101,6 @@ DOWN_AFTER: Final = Label(
     places=(Place.CLUSTER,),
 )
 
-GROUP: Final = LabelGroup((STICKY, WEIGHT, DRAIN, RERUN, SUSPECT_AFTER, DOWN_AFTER))
+GROUP: Final = LabelGroup(
+    (STICKY, WEIGHT, DRAIN, RERUN, RESTART_LATER, LINKS, SUSPECT_AFTER, DOWN_AFTER)
+)

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model import basic_labels
-from swarmlet.model.basic_labels import DEFAULT_DRAIN, DRAIN, ON_CHANGE, RERUN
+from swarmlet.model.basic_labels import DEFAULT_DRAIN, DRAIN, ON_CHANGE, RERUN, RESTART_LATER
 from swarmlet.model.specs import (
     ClusterSpec,
     ContainerSpec,
@@ -30,6 +30,8 @@ HEARTBEAT: Final = Nanos(1 * SECOND)
 CERT_EXPIRY: Final = Nanos(90 * 24 * 3600 * SECOND)
 RESTART_DELAY: Final = Nanos(5 * SECOND)
 MONITOR: Final = Nanos(5 * SECOND)
+#: A program that has run this long was meant to stay, unless it is known to run once.
+LONG_RUN: Final = Nanos(3_600 * SECOND)
 
 #: How long a task may stay in one state before an update counts it as failed: long enough for a
 #: large image on a slow line. The time for its health check and for the stop of its predecessor is
@@ -74,6 +76,8 @@ class EffectiveRestartPolicy(msgspec.Struct, frozen=True):
     delay: Nanos
     attempts: int
     window: Nanos
+    #: Despite the condition "none", a failure is restarted unless it ends the slot's first run.
+    after_first_run: bool = False
 
 
 def restart_policy(spec: TaskSpec) -> EffectiveRestartPolicy:
@@ -84,6 +88,8 @@ def restart_policy(spec: TaskSpec) -> EffectiveRestartPolicy:
         delay=Nanos(RESTART_DELAY if policy.delay is None else policy.delay),
         attempts=policy.max_attempts,
         window=Nanos(policy.window or 0),
+        after_first_run=policy.condition == "none"
+        and RESTART_LATER.get(spec.container.labels, default=False),
     )
 
 

@@ -185,6 +185,8 @@ class ServiceRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     #: The ports with addresses of their own. They are not in ``ports``, so that older nodes keep
     #: them closed instead of opening them at the addresses of the others.
     ports_apart: tuple[PortGroup, ...] = ()
+    #: Aliases that only the service's own tasks resolve, each with the name that it stands for.
+    links: tuple[tuple[str, str], ...] = ()
 
     @property
     def lets_clients_wait(self) -> bool:
@@ -237,6 +239,10 @@ class TaskRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     #: The ports at which a serving task of a service with routes listens, if its node sees them.
     listens: tuple[int, ...] = ()
     is_one_off: bool = False
+    #: Whether its readiness is optional, so that its service's names give it its own address.
+    is_ready_optional: bool = False
+    #: Whether such a task has a process that does not serve, and takes clients if no other does.
+    fills_in: bool = False
 
     @property
     def is_plain(self) -> bool:
@@ -260,9 +266,12 @@ def named_member(
     """The tasks that a service's name resolves to in a network while none of its ``tasks`` serves.
 
     A one-slot service whose hostname equals its name or alias is taken for a member of a clustered
-    application. The other members must reach it, or it may never become healthy.
+    application. The other members must reach it, or it may never become healthy. Tasks whose
+    readiness is optional need no such hostname.
     """
     tasks = [task for task in tasks if not task.is_one_off]
+    if any(task.is_ready_optional for task in tasks):
+        return [task for task in tasks if task.fills_in and not service.on_demand]
     if service.on_demand or len({task.slot or task.node for task in tasks}) != 1:
         return []
     names = {name.lower() for name in (service.name, *attachment.aliases)}

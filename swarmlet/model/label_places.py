@@ -80,7 +80,8 @@ def service_warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     yield from warnings(spec.labels, Place.SERVICE)
     own = (name for name, value in container.labels.items() if spec.labels.get(name) != value)
     yield from warnings(own, Place.CONTAINER)
-    traefik = traefik_labels(container.labels)
+    # The Traefik of a Compose file has the Docker provider, which reads exactly these labels.
+    traefik = None if AS_COMPOSE_LABEL in spec.labels else traefik_labels(container.labels)
     if traefik and not any(name.lower().startswith("traefik.") for name in spec.labels):
         yield traefik.find(), _TRAEFIK_PLACE
     options = (mount.volume_options for mount in container.mounts if mount.volume_options)

@@ -28,6 +28,9 @@ FORMER_LABELS: Final = {
 #: The full ID of an image, which can stand in place of its name.
 IMAGE_ID: Final = re.compile(r"(sha256:)?[0-9a-f]{64}")
 
+#: In an alias of a service, this stands for the number of each task.
+SLOT_TEMPLATE: Final = "{{.Task.Slot}}"
+
 VOLUME_NAME: Final = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]*")
 
 #: Label of a sidecar: the name of its main service (:mod:`.sidecars`).

@@ -104,12 +104,16 @@ class TaskCause(enum.StrEnum):
     WAITING = "waiting"
     #: Its readiness check gives no answer in time.
     CHECK_TIMED_OUT = "check-timed-out"
+    #: It has failed its health check, and runs on because its readiness is optional.
+    UNHEALTHY = "unhealthy"
     #: It takes no clients for another reason, such as a check that fails or a closed port.
     UNREADY = "unready"
     #: Its process has exited with a code other than 0, and the engine tells no more.
     EXIT_CODE = "exit-code"
     #: The engine has refused to start its container, which never had a process.
     NOT_STARTED = "not-started"
+    #: It has failed after a restart of its host or engine, and is restarted after its first run.
+    FAILED_AFTER_BOOT = "failed-after-boot"
     #: It has failed in another way, such as by its health check or for lack of memory.
     FAILED = "failed"
 
@@ -744,6 +748,11 @@ class Node(StoreObject, frozen=True, kw_only=True, gc=False):
     def is_before_0_4(self) -> bool:
         """Whether the node's release lacks readiness checks and the guards of routes."""
         return self.description is not None and not self.description.checks_readiness
+
+    @property
+    def is_before_0_5(self) -> bool:
+        """Whether the node's release ignores the labels that came with Compose's meaning."""
+        return self.description is not None and not self.description.unpacks_archives
 
     @property
     def behind_nat(self) -> bool:

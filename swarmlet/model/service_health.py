@@ -44,6 +44,8 @@ class SlotProblemCause(enum.StrEnum):
     ENDED = "ended"
     #: The task starts or runs, and its health check fails.
     CHECK_FAILS = "check-fails"
+    #: The same, but the check has used up its retries, and the task of the present version runs on.
+    UNHEALTHY = "unhealthy"
     #: The task starts or runs, and does not listen or fails its readiness check.
     UNREADY = "unready"
 

@@ -75,6 +75,18 @@ SETTINGS: Final = {
 LABELS: Final = SETTINGS[Place.SERVICE]
 
 
+def set_since_0_5(spec: "ServiceSpec") -> list[str]:
+    """The labels of a spec that releases up to 0.4 store, and do not act on."""
+    labels = spec.labels | spec.task_template.container.labels
+    newer = (
+        serving.OPTIONAL,
+        basic_labels.RESTART_LATER,
+        basic_labels.LINKS,
+        host_access.NAMESPACES,
+    )
+    return [label.name for label in newer if label.read(labels)]
+
+
 def problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     """The malformed labels of a service and the failed checks of its spec, as (label, reason)."""
     yield from malformed(spec.labels, Place.SERVICE).items()

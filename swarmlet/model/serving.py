@@ -16,7 +16,7 @@ from swarmlet.model.quantities import (
     parse_duration,
     quote_input,
 )
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, TaskSpec
 
 DEFAULT_TIMEOUT: Final = 5 * 60 * NANOS
 DEFAULT_INTERVAL: Final = 5 * NANOS
@@ -112,6 +112,18 @@ INTERVAL: Final = Label(
     places=(Place.CONTAINER,),
     strict=True,
 )
+OPTIONAL: Final = Label(
+    "swarmlet.ready.optional",
+    parse_bool,
+    help="Keep an unhealthy task running, and let tasks be reached while none serves.",
+    places=(Place.CONTAINER,),
+    strict=True,
+)
+
+
+def is_optional(spec: TaskSpec) -> bool:
+    """Whether a task counts from the start of its process, even if it never comes to serve."""
+    return OPTIONAL.get(spec.container.labels, default=False)
 
 
 class ServingRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -188,4 +200,6 @@ def _warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
         yield INTERVAL.name, f"has no effect without {COMMAND.name} or {HTTP.name}"
 
 
-GROUP: Final = LabelGroup((COMMAND, HTTP, INTERVAL, TIMEOUT, LISTEN, EXPOSE), _problems, _warnings)
+GROUP: Final = LabelGroup(
+    (COMMAND, HTTP, INTERVAL, TIMEOUT, LISTEN, EXPOSE, OPTIONAL), _problems, _warnings
+)

@@ -65,12 +65,12 @@ def is_unhealthy_from_pause(container: Container, was_paused: WasPaused) -> bool
 
 
 def next_early_health(
-    early: EarlyHealth, container: Container, was_paused: WasPaused
+    early: EarlyHealth, container: Container, was_paused: WasPaused, *, may_recover: bool = False
 ) -> EarlyHealth | None:
     """Count a failed check that the engine ignores in the start period. None once it decides."""
     if container.started_at != early.started_at:
         return None
-    if early.health.status == "unhealthy":
+    if early.health.status == "unhealthy" and not may_recover:
         return early  # it stays the reason for the task's end
     last = container.last_check
     check = container.check

@@ -18,6 +18,7 @@ from swarmlet.engine.core.convert import Container
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.serving import is_optional
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant
 
@@ -27,6 +28,10 @@ UNHEALTHY: Final = "dockerexec: unhealthy container"
 
 #: Why a task takes no clients while its host shuts down.
 HOST_SHUTS_DOWN: Final = "its node shuts down"
+
+#: Why a task whose readiness is optional does not serve.
+RUNS_UNHEALTHY: Final = "it is unhealthy, and keeps running"
+STARTS_AGAIN: Final = "it was started again, and is not healthy yet"
 
 
 class TaskAction(enum.Enum):
@@ -83,6 +88,8 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     serving: Serving = Serving()
     #: The engine has sent the process a signal to stop, as for ``docker stop``.
     was_signalled: bool = False
+    #: The container was started again after it had gone down with its host or engine.
+    was_resumed: bool = False
 
     def state(self, task: Assignment) -> TaskState:
         """The task's state on this node or in the manager's assignment, whichever is further."""
@@ -120,6 +127,11 @@ def next_step(task: Assignment, observed: ObservedTask, now: Instant) -> Lifecyc
 def runs_once(task: Assignment) -> bool:
     """Whether a task is meant to run only once: a job, or restart condition none."""
     return task.job or restart_policy(task.spec).condition == "none"
+
+
+def has_failed_its_check(task: Assignment, container: Container) -> bool:
+    """Whether a container is unhealthy, and that ends its task."""
+    return container.health == "unhealthy" and not is_optional(task.spec)
 
 
 def is_cleaned_up(task: Assignment, observed: ObservedTask) -> bool:
@@ -195,13 +207,15 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
     assert container is not None
     health = container.health
     serving = observed.serving
-    if health == "unhealthy" or observed.must_stop(task):
+    if has_failed_its_check(task, container) or observed.must_stop(task):
         return _report_check(observed, TaskAction.STOP)
     if observed.shutdown is ShutdownPhase.WITHDRAWN:
         # It reports itself unready before it stops, or other nodes would still send it clients.
         withdrawn = Serving(serving.listens, HOST_SHUTS_DOWN)
         return _with_serving(LifecycleStep(TaskAction.WAIT), observed, withdrawn)
     is_starting = observed.state(task) <= TaskState.STARTING
+    if health == "unhealthy":
+        serving = Serving(serving.listens, RUNS_UNHEALTHY, is_unhealthy=True)
     if task.serving and container.state == "paused":
         # Its ports stay open, so clients would connect and hang.
         serving = Serving(serving.listens, "its container is paused; to go on: docker unpause")
@@ -213,16 +227,23 @@ def _step_running(task: Assignment, observed: ObservedTask, now: Instant) -> Lif
         step = _report(observed, now, TaskState.STARTING, "starting", TaskAction.WAIT)
         if health == "starting":
             return _with_serving(step, observed, Serving())  # its time to serve has not begun
-        return _with_serving(
-            step, observed, Serving(None, serving.unready, timed_out=serving.timed_out)
-        )
-    if is_undecided:
+        reason = serving._replace(listens=None, is_pending=False, stands_by=False)
+        return _with_serving(step, observed, reason)
+    if health == "starting" and is_optional(task.spec) and _has_new_process(observed, container):
+        # While it counts as halted nobody reaches it, and its health may depend on that.
+        serving = Serving(serving.listens, STARTS_AGAIN)
+    elif is_undecided:
         # It was started again in place. A new status would bring clients before it is ready.
         return _report_check(observed, TaskAction.WAIT)
     step = _report(
         observed, now, TaskState.RUNNING, "started", TaskAction.WAIT, err=observed.remark
     )
     return _with_serving(step, observed, serving)
+
+
+def _has_new_process(observed: ObservedTask, container: Container) -> bool:
+    status = observed.status
+    return status is not None and (status.halted or status.container != container.status)
 
 
 def _with_serving(step: LifecycleStep, observed: ObservedTask, serving: Serving) -> LifecycleStep:
@@ -242,7 +263,7 @@ def _step_exited(
     if _starts_again(task, observed, container, succeeded=succeeded):
         should_run = task.desired is TaskState.RUNNING and not (observed.hold or observed.slot_busy)
         return LifecycleStep(TaskAction.START if should_run else TaskAction.WAIT)
-    if container.health == "unhealthy":
+    if has_failed_its_check(task, container):
         # Swarm calls the task complete if it obeys the stop signal with exit code 0.
         exit_status = (
             f"task: non-zero exit ({container.exit_code}): " if container.exit_code else ""
@@ -253,6 +274,8 @@ def _step_exited(
     else:
         is_plain_exit = not (container.error or container.oom_killed)
         cause = TaskCause.EXIT_CODE if is_plain_exit else TaskCause.FAILED
+        if observed.was_resumed and restart_policy(task.spec).after_first_run:
+            cause = TaskCause.FAILED_AFTER_BOOT  # no manager can see that this was a second run
         step = _fail(observed, now, _exit_message(container), cause)
     return _by_hand(step) if observed.was_signalled else step
 
@@ -276,7 +299,7 @@ def _starts_again(
     # A completed job is never started again, even if its engine stopped at that moment.
     if task.job and succeeded:
         return False
-    return observed.host_ended and container.health != "unhealthy"
+    return observed.host_ended and not has_failed_its_check(task, container)
 
 
 def _exit_message(container: Container) -> str:

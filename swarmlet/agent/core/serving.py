@@ -30,6 +30,7 @@ class Serving(NamedTuple):
     """A task's ports and readiness, as in :class:`TaskStatus`.
 
     ``is_pending``: they are not yet known. ``timed_out``: its check gives no answer in time.
+    ``is_unhealthy``: it runs on although it has failed its health check.
     """
 
     listens: tuple[int, ...] | None = None
@@ -37,16 +38,25 @@ class Serving(NamedTuple):
     is_pending: bool = False
     timed_out: bool = False
     stands_by: bool = False
+    is_unhealthy: bool = False
 
     @classmethod
     def reported_in(cls, status: TaskStatus) -> "Serving":
-        timed_out = causes.of_task(status) is TaskCause.CHECK_TIMED_OUT
-        return cls(status.listens, status.unready, timed_out=timed_out, stands_by=status.stands_by)
+        cause = causes.of_task(status)
+        return cls(
+            status.listens,
+            status.unready,
+            timed_out=cause is TaskCause.CHECK_TIMED_OUT,
+            stands_by=status.stands_by,
+            is_unhealthy=cause is TaskCause.UNHEALTHY,
+        )
 
     @property
     def cause(self) -> TaskCause | None:
         if not self.unready:
             return None
+        if self.is_unhealthy:
+            return TaskCause.UNHEALTHY
         return TaskCause.CHECK_TIMED_OUT if self.timed_out else TaskCause.UNREADY
 
 

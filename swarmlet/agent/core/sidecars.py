@@ -35,7 +35,9 @@ class MainTask(NamedTuple):
     def live_container(self) -> Container | None:
         """The main task's container, if it runs and has not failed its health check."""
         container = self.observed.container
-        if container is None or not container.running or container.health == "unhealthy":
+        if container is None or not container.running:
+            return None
+        if lifecycle.has_failed_its_check(self.task, container):
             return None
         return None if self.halted or self.observed.state(self.task).ended else container
 
@@ -74,7 +76,7 @@ def may_start(task: Assignment, main: MainTask | None) -> bool:
     if main is None or live is None or main.must_stop:
         return False
     condition = sidecars.START.read(task.service_labels)
-    if live.health != "starting" or condition == sidecars.STARTED:
+    if live.health not in {"starting", "unhealthy"} or condition == sidecars.STARTED:
         return True
     if condition == sidecars.HEALTHY or _can_change_routes(main.task) or live.check is None:
         return False

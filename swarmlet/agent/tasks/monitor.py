@@ -29,6 +29,7 @@ from swarmlet.engine.core.versions import parse_version
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.defaults import stop_grace
+from swarmlet.model.serving import is_optional
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Instant, Rng, Seconds, WallClock
@@ -167,7 +168,10 @@ class EngineWatcher:
             container = replace(container, health="starting" if container.running else "")
         if handle.early_health:
             handle.early_health = healthcheck.next_early_health(
-                handle.early_health, container, self._was_paused
+                handle.early_health,
+                container,
+                self._was_paused,
+                may_recover=is_optional(handle.task.spec),
             )
         if early := handle.early_health:
             # The engine has not seen the early check pass. It would keep the task from serving,
@@ -212,6 +216,8 @@ class EngineWatcher:
 
     def mark_running(self, handle: TaskHandle) -> None:
         """Record that a task's container has started, so that its next exit counts as its own."""
+        if handle.observed.host_ended or (handle.observed.interrupted and not handle.awaits_boot):
+            handle.observe(was_resumed=True)
         handle.observe(host_ended=False, was_signalled=False)
         if handle.observed.interrupted and not handle.awaits_boot:
             handle.observe(interrupted=False)

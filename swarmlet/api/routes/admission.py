@@ -34,6 +34,7 @@ from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS, names_single_ports
 from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.secret_files import has_archives
+from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
 from swarmlet.model.validate.specs import (
@@ -205,6 +206,8 @@ def _require_storable(view: StoreView, spec: ServiceSpec) -> None:
         names.append(RUNTIME.name)
     if view.format < formats.V0_5 and has_archives(spec.task_template.container):
         names.append("a secret or config that is unpacked")
+    if view.format < formats.V0_5:
+        names += set_since_0_5(spec)
     if names:
         raise formats.older_manager("cannot store this", subject=", ".join(names))
 

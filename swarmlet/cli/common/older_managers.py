@@ -3,6 +3,7 @@
 from collections.abc import Mapping, Sequence
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import decode
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.routes import is_option
@@ -11,6 +12,8 @@ from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import names_single_ports
 from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.secret_files import UNPACK
+from swarmlet.model.service_labels import set_since_0_5
+from swarmlet.model.specs import ServiceSpec
 
 
 def has_older_manager(app: App, stack: str) -> bool:
@@ -68,6 +71,15 @@ def require_idle_creation(app: App, service: str) -> None:
         )
 
 
+def _require_newer_labels(app: App, spec: ServiceSpec) -> None:
+    names = set_since_0_5(spec)
+    if names and is_before_0_5(app):
+        raise FailedPrecondition(
+            f"the manager runs an older release of swarmlet, which would ignore {names[0]}",
+            advice="upgrade swarmlet on all nodes, then try again",
+        )
+
+
 def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None:
     """Raise FailedPrecondition for a setting that an older manager would store, and ignore."""
     labels = spec.get("Labels") or {}
@@ -81,6 +93,7 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
             "manager's older release of swarmlet cannot keep apart",
             advice="upgrade swarmlet on all managers, or give all ports the same address",
         )
+    _require_newer_labels(app, decode(spec, ServiceSpec))
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

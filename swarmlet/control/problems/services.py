@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from swarmlet.control import failure_texts, host_shutdown, planned_work, updater
+from swarmlet.control import failure_texts, host_shutdown, planned_work, restart, updater
 from swarmlet.control.budgets import BROKEN_AFTER, Gate, budget_of
 from swarmlet.control.evictions import slot_name
 from swarmlet.control.health import (
@@ -25,7 +25,7 @@ from swarmlet.control.problems.subjects import fault_id, open_problem, service_p
 from swarmlet.control.schedules.runs import waiting_reason
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes.protection import takeover_note
-from swarmlet.model.defaults import progress_timeout, restart_policy
+from swarmlet.model.defaults import LONG_RUN, progress_timeout, restart_policy
 from swarmlet.model.node_faults import DELAY_TASKS
 from swarmlet.model.objects import (
     THE_CLUSTER,
@@ -33,6 +33,7 @@ from swarmlet.model.objects import (
     Service,
     StoredImage,
     Task,
+    TaskCause,
     TaskState,
     UpdateState,
 )
@@ -50,8 +51,6 @@ from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 #: A task may take this long to start without an error, for example to pull its image.
 SLOW_START: Final = 300 * SECOND
-#: A program that has run this long was meant to stay, unless its restart policy is ``none``.
-LONG_RUN: Final = 3_600 * SECOND
 
 #: A scheduled job is overdue after this many runs that were not done, or after a run of LONG_RUN.
 #: A run may always take SLOWER times as long as the job usually does.
@@ -169,6 +168,9 @@ def _missing_tasks(
     problem = service_problem(kind, service, reason, since)
     if is_short:
         problem = _with_shortage(problem, counts)
+    if is_down and task and task.status.cause is TaskCause.UNHEALTHY:
+        # It is not down: it still gets its clients, and may only have a wrong check.
+        problem = replace(problem, headline=f"{problem.object} is unhealthy")
     return _with_causes(view, service, task, problem)
 
 
@@ -243,10 +245,13 @@ def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Insta
         if service.is_stopped:
             return False
         # Exit code 0 means "done" for a one-off task, but a server that exits with 0 is down.
-        condition = restart_policy(task.spec).condition
-        has_used_up_restarts = condition == "any"
-        has_run_long = condition != "none" and 0 < task.running_at <= task.ended_at - LONG_RUN
-        return has_used_up_restarts or has_run_long or _has_clients(view, service)
+        policy = restart_policy(task.spec)
+        has_used_up_restarts = policy.condition == "any"
+        may_be_server = policy.condition != "none" or policy.after_first_run
+        has_run_long = may_be_server and restart.has_run_long(task)
+        # A database exits with 0 when it is told to, and publishes no port.
+        was_told = policy.after_first_run and task.status.stopped_by_hand
+        return has_used_up_restarts or has_run_long or was_told or _has_clients(view, service)
 
     return not _awaits_volume(view, task)
 

@@ -8,6 +8,7 @@ from swarmlet.control.budgets import Gate
 from swarmlet.control.volumes import default_policy, left_data, protection
 from swarmlet.control.volumes.settings import has_other_data, is_lost
 from swarmlet.model.cron import NEVER
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, texts_of
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.sidecars import main_name
@@ -94,7 +95,7 @@ def _second_user_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
         main = main_name(spec) or spec.name
         members = {spec.name, main, *(s.spec.name for s in view.sidecars_naming(main))}
         users = {task.service_name for task in volumes.tasks_of(view, source) if task.is_active}
-        if group.by_default:
+        if group.by_default or AS_COMPOSE_LABEL in spec.labels:
             # Different programs share a volume as they do under Compose.
             users = {name for name in users if _is_rival(view, spec, name)}
         if others := users - members:

@@ -6,7 +6,10 @@ A name is looked up in each of the client's networks, in the client's order:
     The service's virtual address, even without serving tasks: clients handle a refused connection
     better than a name that comes and goes. With dnsrr: the addresses of its serving tasks. If
     services share a name, the answer has the addresses of all. Either way, the name leads to a
-    member that does not serve if it is also its host name (``named_member``).
+    member that does not serve if it is also its host name (``named_member``). A task whose
+    readiness is optional gets its own address in place of its service's virtual one.
+an alias in the links of the client's service
+    The same as the name that it stands for.
 ``tasks.web``, ``tasks.ALIAS``
     The service's serving tasks on reachable nodes.
 a container's name, host name or own alias (for a plain container, also its short ID)
@@ -92,12 +95,15 @@ class DnsClient(msgspec.Struct, frozen=True):
     """A DNS client: its networks in order, and the name servers in its service's spec.
 
     ``closed``: it has only internal networks, so its queries are not forwarded. They could leak
-    data (CVE-2024-29018 in Docker).
+    data (CVE-2024-29018 in Docker). ``links`` has the name that each of its own aliases stands for.
+    ``own_addresses`` has the client's address for each virtual address that it is not to be given.
     """
 
     networks: tuple[str, ...]
     nameservers: tuple[str, ...] = ()
     closed: bool = False
+    links: Mapping[str, str] = {}
+    own_addresses: Mapping[str, str] = {}
 
 
 class DnsIndex:
@@ -109,6 +115,7 @@ class DnsIndex:
         """Index ``tables``. ``nameservers`` has the custom name servers of tasks, by task id."""
         self._nameservers = nameservers or {}
         self._networks = tables.networks
+        self._services = tables.services
         self._subnets = {n: _numbers(network.subnet) for n, network in tables.networks.items()}
         self._tasks = {
             attachment.address: task
@@ -130,7 +137,9 @@ class DnsIndex:
         task = self._tasks.get(address)
         if task is not None:
             networks = [attachment.network_id for attachment in task.attachments]
-            return self._build_client(networks, self._nameservers.get(task.id, ()))
+            client = self._build_client(networks, self._nameservers.get(task.id, ()))
+            service = self._services.get(task.service_id)
+            return _as_task_of(service, task, client) if service else client
         number = _number(address)
         networks = [n for n, subnet in self._subnets.items() if number in subnet]
         return self._build_client(networks, ()) if networks else None
@@ -138,10 +147,10 @@ class DnsIndex:
     def lookup(self, client: DnsClient, name: str, rtype: int) -> DnsAnswer:
         """Look up a name, given without its final dot. Case is ignored."""
         name = name.lower()
-        entry = self._find(client, name)
+        entry = self._find(client, client.links.get(name, name))
         if entry is not None:
             if rtype in (A, ANY) and entry.addresses:
-                return DnsAnswer(DnsAnswerKind.ADDRESSES, entry.addresses, ttl=entry.ttl)
+                return DnsAnswer(DnsAnswerKind.ADDRESSES, _seen_by(client, entry), ttl=entry.ttl)
             return _EMPTY
         if rtype in (PTR, ANY) and (address := _parse_reverse_name(name)):
             pointer = self._pointer(client, address)
@@ -192,6 +201,24 @@ class DnsIndex:
             number in subnet for subnet in self._subnets.values()
         )
         return _ABSENT if is_cluster_address else None
+
+
+def _as_task_of(service: ServiceRecord, task: TaskRecord, client: DnsClient) -> DnsClient:
+    """A client with the names that mean something else to the tasks of this service."""
+    own_addresses = {}
+    if task.is_ready_optional:
+        # A program cannot bind to a virtual address, and does not recognize itself in one.
+        by_network = {each.network_id: each.address for each in task.attachments if each.address}
+        for attachment in service.attachments:
+            if attachment.network_id in by_network:
+                own_addresses[attachment.address] = by_network[attachment.network_id]
+    return msgspec.structs.replace(client, links=dict(service.links), own_addresses=own_addresses)
+
+
+def _seen_by(client: DnsClient, entry: "_Entry") -> tuple[str, ...]:
+    if not client.own_addresses:
+        return entry.addresses
+    return tuple(client.own_addresses.get(address, address) for address in entry.addresses)
 
 
 def random_sample(items: Sequence[Item], count: int, rng: Rng) -> list[Item]:

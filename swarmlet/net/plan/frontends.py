@@ -79,8 +79,12 @@ def build_frontends(
                 frontends.chains[name] = NftChain(("fib saddr type local return", *rules))
             if service.lets_clients_wait and not backends:
                 _hold(frontends, service, name, published=False)
+    published = serving
+    # Clients from outside are better off waiting for a successor than refused by a starting one.
+    if not serving and not service.lets_clients_wait:
+        published = [pair for pair in usable if pair[0].fills_in]
     groups = service.port_groups
-    published_backends = _published_backends(topology, service, serving) if groups else ()
+    published_backends = _published_backends(topology, service, published) if groups else ()
     published_backends = split_traffic(published_backends, service.canary_share)
     for group in groups:
         for port in group.ports:

@@ -49,3 +49,15 @@ def test_only_the_record_of_a_task_with_a_host_name_says_whether_it_has_a_proces
     assert no_process("n1", state=TaskState.RUNNING, halted=True)
     assert not no_process("n1", state=TaskState.STARTING)
     assert not no_process("", state=TaskState.READY)
+
+
+def test_an_alias_can_have_the_number_of_each_task():
+    world = fakes.World()
+    world.nodes(fakes.a_node("a"))
+    world.networks(fakes.a_network("net"))
+    world.service(fakes.a_service(replicas=2, networks=("id-net",)))
+    world.settle()
+    task = max(world.wanted(), key=lambda task: task.slot)
+    attachment = replace(task.attachments[0], aliases=("web", "web-{{.Task.Slot}}"))
+    record = forwarding.task_record(world.store, replace(task, attachments=(attachment,)))
+    assert record.attachments[0].aliases == ("web", "web-2")

@@ -215,3 +215,46 @@ def test_a_task_starts_until_it_serves_and_is_never_stopped_for_being_unready(
     status = step.status
     assert step.action is TaskAction.WAIT
     assert (status and (status.state, status.unready, status.listens)) == after
+
+
+# --- optional readiness -------------------------------------------------------------------------
+
+
+def labelled(name, **fields):
+    spec = task().spec
+    container = replace(spec.container, labels={name: "true"})
+    return replace(task(), spec=replace(spec, container_spec=container, **fields))
+
+
+OPTIONAL = labelled("swarmlet.ready.optional")
+UNHEALTHY = replace(CONTAINER, health="unhealthy")
+
+
+@pytest.mark.parametrize(
+    ("before", "state"), [(None, TaskState.STARTING), (RUNNING, TaskState.RUNNING)]
+)
+def test_an_unhealthy_task_runs_on_and_serves_once_it_is_healthy(before, state):
+    observed = ObservedTask(container=UNHEALTHY, status=before)
+    assert next_step(task(), observed, 2).action is TaskAction.STOP
+    step = next_step(OPTIONAL, observed, 2)
+    assert (step.action, step.status.state) == (TaskAction.WAIT, state)
+    assert step.status.cause is TaskCause.UNHEALTHY
+    observed = replace(observed, status=step.status)
+    assert next_step(OPTIONAL, observed, 3).status is None
+    healthy = replace(observed, container=replace(CONTAINER, health="healthy"))
+    status = next_step(OPTIONAL, healthy, 4).status
+    assert (status.state, status.unready, status.cause) == (TaskState.RUNNING, "", None)
+
+
+def test_the_end_of_an_unhealthy_task_is_judged_like_any_other():
+    observed = ObservedTask(container=replace(UNHEALTHY, state="exited"), status=RUNNING)
+    assert next_step(OPTIONAL, observed, 2).status.state is TaskState.COMPLETE
+    assert next_step(OPTIONAL, replace(observed, host_ended=True), 2).action is TaskAction.START
+
+
+def test_after_a_reboot_such_a_task_is_reached_before_it_is_healthy():
+    container = replace(CONTAINER, pid=8, health="starting")
+    observed = ObservedTask(container=container, status=replace(RUNNING, halted=True))
+    status = next_step(OPTIONAL, observed, 2).status
+    assert (status.halted, status.cause) == (False, TaskCause.UNREADY)
+    assert next_step(OPTIONAL, replace(observed, status=status), 3).status is None

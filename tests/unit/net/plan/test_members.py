@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.model.forwarding import PublishedPort, Reachability
 from swarmlet.net.plan import shards
+from swarmlet.net.plan.dns_names import A, DnsIndex
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.planner import build_plan
 
@@ -104,3 +105,44 @@ def test_a_host_name_of_a_slot_prefers_the_task_that_has_a_process():
     stopping, waiting = member(OLD, hostname="m-1"), member(NEW, hostname="m-1", no_process=True)
     assert addresses(NETWORK, ASKER, stopping, waiting, name="m-1") == {OLD}
     assert addresses(NETWORK, ASKER, waiting, name="m-1") == {NEW}
+
+
+# --- optional readiness -------------------------------------------------------------------------
+
+
+def optional(address, slot=1, **more):
+    return member(address, slot, **({"hostname": "", "is_ready_optional": True} | more))
+
+
+def test_tasks_with_optional_readiness_are_reached_only_while_none_serves(reached):
+    starting = optional(NEW, 2, fills_in=True)
+    assert reached(optional(OLD, fills_in=True), starting) == {OLD, NEW}
+    assert reached(optional(OLD, serving=True), starting) == {OLD}
+    assert reached(optional(OLD, hostname="n2")) == set(), "it stops"
+
+
+@pytest.mark.parametrize(("in_gap", "backends"), [(False, [OLD]), (True, [])])
+def test_a_published_port_reaches_such_a_task_unless_its_clients_can_wait(in_gap, backends):
+    service = named(ports=(PublishedPort("tcp", 80, 80),), in_gap=in_gap)
+    balanced = plan(service, optional(OLD, fills_in=True)).balanced["tcp . 80"]
+    assert [backend.address for backend in balanced] == backends
+
+
+def resolved_by(address, name, *records):
+    index = DnsIndex(tables(NETWORK, ASKER, *records))
+    return set(index.lookup(index.find_client(address), name, A).addresses)
+
+
+@pytest.mark.parametrize("name", ["n2", "s_n2", "n2.net"])
+def test_such_a_task_resolves_the_names_of_its_service_to_its_own_address(name):
+    records = (named(), optional(OLD), member(NEW, 2))
+    assert resolved_by(OLD, name, *records) == {OLD}
+    assert resolved_by(NEW, name, *records) == {VIP}
+    assert resolved_by("10.0.1.99", name, *records) == {VIP}
+
+
+def test_a_link_holds_only_for_the_tasks_of_its_service():
+    asking = in_network(service("s_n1", "net=10.0.1.101"), id="sn1", links=(("db", "s_n2"),))
+    records = (asking, named(), member(OLD))
+    assert resolved_by("10.0.1.99", "DB", *records) == {VIP}
+    assert resolved_by(OLD, "db", *records) == set()
