@@ -6,7 +6,8 @@ from graphlib import CycleError, TopologicalSorter
 from itertools import islice
 from typing import Final, NamedTuple
 
-from swarmlet.stack.merge import names_to_mapping
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.stack.merge import names_to_mapping, pairs_to_mapping
 from swarmlet.stack.reader import FieldReader
 
 #: Maximum dependency cycles that are reported; each search takes time.
@@ -24,12 +25,14 @@ class DependencyCondition(StrEnum):
 class Dependency(NamedTuple):
     """A service, by its name in the cluster, that another one waits for.
 
-    A dependency that is not ``required`` may fail or be missing.
+    A dependency that is not ``required`` may fail or be missing. With ``restart``, a deployment
+    that replaces its tasks also replaces those of the service that waits.
     """
 
     service: str
     condition: DependencyCondition = DependencyCondition.STARTED
     required: bool = True
+    restart: bool = False
 
 
 def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
@@ -70,13 +73,19 @@ def _parse_depends_on(
     depends_on = FieldReader(
         names_to_mapping(node) if node else None, service.path_of("depends_on"), service.findings
     )
+    labels = service.child("deploy").fields.get("labels")
+    is_as_compose = labels is not None and AS_COMPOSE_LABEL in pairs_to_mapping(labels).fields
     parsed = []
     for name in depends_on.fields:
         reader = depends_on.child(name)
         required = reader.flag("required") is not False
+        restart = is_as_compose and bool(reader.flag("restart"))
+        if not is_as_compose:
+            reason = "a service is not restarted for another one; it finds its new tasks by name"
+            reader.ignore("restart", reason)
         if name in services:
             condition = DependencyCondition(reader.text("condition") or DependencyCondition.STARTED)
-            parsed.append(Dependency(f"{namespace}_{name}", condition, required))
+            parsed.append(Dependency(f"{namespace}_{name}", condition, required, restart))
         elif required:
             hint = services.findings.hint(name, services.fields)
             message = (

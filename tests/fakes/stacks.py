@@ -7,7 +7,7 @@ from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor, begin_rollback
 from swarmlet.control.updater import status_of_new_sidecar, with_new_spec
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import ARCHIVE_PLUGIN, Author, Service, TaskState
+from swarmlet.model.objects import Author, Service, TaskState
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import (
@@ -36,8 +36,7 @@ def member(name: str, image: str = "app:1", *, job: bool = False, **how: Any) ->
 class StackWorld(World):
     def __init__(self) -> None:
         super().__init__()
-        node = a_node("n1")
-        self.nodes(replace(node, description=replace(node.description, plugins=(ARCHIVE_PLUGIN,))))
+        self.nodes(a_node("n1"))
         self.fates = {"bad": TaskState.FAILED, "worse": TaskState.FAILED}
         self.fates |= {"done:1": TaskState.COMPLETE, "done:2": TaskState.COMPLETE}
         self.elect()

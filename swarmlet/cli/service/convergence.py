@@ -1,7 +1,7 @@
 """Turns the health that a manager reports of a service into the progress of a waiting command."""
 
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,6 +19,8 @@ from swarmlet.model.service_health import (
     SlotReport,
 )
 from swarmlet.model.sidecars import main_name_in
+
+_UPDATE_STATES: Final = (ServiceState.UPDATING, ServiceState.PAUSED)
 
 
 class TaskProblem(NamedTuple):
@@ -126,6 +128,12 @@ class ServiceProgress(NamedTuple):
         return list(map(_problem_of_slot, self.health.failing_checks))
 
     @property
+    def unhealthy_tasks(self) -> list[TaskProblem]:
+        """The tasks of the present version that run on, although their health check has failed."""
+        checks = self.health.failing_checks
+        return [_problem_of_slot(c) for c in checks if c.cause == SlotProblemCause.UNHEALTHY]
+
+    @property
     def remarks(self) -> list[TaskProblem]:
         """Warnings about running tasks: one for each message, with all nodes that reported it."""
         hosts: dict[str, set[str]] = {}
@@ -143,6 +151,15 @@ class ServiceProgress(NamedTuple):
         """Whether the container of each task has started; it may not be healthy yet."""
         up = self.running + len(self.endings) + self.others.get("starting", 0)
         return not self.failed and (self.ends_in_step or not self.updating) and up >= self.desired
+
+    @property
+    def has_had_processes(self) -> bool:
+        """Whether each task has started, even if it has exited since, and no old one serves."""
+        if self.health.state in _UPDATE_STATES and self.running > self.health.updated_tasks:
+            return False
+        crashed = {problem.task for problem in self.problems if problem.task_id}
+        active = sum(self.others.get(state, 0) for state in ("starting", "unready", "running"))
+        return self.running + len(self.endings) + max(active, len(crashed)) >= max(1, self.desired)
 
     @property
     def line(self) -> str:

@@ -27,7 +27,7 @@ from swarmlet.cli.service.progress import LiveProgress, live_progress
 from swarmlet.display.last_lines import LAST_LINES, failing_task
 from swarmlet.model.quantities import NANOS
 from swarmlet.model.service_health import SlotProblemCause
-from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT
+from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
@@ -114,6 +114,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     timeout: float | None,
     follow: str,
     until: Callable[[ServiceProgress], bool] | None = None,
+    ends_with: Callable[[Sequence[ServiceProgress]], object] = lambda _: False,
     unchanged: Container[str] = (),
     scaling: bool = False,
     is_default_timeout: bool = False,
@@ -122,7 +123,8 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     """Wait until all services have converged and stayed so. Raises DidNotConverge.
 
     ``follow`` is the command to suggest after ^C. ``until`` ends the wait early, once it is true
-    for every service. Services in ``unchanged`` count as stable if their tasks are old enough, and
+    for every service. So does ``ends_with``, which sees all services, even if one has failed.
+    Services in ``unchanged`` count as stable if their tasks are old enough, and
     their earlier rollbacks are ignored. Unless ``scaling``, a canary release is awaited until it
     ends or needs a manual promotion. Unschedulable replicas are awaited too if the user gave a
     timeout. ``check`` is called after each poll, and may raise DidNotConverge.
@@ -133,7 +135,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
     try:
         with _progress_view(app) as view:
-            statuses = watch.run(view, timeout, check)
+            statuses = watch.run(view, timeout, check, ends_with)
     except KeyboardInterrupt:
         if follow:
             app.note(f"the change continues; follow it with: {follow}")
@@ -166,6 +168,8 @@ def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
                 app.warn(str(remark))
             for node in status.health.unheard_nodes if status.stopped else ():
                 app.warn(f"node {node} is down, and may run {status.name} until it returns")
+        elif status.endings and not status.running:
+            app.note(f"service {status.name}: {len(status.endings)}/{status.desired} complete")
         else:
             state = "job complete" if status.job else "converged"
             suffix = f", {len(status.endings)} complete" if status.endings else ""
@@ -243,8 +247,10 @@ class _ProgressDeadline:
         Such a task never exits, so no other rule would end the wait.
         """
         is_unready = any(c.cause == SlotProblemCause.UNREADY for c in status.health.failing_checks)
+        is_unready = is_unready or bool(status.unhealthy_tasks)
         # An update gives up on such a task by itself, and the wait must see whether it rolls back.
-        if not is_unready or status.converged or status.updating:
+        gives_up = TIMEOUT.name in service.spec.labels or not is_optional(service.spec.template)
+        if not is_unready or status.converged or (status.updating and gives_up):
             self._unready_since = now
             return 0.0
         self._unready_since = min(self._unready_since, now)
@@ -330,7 +336,11 @@ class _ConvergenceWatcher:
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
 
     def run(
-        self, view: ProgressView, timeout: float | None, check: Callable[[], None]
+        self,
+        view: ProgressView,
+        timeout: float | None,
+        check: Callable[[], None],
+        ends_with: Callable[[Sequence[ServiceProgress]], object],
     ) -> list[ServiceProgress]:
         statuses: list[ServiceProgress] = []
         retry = RetryingPoller(self.app, view.print_line)
@@ -345,6 +355,10 @@ class _ConvergenceWatcher:
                 self._failed_checks |= {
                     s.name: s.failing_checks[0] for s in latest if s.failing_checks and s.updating
                 }
+                if ends_with(statuses):
+                    view.show(statuses, stable_in=None)
+                    self._run_check(check, statuses)
+                    return statuses
                 is_stable = self._is_stable(statuses, now, view)
                 self._run_check(check, statuses)
                 if is_stable:

@@ -20,6 +20,7 @@ from swarmlet.display.cells import ENDED
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL
 from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.runtime.plain_text import one_line
 
@@ -156,7 +157,9 @@ def _explain_status(status: ServiceProgress, details: ApiService) -> Iterator[st
         yield f"Other tasks: {', '.join(others)}."
     yield from _explain_problems(status)
     yield from (f"  {ending.task} {_explain_completion(details)}" for ending in status.endings)
-    if any(check.cause == SlotProblemCause.CHECK_FAILS for check in status.health.failing_checks):
+    checks = status.health.failing_checks
+    is_failing = any(check.cause == SlotProblemCause.CHECK_FAILS for check in checks)
+    if is_failing and not is_optional(details.spec.template):
         yield "A task whose health check keeps failing after its start period is stopped."
     yield from _advise_on_placement(status, details)
 

@@ -15,7 +15,7 @@ from swarmlet.display.ports import port_ranges
 from swarmlet.model.autoscaling import CURRENT_LABEL, replica_range
 from swarmlet.model.basic_labels import ON_CHANGE, RERUN
 from swarmlet.model.json_types import Json
-from swarmlet.model.naming import IMAGE_LABEL
+from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice
 from swarmlet.model.publish_addresses import ANY_IPV4, named_addresses, names_single_ports
 from swarmlet.model.schedules.labels import SCHEDULE, has_schedule
@@ -32,6 +32,7 @@ class DesiredService(NamedTuple):
     run has skipped the build of the image. ``is_forced``: its tasks are replaced in any case.
     ``is_idle``: if it exists, it is left alone; else it is created, and stays stopped.
     ``is_start_wanted``: the user expects that it is started if it is stopped.
+    ``reruns``: whether it runs again although it is unchanged; None leaves that to its spec.
     """
 
     spec_json: Json
@@ -42,10 +43,15 @@ class DesiredService(NamedTuple):
     is_forced: bool = False
     is_idle: bool = False
     is_start_wanted: bool = False
+    reruns: bool | None = None
 
     @property
     def spec(self) -> ServiceSpec:
         return decode(self.spec_json, ServiceSpec)
+
+    @property
+    def is_as_compose(self) -> bool:
+        return AS_COMPOSE_LABEL in (self.spec_json.get("Labels") or {})
 
     @property
     def changed(self) -> Json:
@@ -53,7 +59,7 @@ class DesiredService(NamedTuple):
         if self.existing is None or self.is_idle:
             return None
         desired = preserve_unmanaged_fields(self.spec_json, self.existing.spec_json, self.digest)
-        if self.is_forced:
+        if self.is_forced or self.reruns:
             template = desired["TaskTemplate"]
             template["ForceUpdate"] = template.get("ForceUpdate", 0) + 1
         is_same = desired == comparable(self.existing.spec_json)
@@ -63,8 +69,8 @@ class DesiredService(NamedTuple):
 
     @property
     def runs_again(self) -> bool:
-        """Whether the service is a job that runs again at each deployment."""
-        return runs_again(self.spec)
+        """Whether the deployment repeats the service's work, as that of a job."""
+        return runs_again(self.spec) if self.reruns is None else self.reruns
 
     @property
     def paused(self) -> bool:

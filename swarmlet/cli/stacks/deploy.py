@@ -40,6 +40,7 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.patience import Patience, warn_of_unfinished
+from swarmlet.cli.stacks.reruns import with_reruns
 from swarmlet.cli.stacks.treatments import treated_services
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
@@ -156,7 +157,7 @@ def deploy_stack(
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=options.dry))
     specs = access.with_confined_fields(specs, confined)
     asked = changes.desired_services(specs, existing, built, images.answers, images.logins)
-    desired = treated_services(asked, options.treatments)
+    desired = with_reruns(app, treated_services(asked, options.treatments), stack.after)
     changes.require_platforms(app, desired, detach=options.detach)
     obsolete = {
         service_name: existing[service_name]

@@ -42,18 +42,9 @@ class Patience:
         if self.has_settled(status):
             return True
         now = self._app.monotonic()
-        if _has_started(status):
+        if status.has_had_processes:
             self._started_at.setdefault(status.name, now)
         return now - self._started_at.get(status.name, now) >= self._seconds
-
-
-def _has_started(status: ServiceProgress) -> bool:
-    """Whether each task has had a process, and no old one is left for the next command to enter."""
-    if status.updating and status.running > status.health.updated_tasks:
-        return False
-    crashed = sum(bool(problem.task_id) for problem in status.problems)
-    active = sum(status.others.get(state, 0) for state in ("starting", "unready", "running"))
-    return status.running + len(status.endings) + active + crashed >= max(1, status.desired)
 
 
 def warn_of_unfinished(app: App, statuses: Sequence[ServiceProgress]) -> None:

@@ -5,13 +5,16 @@ from typing import Final
 
 from swarmlet.stack.compose import (
     dotted_names,
+    engine_socket,
     file_secrets,
     host_folders,
     host_peers,
     keys,
     local_mounts,
     memory,
+    names,
     networks,
+    restarts,
     unnamed_volumes,
     volume_policy,
 )
@@ -38,6 +41,11 @@ STEPS: Final[tuple[RewriteStep, ...]] = (
     file_secrets.pack_file_secrets,
     host_folders.anchor_host_folders,
     host_peers.gather_at_host,
+    names.add_aliases,
+    names.translate_links,
+    restarts.translate_restarts,
+    restarts.spare_unhealthy_tasks,
+    engine_socket.gather_at_socket,
     volume_policy.write_policies,
     keys.join_domain_names,
     memory.mark_services,

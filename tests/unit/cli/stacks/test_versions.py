@@ -20,6 +20,7 @@ from swarmlet.client.api import Client, RemoteError
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.model.objects import ARCHIVE_PLUGIN
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import DeleteSecret
 
@@ -51,6 +52,9 @@ class Cluster(FakeBackend):
         super().__init__()
         self.store.format = self.world.store.format
         self.world.store = self.store
+        for node in list(self.store.nodes()):  # they run this release
+            description = replace(node.description, plugins=(ARCHIVE_PLUGIN,))
+            self.world.nodes(replace(node, description=description))
         self.folder = folder
         self.cli = Cli(folder / "api.sock")
         self.cli._sleep = self._sleep

@@ -1,0 +1,55 @@
+"""Which unchanged services of a Compose file get new tasks, as at ``docker compose up``."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.service.convergence import ServiceProgress, fetch_all_progress
+from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
+from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.spec_diff import comparable
+from swarmlet.stack.dependencies import Dependency
+
+_FINAL: Final = (SlotProblemCause.ENDED, SlotProblemCause.FAILED)
+
+
+def with_reruns(
+    app: App, services: Mapping[str, DesiredService], after: Mapping[str, Sequence[Dependency]]
+) -> dict[str, DesiredService]:
+    """The services, of which those run again that have ended, or that restart with another."""
+    existing = {
+        name: service.existing.details.id
+        for name, service in services.items()
+        if service.existing is not None and service.is_as_compose and not service.is_idle
+    }
+    replaced = {name for name in existing if _gets_new_tasks(services[name])}
+    kept = [name for name in existing if name not in replaced]
+    result = dict(services)
+    fetched = fetch_all_progress(app.client, [existing[name] for name in kept])
+    for name, (_, status) in zip(kept, fetched, strict=True):
+        follows = any(need.restart and need.service in replaced for need in after.get(name, ()))
+        if follows and not status.scheduled:
+            result[name] = services[name]._replace(is_forced=True)
+        else:
+            result[name] = services[name]._replace(reruns=_reruns(status))
+    return result
+
+
+def _gets_new_tasks(service: DesiredService) -> bool:
+    changed = service.changed
+    if changed is None or service.existing is None:
+        return False
+    return replaces_tasks(comparable(service.existing.spec_json), changed)
+
+
+def _reruns(status: ServiceProgress) -> bool | None:
+    if not status.job:
+        return has_final_exit(status) or None
+    # The command is often repeated after a timeout, which must not cut a migration short.
+    is_at_work = status.health.state == ServiceState.RUNNING or "starting" in status.others
+    return False if is_at_work else None
+
+
+def has_final_exit(status: ServiceProgress) -> bool:
+    """Whether a task has ended, and its restart policy starts no other."""
+    return any(reason.cause in _FINAL for reason in status.health.reasons)
