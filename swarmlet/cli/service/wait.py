@@ -16,6 +16,7 @@ from swarmlet.cli.common.log_lines import last_lines
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.service import one_shots
 from swarmlet.cli.service.convergence import (
     ServiceProgress,
     TaskProblem,
@@ -334,6 +335,8 @@ class _ConvergenceWatcher:
         self._stable: set[str] = set()
         self._shortages: dict[tuple[str, str], Sequence[str]] = {}
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
+        self._specs: dict[str, ServiceSpec] = {}
+        self._runs = one_shots.RepeatedRuns()
 
     def run(
         self,
@@ -363,6 +366,7 @@ class _ConvergenceWatcher:
                 self._run_check(check, statuses)
                 if is_stable:
                     return statuses
+                self._refuse_endless_runs(statuses)
             if timeout is None:
                 self._require_progress(statuses)
             elif now - self._started > timeout:
@@ -385,6 +389,17 @@ class _ConvergenceWatcher:
                 if status.name == error.service and (status.troubles or earlier):
                     error.why = _describe_obstacle(status, earlier)
             raise
+
+    def _refuse_endless_runs(self, statuses: Sequence[ServiceProgress]) -> None:
+        if self._until is not None:
+            return  # such a wait does not need the tasks to keep running
+        if name := self._runs.endless([(self._specs[each.name], each) for each in statuses]):
+            self._culprit = name
+            raise ServiceDidNotConverge(
+                name,
+                f"{name} ends with status 0, and is started again for ever",
+                advice=one_shots.ADVICE,
+            )
 
     def _require_progress(self, statuses: Sequence[ServiceProgress]) -> None:
         for status in statuses:
@@ -495,6 +510,7 @@ class _ConvergenceWatcher:
         for service_id, (service, reported) in zip(self.ids, fetched, strict=True):
             status = self._as_awaited(service_id, self._with_shortages(service_id, reported))
             statuses.append(status)
+            self._specs[status.name] = service.spec
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
             if service.spec.update_config and service.spec.update_config.monitor:
                 monitors.append(service.spec.update_config.monitor / NANOS)

@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from pathlib import PurePath
 from typing import Final
 
+from swarmlet.model.serving import is_optional
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.project import Project
@@ -46,7 +47,7 @@ def name_in_own_check(spec: ServiceSpec) -> str:
     container = spec.task_template.container
     test = " ".join(container.healthcheck.test) if container.healthcheck else ""
     has_own_address = spec.endpoint_spec is not None and spec.endpoint_spec.mode == "dnsrr"
-    if _MAY_PASS.search(test) or has_own_address:
+    if _MAY_PASS.search(test) or has_own_address or is_optional(spec.template):
         return ""
     if "{{" in container.hostname:
         return ""  # it may become the service's name

@@ -177,3 +177,15 @@ async def test_a_port_that_an_older_release_left_open_is_closed_with_a_warning(s
     assert "port 81 was open at every address, and is now only at 127.0.0.1" in closed.err
     assert "shop_web is published on port 80 of every node" in closed.err
     assert "shop_web is published on port 81 of 127.0.0.1" in closed.err
+
+
+async def test_a_one_shot_that_would_repeat_for_ever_ends_the_wait(shop):
+    ended = await shop.deploy("services: {web: {image: 'done:1'}}")
+    assert ended.status == 9
+    assert "shop_web ends with status 0, and is started again for ever" in ended.err
+    assert "deploy with --as-compose" in ended.err
+
+
+async def test_a_service_that_asks_for_restarts_gets_its_whole_time(shop):
+    text = "services: {web: {image: 'done:1', restart: always}}"
+    assert "for ever" not in (await shop.deploy(text, "--timeout=40s")).err

@@ -18,7 +18,7 @@ from tests.unit.stack.compose.rewritten import refusals, rewritten
 _, WORKS, HARMLESS, REFUSED = Path(__file__).with_name("keys.txt").read_text().split("\n\n")
 
 #: Cases of their own: their effect depends on an option, or on a second key.
-ELSEWHERE = {"build", "external_links", "container_name", "links"}
+ELSEWHERE = {"build", "external_links"}
 
 #: Keys that an ordinary stack knows, and the Compose Specification does not.
 NOT_OF_COMPOSE = {"cgroupns_mode", "volume_driver", "pack", "path", "without", "unpack"}

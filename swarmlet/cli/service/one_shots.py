@@ -1,0 +1,42 @@
+"""Ends the wait for a stack's service that is a one-shot, and is started again and again."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.specs import ServiceSpec
+
+#: So many runs without a successful wait show that no run lasts long enough for one.
+_RUNS: Final = 3
+
+ADVICE: Final = (
+    "if it should run once, deploy with --as-compose, or give it deploy.mode: replicated-job; "
+    "if it should repeat, give it restart: always"
+)
+
+
+class RepeatedRuns:
+    """Counts the successful exits of services whose files do not ask for restarts."""
+
+    def __init__(self) -> None:
+        self._runs: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+
+    def endless(self, services: Sequence[tuple[ServiceSpec, ServiceProgress]]) -> str:
+        """Record a poll, and return a service that will never converge for that reason, or ""."""
+        exits = {
+            (status.name, reason.task): reason.task_id
+            for spec, status in services
+            if STACK_LABEL in spec.labels and spec.task_template.restart_policy is None
+            for reason in status.health.reasons
+            if reason.cause == SlotProblemCause.RESTARTING
+        }
+        repeating = {name for name, _ in (*exits, *self._runs)}
+        # While another service still starts, this one may only be waiting for it.
+        if any(not status.converged and status.name not in repeating for _, status in services):
+            return ""
+        for slot, task_id in exits.items():
+            self._runs[slot].add(task_id)
+        return next((name for (name, _), ids in self._runs.items() if len(ids) >= _RUNS), "")
