@@ -1,7 +1,7 @@
 """The proxy through which managers on other nodes reach this node's engine.
 
-It allows requests about the containers of tasks and the volumes of stacks. Requests about the node
-itself (host checks, disk usage, prunes) go to this node's own API, which knows what is in use.
+It allows requests about the containers of tasks, the volumes of stacks and images. Those about the
+node itself (host checks, disk usage, prunes) go to this node's own API, which knows what is in use.
 
 A manager can make a node run any task, so the restrictions guard against mistakes, not against
 managers. Each connection carries one request; after it, bytes are relayed in both directions.
@@ -62,6 +62,9 @@ OF_NODES: Final = frozenset(
 
 #: A list of volumes, or the removal of one.
 _VOLUME: Final = re.compile(r"GET /volumes|DELETE /volumes/([a-zA-Z0-9][a-zA-Z0-9_.-]*)")
+
+#: The inspection of an image. No part of its name begins with a dot, so it leads to no other route.
+_IMAGE: Final = re.compile(r"GET /images(/[a-zA-Z0-9][a-zA-Z0-9_.:@-]*)+/json")
 
 _PATH: Final = re.compile(f"/(containers|exec)/({ENGINE_ID.pattern})/([a-z]+)")
 
@@ -132,6 +135,8 @@ class RemoteEngineProxy:
         """Authorize a request. Raises NotAllowed, NotFound or EngineUnavailable."""
         if volume := _VOLUME.fullmatch(f"{method} {path}"):
             await self._check_volume(volume[1])
+            return
+        if _IMAGE.fullmatch(f"{method} {path}"):
             return
         match = _PATH.fullmatch(path)
         if match is None or method not in MAY_ASK[match[1]].get(match[3], ()):

@@ -26,14 +26,14 @@ class Registry:
     def __init__(self, address: str) -> None:
         self.address = address
 
-    def push(self, cluster: Cluster, name: str, word: str) -> str:
+    def push(self, cluster: Cluster, name: str, word: str, *changes: str) -> str:
         """Push a busybox image with ``word`` in the file /word; returns the digest.
 
         The image is removed from the engine, so a task must pull it.
         """
         image = f"{self.address}/{name}"
         cluster.engine("m1", "run", "--name=draft", IMAGE, "sh", "-c", f"echo {word} >/word")
-        cluster.engine("m1", "commit", "draft", image)
+        cluster.engine("m1", "commit", *changes, "draft", image)
         cluster.engine("m1", "rm", "draft")
         output = cluster.engine("m1", "push", image).stdout
         cluster.engine("m1", "rmi", image)

@@ -101,6 +101,10 @@ def test_a_rebuilt_stack_transfers_only_the_changed_layer(cluster, tmp_path):
     cluster.swarmlet("m1", "update", "--image-keep=")
 
 
+def declared_volumes(cluster, image):
+    return cluster.client("m1").get("/swarmlet/images/volumes", {"image": image})["Volumes"]
+
+
 def test_a_multi_platform_image_gives_each_engine_its_platform(cluster, tmp_path):
     own = normalize_architecture(platform.machine())
     layer = layer_with(b"native")
@@ -110,13 +114,16 @@ def test_a_multi_platform_image_gives_each_engine_its_platform(cluster, tmp_path
     cluster.swarmlet("m1", "image", "push", "--input", f"{tmp_path}/multi.tar", "team/multi:2")
     (image,) = stored(cluster, "team/multi")
     assert image["Platforms"] == ["linux/s390x", f"linux/{own}"]
+    assert declared_volumes(cluster, "team/multi:2") == []  # from the store: no engine has it yet
     assert run_on(cluster, "w1", "pinned", "team/multi:2") == "native"
     assert run_on(cluster, "w2", "unpinned", "team/multi:2", "--no-resolve-image") == "native"
 
 
 def test_the_image_cache_resolves_a_tag_while_the_registry_is_down(cluster, tmp_path):
     with registry.running(cluster.playground.record.gateway, tmp_path) as public:
-        public.push(cluster, "open:1", "open")
+        public.push(cluster, "open:1", "open", "--change=VOLUME /cache")
+        assert declared_volumes(cluster, f"{public.address}/open:1") == ["/cache"]
+        assert declared_volumes(cluster, f"{public.address}/open:2") is None
         cluster.swarmlet("m1", "update", "--image-cache", f"http://{public.address}")
         assert run_on(cluster, "w1", "first", f"{public.address}/open:1") == "open"
     assert run_on(cluster, "w2", "second", f"{public.address}/open:1") == "open"

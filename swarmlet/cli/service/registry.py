@@ -139,6 +139,27 @@ def _resolve_digest(
     return pinned
 
 
+def declared_volumes(
+    app: App, images: Mapping[str, RegistryHeaders], queries: Mapping[str, Mapping[str, str]] = {}
+) -> dict[str, list[str]]:
+    """The ``VOLUME`` paths of those images that the cluster finds. See :func:`resolve_digests`."""
+
+    def ask(image: str) -> list[str] | None:
+        query = {"image": image, **queries.get(image, {})}
+        try:
+            answer = app.client.call(
+                "GET", "/swarmlet/images/volumes", query=query, headers=images[image]
+            )
+        except RemoteError:  # an older manager, or an image that the deployment will refuse
+            return None
+        volumes: list[str] | None = answer["Volumes"]
+        return volumes
+
+    with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
+        found = dict(zip(images, pool.map(ask, images), strict=True))
+    return {image: volumes for image, volumes in found.items() if volumes is not None}
+
+
 def require_no_release(
     app: App, answer: UnresolvedImage, pinned: ApiService | None, *, option: str
 ) -> None:

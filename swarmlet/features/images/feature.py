@@ -262,6 +262,7 @@ async def _hand_over(call: ApiCall, node: Node) -> list[str]:
 ROUTES: Final = routes(
     ("GET", "/distribution/{name}/json", DEPLOY, lookups.inspect_distribution),
     ("GET", "/swarmlet/services/{id}/image-tag", VIEW, lookups.inspect_tag),
+    ("GET", "/swarmlet/images/volumes", DEPLOY, lookups.list_declared_volumes),
     ("GET", "/swarmlet/images/mirrored", VIEW, lookups.check_mirrored),
     ("GET", "/swarmlet/nodes/{id}/image-copies", ADMIN, await_hand_over),
     ("GET", "/swarmlet/nodes/{id}/image-losses", ADMIN, list_losses),

@@ -2,7 +2,10 @@
 
 import math
 from contextlib import suppress
+from typing import Final
+from urllib.parse import quote
 
+import msgspec
 import trio
 
 from swarmlet.api.access import policy
@@ -10,7 +13,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.images import REGISTRY_PATIENCE, ask_registry, stored_login
 from swarmlet.control.images import mirror, tags
 from swarmlet.control.images import store as decisions
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.errors import InvalidInput, SwarmletError, Unavailable
 from swarmlet.features.images.messages import CheckMirrored, MirrorProgress
 from swarmlet.features.images.node import NodeImages
 from swarmlet.model.access.roles import ClientRole
@@ -18,7 +21,11 @@ from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.stacks import stack_of
+from swarmlet.rpc.nodes import for_each_node
 from swarmlet.state.lookup import find_service
+
+#: Seconds for each place that may have an image's configuration.
+_CONFIG_PATIENCE: Final = 8.0
 
 
 async def inspect_distribution(call: ApiCall) -> ApiResponse:
@@ -100,6 +107,51 @@ async def _with_platform(call: ApiCall, name: str, answer: Json, login: str) -> 
         if platform and platform.architecture and platform.os:
             return answer | {"Platforms": [platform]}
     return answer
+
+
+async def list_declared_volumes(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/images/volumes``: the paths that an ``image`` declares with ``VOLUME``.
+
+    ``Volumes`` is null if neither the store, its registry nor a node's engine has the image.
+    ``builtFor`` and ``service`` are those of the route that resolves a tag.
+    """
+    name = call.query.get("image", "")
+    reference = ImageReference.parse(name)
+    if not reference.is_valid:
+        raise InvalidInput("this route needs the name of an image")
+    view = await fresh_view(call)
+    policy.require_image(call, name)
+    login = call.exchange.request.header(b"x-registry-auth") or _login_of_service(call, name)
+    stack = call.query.get("builtFor")
+    stored = (tags.kept_image(view, name, stack) if stack else None) or view.images.resolve(name)
+    images = call.backend.part(NodeImages)
+    # As for a task: a copy under a mere tag may be outdated.
+    if stored and (reference.digest or not stored.cached):
+        with trio.move_on_after(_CONFIG_PATIENCE), suppress(SwarmletError):
+            return ApiResponse({"Volumes": await (await images.service()).volumes_in_store(stored)})
+    else:
+        with trio.move_on_after(_CONFIG_PATIENCE), suppress(SwarmletError):
+            volumes = await (await images.service()).volumes_in_registry(reference, login)
+            return ApiResponse({"Volumes": volumes})
+    return ApiResponse({"Volumes": await _volumes_in_engines(call, name)})
+
+
+async def _volumes_in_engines(call: ApiCall, name: str) -> list[str] | None:
+    """The ``VOLUME`` paths of an image that was loaded or pulled on any nodes; else None."""
+    view = call.unfiltered.view()
+    path = f"/images/{quote(name, safe='/:@')}/json"
+    configs: list[Json] = []
+
+    async def ask(node_id: str) -> None:
+        with suppress(SwarmletError):
+            engine = await call.unfiltered.engine_of(node_id)
+            response = await engine.request("GET", path, seconds=_CONFIG_PATIENCE)
+            configs.append(msgspec.json.decode(response.body).get("Config") or {})
+
+    await for_each_node([n.id for n in view.nodes() if n.id not in view.down_nodes()], ask)
+    if not configs:
+        return None
+    return sorted({volume for config in configs for volume in config.get("Volumes") or ()})
 
 
 async def inspect_tag(call: ApiCall) -> ApiResponse:

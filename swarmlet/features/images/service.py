@@ -41,12 +41,14 @@ from swarmlet.features.images.remote import (
 from swarmlet.features.images.store import ImageStore
 from swarmlet.features.images.transfer import REPLY_TIMEOUT, BlobTransfers
 from swarmlet.features.images.upstream import UpstreamImage
+from swarmlet.model.images import manifests
 from swarmlet.model.images.manifests import ImagePlatform
 from swarmlet.model.images.store import DIGEST, STORE_HOST, STORE_PORTS, STORE_USER, ImageReference
 from swarmlet.model.objects import ImageSource, StoredImage
 from swarmlet.obs.audit_entry import AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditSeries, to_datetime
 from swarmlet.rpc import bulk
+from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
@@ -352,6 +354,27 @@ class ImageService:
         endpoints = await find_endpoints(reference.registry, await self.engine.info())
         return await first_answer(endpoints, read_from)
 
+    async def volumes_in_registry(self, reference: ImageReference, login: str) -> list[str]:
+        """Read the ``VOLUME`` paths of an image from its registry. Raises SwarmletError."""
+
+        async def read_from(endpoint: RegistryAddress) -> list[str]:
+            remote = RemoteRepository(endpoint, reference, login)
+            digest = reference.digest or await remote.digest_of_tag(reference.tag)
+            if not DIGEST.fullmatch(digest):
+                raise ConnectionLost(f"{remote.url} names no digest for {reference.name}")
+            return await _declared_volumes(digest, remote.read, lambda _: True)
+
+        endpoints = await find_endpoints(reference.registry, await self.engine.info())
+        return await first_answer(endpoints, read_from)
+
+    async def volumes_in_store(self, image: StoredImage) -> list[str]:
+        """Read the ``VOLUME`` paths of a stored image. Raises SwarmletError."""
+
+        async def read(digest: str, _kind: str) -> bytes:
+            return await _in_thread(partial(self.store.read, digest))
+
+        return await _declared_volumes(image.digest, read, image.blobs.__contains__)
+
     async def _cache(
         self, endpoint: RegistryAddress, reference: ImageReference, architectures: Collection[str]
     ) -> None:
@@ -370,6 +393,20 @@ class ImageService:
 
     async def _commit(self, image: StoredImage) -> None:
         await _in_thread(partial(self.store.hold, image, messages.CommitImage(image)))
+
+
+async def _declared_volumes(
+    digest: str, read: Callable[[str, str], Awaitable[bytes]], is_present: Callable[[str], bool]
+) -> list[str]:
+    """Of an index, those of its first image for Linux: all are built from one Dockerfile."""
+    manifest = manifests.parse_manifest(await read(digest, "manifests"))
+    for child in manifest.manifests or ():
+        if child.platform and child.platform.os == "linux" and is_present(child.digest):
+            manifest = manifests.parse_manifest(await read(child.digest, "manifests"))
+            break
+    if manifest.config is None:
+        raise manifests.ManifestInvalid("the index has no image for Linux")
+    return manifests.parse_volumes(await read(manifest.config.digest, "blobs"))
 
 
 async def _call(function: ImageCallback, action: str, image: str) -> None:

@@ -70,9 +70,18 @@ class Manifest(msgspec.Struct, frozen=True, rename="camel", omit_defaults=True):
         return [self.config, *layers] if self.config else []
 
 
+class _Settings(msgspec.Struct, rename="pascal"):
+    volumes: dict[str, object] | None = None
+
+
+class _Configuration(msgspec.Struct):
+    config: _Settings | None = None
+
+
 #: Created at import: msgspec can crash if two threads are the first to use a type.
 _DECODER: Final = msgspec.json.Decoder(Manifest)
 _PLATFORM_DECODER: Final = msgspec.json.Decoder(ImagePlatform)
+_CONFIGURATION_DECODER: Final = msgspec.json.Decoder(_Configuration)
 
 
 def digest_of(data: bytes) -> str:
@@ -117,6 +126,15 @@ def parse_platform(config: bytes) -> ImagePlatform:
         return _PLATFORM_DECODER.decode(config)
     except (ValueError, RecursionError):
         return ImagePlatform()
+
+
+def parse_volumes(config: bytes) -> list[str]:
+    """The paths that an image's configuration declares with ``VOLUME``. Raises ManifestInvalid."""
+    try:
+        settings = _CONFIGURATION_DECODER.decode(config).config or _Settings()
+    except (ValueError, RecursionError) as exc:
+        raise ManifestInvalid(f"the image's configuration cannot be read: {exc}") from exc
+    return sorted(settings.volumes or ())
 
 
 def require_few_blobs(count: int) -> None:

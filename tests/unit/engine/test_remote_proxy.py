@@ -92,6 +92,7 @@ async def test_container_that_is_no_task_is_reported_as_not_found(proxied):
         ("GET", "/v1.41/containers/web/logs"),
         ("POST", f"/v1.41/containers/{OURS}/logs"),
         ("POST", "/v1.41/containers/create"),
+        ("GET", "/v1.41/images/../containers/web/json"),
     ],
 )
 async def test_requests_outside_the_allow_list_are_refused(proxied, engine, method, target):

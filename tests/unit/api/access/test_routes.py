@@ -52,7 +52,7 @@ VERDICTS = {
         POST /secrets/create, POST /secrets/{id}/update, DELETE /secrets/{id},
         POST /configs/create, POST /configs/{id}/update, DELETE /configs/{id},
         POST /networks/create, DELETE /networks/{id},
-        GET /distribution/{name}/json, POST /swarmlet/images/connect,
+        GET /distribution/{name}/json, POST /swarmlet/images/connect, GET /swarmlet/images/volumes,
         POST /swarmlet/services/{id}/override,
         POST /swarmlet/services/{id}/stop, POST /swarmlet/services/{id}/start,
         POST /swarmlet/tasks/{id}/restart, POST /swarmlet/services/check-platform,
