@@ -171,7 +171,9 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
     type=NODE,
     help="Take the data of this node: a copy, or its own volume of that name.",
 )
-@click.option("-f", "--force", is_flag=True, help="With --from: although there is newer data.")
+@click.option(
+    "-f", "--force", is_flag=True, help="Move an anchor; with --from: although there is newer data."
+)
 @DETACH
 @TIMEOUT
 @pass_app

@@ -204,6 +204,8 @@ def is_unneeded(view: StoreView, group: VolumeGroup) -> bool:
 
 def group_policy(view: StoreView, group: VolumeGroup) -> str:
     """The policy of a volume group: "move" or "stay". An owner's labels go before the default."""
+    if group.anchor and view.effective_format >= formats.V0_5:
+        return "stay"
     if has_settings(view, group):
         return volume_labels.POLICY.get(group_labels(view, group), "stay")
     is_kept = bool(group.owners) or (group.by_default and not is_unneeded(view, group))

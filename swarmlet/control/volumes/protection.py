@@ -66,6 +66,8 @@ def lacking_time(group: VolumeGroup, copy: VolumeCopy, now: Instant) -> int:
 
 def needs_decision(view: StoreView, group: VolumeGroup, copy: VolumeCopy, now: Instant) -> str:
     """Why a failover to a copy needs a user's decision; "" if it may be automatic."""
+    if group.anchor:
+        return f"it lacks the node's folder that volume {group.anchor} stands for"
     needed = {*group.names, *_unreported_volumes(view, group)}
     if missing := needed - set(copy.names):
         return f"it lacks volume {min(missing)}"  # that volume would start empty

@@ -58,6 +58,16 @@ def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> 
     return replace(group, requested=op)
 
 
+def require_no_anchor(view: StoreView, group: VolumeGroup, target: Node) -> None:
+    """Refuse a move that would leave a folder of the node behind. Raises FailedPrecondition."""
+    if group.anchor and group.primary not in {"", target.id}:
+        raise FailedPrecondition(
+            f"volume {group.anchor} stands for a folder of node {node_name(view, group.primary)}, "
+            "which a move does not take along",
+            advice=f"stop its services, copy that folder to {target.hostname}, then add --force",
+        )
+
+
 class DataChoice(NamedTuple):
     """The node whose data a user chose as a group's primary, and the volumes that it lists.
 

@@ -9,6 +9,7 @@ import msgspec
 from swarmlet.model.objects import Task
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.specs import Mount, TaskSpec
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Instant
@@ -224,6 +225,11 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     @property
     def title(self) -> str:
         return f"volume {' + '.join(self.names)}"
+
+    @property
+    def anchor(self) -> str:
+        """A volume that stands for a folder of the primary node, which no move takes; else ""."""
+        return next(filter(is_anchor, self.names), "")
 
     @property
     def operations(self) -> list[VolumeOperation]:

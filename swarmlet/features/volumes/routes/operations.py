@@ -195,6 +195,8 @@ async def move_volume(call: ApiCall) -> ApiResponse:
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
         target = find_node(view, body.node)
         if not body.source:
+            if not body.force:
+                user_requests.require_no_anchor(view, group, target)
             return user_requests.move(view, group, target, ident)
         source = find_node(view, body.source).id
         choice = user_requests.DataChoice(source, listings.get(source, ()), body.force)
