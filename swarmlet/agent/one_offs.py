@@ -21,6 +21,7 @@ from swarmlet.agent.tasks.executor import (
     require_confined_volumes,
     require_volumes,
 )
+from swarmlet.agent.tasks.mounts import TaskMounts
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.viewer_sockets import ViewerSockets
@@ -159,11 +160,16 @@ class _OneOff:
         await require_confined_volumes(engine, task)
         plan = await plan_mounts(engine, self._start, task.spec.container, config)
         await control.send(*plan.notes)
-        task = await self._as_requested(task, plan)
-        body = convert.create_body(task, endpoints, files, api=str(engine.api or ""))
+        mounts = TaskMounts(engine, payloads.mount_folders)
+        requested = await self._as_requested(task, plan)
+        requested, mounted = await mounts.before_create(requested, files, image)
+        body = convert.create_body(requested, endpoints, mounted, api=str(engine.api or ""))
         await self._create_container(
             bodies.one_off_body(body | {"Image": image}, self._start, owns_data=plan.owns_data)
         )
+        # With the service's own user: it must be able to write what a one-off of root has placed.
+        for warning in await mounts.before_start(task, files, self._container):
+            await control.send(OneOffNote(warning, is_warning=True))
         for endpoint in endpoints[1:]:
             await engine.connect(endpoint.network, self._container, endpoint.address)
 

@@ -116,12 +116,19 @@ class Engine:
         """Identify the engine's current run; see :mod:`swarmlet.engine.incarnation`."""
         if not (await self.dialect()).holds_containers:
             return await trio.to_thread.run_sync(incarnation.host_incarnation)
+        return await trio.to_thread.run_sync(incarnation.engine_incarnation, await self._peer())
+
+    async def pid(self) -> int:
+        """The process that holds the engine's socket, perhaps systemd; 0 if it is out of sight."""
+        pid: int = incarnation.UCRED.unpack(await self._peer())[0]
+        return pid
+
+    async def _peer(self) -> bytes:
         stream = await self._connect()
         async with stream:
-            raw = stream.socket.getsockopt(
+            return stream.socket.getsockopt(
                 socket.SOL_SOCKET, socket.SO_PEERCRED, incarnation.UCRED.size
             )
-        return await trio.to_thread.run_sync(incarnation.engine_incarnation, raw)
 
     # --- images ---------------------------------------------------------------------------------
 
@@ -237,6 +244,17 @@ class Engine:
     async def inspect(self, container: str) -> Json:
         details = await self.http.call(EngineRequest("GET", f"/containers/{container}/json"))
         return self.http.dialect.normalize_container(details)
+
+    async def small_file(self, container: str, path: str) -> bytes:
+        """A tar archive of a container's file, cut off after a megabyte. Raises NotFound."""
+        request = EngineRequest("GET", f"/containers/{container}/archive", query={"path": path})
+        archive = b""
+        async with self.http.stream_bytes(request, request.read_timeout) as chunks:
+            async for chunk in chunks:
+                archive += chunk
+                if len(archive) > 1 << 20:
+                    break
+        return archive
 
     async def inspect_logging(self, container: str) -> Json:
         """Inspect a container in a form that has the driver and options of its log."""

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
+from tests.e2e import mounted_files
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
 pytestmark = [
@@ -158,3 +159,8 @@ def test_containers_outlive_podman_and_come_back_after_a_power_cut(web):
     )
     web.wait_running("web", 2)
     wait_answers(web, "m1", "http://web/hostname", {ident[:12] for ident in before})
+
+
+def test_archives_and_subpaths_reach_a_podman_task(cluster):
+    with mounted_files.deployed(cluster, "w1") as stack:
+        stack.check_what_containers_see()

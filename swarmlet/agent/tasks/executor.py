@@ -15,6 +15,7 @@ from swarmlet.agent.description import describe_node
 from swarmlet.agent.logs.keeper import LogKeeper
 from swarmlet.agent.networks.controller import NetworkManager
 from swarmlet.agent.tasks.monitor import EngineWatcher
+from swarmlet.agent.tasks.mounts import TaskMounts, needs_work
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.agent.tasks.start_checks import require_architecture
@@ -73,6 +74,7 @@ class TaskExecutor:
         self._handles = handles
         self._networks = networks
         self._payloads = payloads
+        self._mounts = TaskMounts(engine, payloads.mount_folders)
         self._templates = TemplateContextProvider(engine)
         self._persister = persister
         self._puller = puller
@@ -195,13 +197,15 @@ class TaskExecutor:
             task = await self._viewer_sockets.provide(task)
             endpoints = await self._networks.prepare(task)
             files = await self._payloads.prepare(handle.task, self._templates.for_task)
-            body = convert.create_body(task, endpoints, files, api=str(self._engine.api or ""))
+            image = await self._puller.engine_name(task)
+            mounted, files = await self._mounts.before_create(task, files, image)
+            body = convert.create_body(mounted, endpoints, files, api=str(self._engine.api or ""))
             if task.main_task:
                 main = self._handles.main_of(handle)
                 if main is None or main.observed.container is None:
                     return  # it was removed meanwhile
                 body = convert.in_namespace_of(body, main.observed.container.id)
-            body["Image"] = await self._puller.engine_name(task)
+            body["Image"] = image
             if task.desired is TaskState.READY:  # a task that works may stop for this one
                 await require_architecture(self._engine, body["Image"], task)
             if self._logs is not None:
@@ -217,14 +221,14 @@ class TaskExecutor:
         self._watcher.observe(handle, created)
         handle.observe(remark=await self._volume_warnings(task, container_id))
 
-    async def _volume_warnings(self, task: Assignment, container_id: str) -> str:
+    async def _volume_warnings(self, task: Assignment, container_id: str, *more: str) -> str:
         """Warnings for the user about a task's volumes, joined into one line."""
         remarks = [await volume_mismatch_warning(self._engine, task.spec.container.mounts)]
         if task.volumes:
             remarks += core_volumes.hidden_data_warnings(
                 await self._engine.inspect(container_id), task.volumes
             )
-        return "; ".join(filter(None, remarks))
+        return "; ".join(filter(None, (*remarks, *more)))
 
     def _record_incarnation(self, handle: TaskHandle) -> None:
         """Record under which run of the engine a task's container is about to start.
@@ -245,7 +249,12 @@ class TaskExecutor:
             await require_volumes(self._engine, task, self._protected_volumes)
         if handle.task.confined_to:  # another task may have created a volume since the last check
             await require_confined_volumes(self._engine, await self._templates.expand(handle.task))
-        await self._payloads.prepare(handle.task, self._templates.for_task)
+        files = await self._payloads.prepare(handle.task, self._templates.for_task)
+        if needs_work(handle.task.spec.container):
+            task = await self._templates.expand(handle.task)
+            if unapplied := await self._mounts.before_start(task, files, handle.container_ref):
+                remark = await self._volume_warnings(task, handle.container_ref, *unapplied)
+                handle.observe(remark=remark)
         await self._viewer_sockets.provide(handle.task)
         if len(handle.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
             connected = convert.networks_of(await self._engine.inspect(handle.container_ref))

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 import trio
 
+from swarmlet.agent.tasks.mount_folders import MountFolders
 from swarmlet.errors import PreparationFailed
 from swarmlet.model import templates
 from swarmlet.model.secret_files import ContainerFile, files_of
@@ -45,6 +46,8 @@ class PayloadStore:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._shared_dir = directory / _SHARED
+        #: What is unpacked from a task's files lives as long as they do.
+        self.mount_folders = MountFolders(directory.with_suffix(".mounts"))
         self._data: dict[str, bytes] = {}
         self._templates: set[str] = set()
         self._has_payloads = False  # a full assignment has listed this node's payloads
@@ -120,6 +123,7 @@ class PayloadStore:
 
     def release(self, task_id: str) -> None:
         """Remove the files of a task, if it has any."""
+        self.mount_folders.release(task_id)
         task_dir = self._directory / task_id
         with suppress(FileNotFoundError):
             for link in list(task_dir.iterdir()):
@@ -130,6 +134,7 @@ class PayloadStore:
     def prune(self, task_ids: Iterable[str]) -> None:
         """Remove the files of all tasks except these; a crash may have left some behind."""
         retained = {*task_ids, _SHARED}
+        self.mount_folders.prune(retained)
         with suppress(FileNotFoundError):
             for entry in list(self._directory.iterdir()):
                 if entry.name not in retained:
@@ -142,6 +147,7 @@ class PayloadStore:
         self._data = {}
         self._templates = set()
         self._has_payloads = False
+        self.mount_folders.prune()
         await remove_tmpfs(self._directory)
 
     def _missing_files(self, task: Assignment) -> list[ContainerFile]:

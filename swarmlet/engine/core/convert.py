@@ -25,6 +25,7 @@ from swarmlet.model.specs import (
     ResourceRequirements,
     TaskSpec,
 )
+from swarmlet.model.volumes.labels import is_local_volume
 from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.clock import Instant, Nanos, Seconds
 
@@ -55,6 +56,10 @@ _NAMESPACE_MODES: Final = {
 
 #: The shell for commands in shell form, unless the image sets another.
 _SHELL: Final = ("/bin/sh", "-c")
+
+#: The API versions from which an engine mounts a subpath, and creates a bind mount's source.
+HAS_SUBPATH: Final = (1, 45)
+CREATES_BIND_SOURCE: Final = (1, 42)
 
 
 def stop_seconds(spec: TaskSpec) -> Seconds:
@@ -246,13 +251,14 @@ def _present(body: JsonObject) -> JsonObject:
 def too_new(task: Assignment, api: tuple[int, int]) -> str:
     """Why a task's mounts need a newer engine than one with this API version, or "".
 
-    An old engine would ignore the option, and expose the whole volume or leave it writable.
+    An old engine would ignore the option, and expose the whole volume or leave it writable. The
+    node itself mounts the subpath of a local volume.
     """
     for mount in task.spec.container.mounts:
         volume, bind = mount.volume_options, mount.bind_options
         if reason := mount_too_new(
             api,
-            subpath=volume is not None and bool(volume.subpath),
+            subpath=volume is not None and bool(volume.subpath) and not is_local_volume(mount),
             read_only=bind is not None and bind.read_only_force_recursive,
         ):
             return reason
@@ -261,7 +267,7 @@ def too_new(task: Assignment, api: tuple[int, int]) -> str:
 
 def mount_too_new(api: tuple[int, int], *, subpath: bool, read_only: bool) -> str:
     """Why an engine is too old for a volume subpath or a recursively read-only mount, or ""."""
-    if subpath and api < (1, 45):
+    if subpath and api < HAS_SUBPATH:
         return "volume-subpath needs Docker Engine 26.0 or newer"
     if read_only and api < (1, 44):
         return "bind-recursive=readonly needs Docker Engine 25.0 or newer"

@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.tasks.executor import TemplateContextProvider
+from swarmlet.agent.tasks.mounts import TaskMounts
 from swarmlet.agent.tasks.puller import ImagePuller
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.engine.client import Engine, run_attached
@@ -14,6 +15,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
+from swarmlet.model.secret_files import files_of, mount_at
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
 from swarmlet.model.volumes.requests import COMMAND_TIMEOUT, VERIFY_LABEL
@@ -34,7 +36,10 @@ def isolated(spec: ContainerSpec, volumes: Mapping[str, str]) -> ContainerSpec:
     read-only bind mounts are kept.
     """
     mounts: list[Mount] = []
+    filled = [mount_at(spec, file.path) for file in files_of(spec) if file.is_archive]
     for mount in spec.mounts:
+        if mount in filled and mount.source not in volumes:
+            continue  # its archive is mounted in its place
         if mount.type == "volume":
             source = volumes.get(mount.source, "")
             own = mount.volume_options or VolumeOptions()
@@ -68,13 +73,17 @@ class VerificationRunner:
         files = self._files.with_payloads(request.payloads)
         try:
             prepared = await files.prepare(task, self._templates.for_task)
-            mounted = [(mount.source, mount.target) for mount in prepared]
             container = isolated(task.spec.container, volumes)
             spec = replace(task.spec, container_spec=container, log_driver=None)
-            body = convert.create_body(replace(task, spec=spec), files=mounted)
-            body |= {"Image": await self._puller.engine_name(task), "Labels": {VERIFY_LABEL: name}}
+            task = replace(task, spec=spec)
+            image = await self._puller.engine_name(task)
+            mounts = TaskMounts(self._engine, files.mount_folders)
+            created, mounted = await mounts.before_create(task, prepared, image)
+            body = convert.create_body(created, files=mounted)
+            body |= {"Image": image, "Labels": {VERIFY_LABEL: name}}
             body["HostConfig"]["NetworkMode"] = "none"
             container_id = await self._engine.create(name, body)
+            await mounts.before_start(task, prepared, container_id)
             await self._engine.start(container_id)
         finally:
             files.release(name)  # a container that runs keeps its files

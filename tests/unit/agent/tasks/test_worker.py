@@ -121,12 +121,12 @@ async def test_an_engine_error_at_create_rejects_the_task(rig, fake):
         ("1.44", TaskState.REJECTED, "volume-subpath needs Docker Engine 26.0 or newer"),
     ],
 )
-async def test_a_volume_subpath_is_rejected_on_an_engine_that_would_ignore_it(
+async def test_a_subpath_of_shared_storage_is_rejected_on_an_engine_that_would_ignore_it(
     fake, directory, api, state, err
 ):
     """An older engine would mount the whole volume."""
     fake.api_version = api
-    folder = VolumeOptions(subpath="mine")
+    folder = VolumeOptions(subpath="mine", driver_config=Driver(options={"type": "nfs"}))
     assignment = task(
         mounts=(Mount(type="volume", source="all", target="/v", volume_options=folder),)
     )

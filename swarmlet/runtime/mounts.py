@@ -1,0 +1,62 @@
+"""mount(2) and umount(2). The programs of these names take paths, where a descriptor is needed."""
+
+import ctypes
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final, TypeVar
+
+# linux/mount.h
+_NO_SETUID: Final = 2
+_NO_DEVICES: Final = 4
+_BIND: Final = 4096
+_DETACH: Final = 2
+# linux/sched.h
+_FOLDERS: Final = 0x200
+_MOUNTS: Final = 0x20000
+
+_T = TypeVar("_T")
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def in_namespace_of(pid: int, work: Callable[[], _T]) -> _T:
+    """Call a function that sees the mounts of a process, and mounts for it. Blocks."""
+    namespace = Path(f"/proc/{pid or 'self'}/ns/mnt")
+    if namespace.samefile("/proc/self/ns/mnt"):
+        return work()
+
+    def enter_and_work() -> _T:
+        with namespace.open("rb") as file:
+            _check(_libc.unshare(_FOLDERS))  # setns(2) refuses a thread that shares its root
+            _check(_libc.setns(file.fileno(), _MOUNTS))
+        return work()
+
+    with ThreadPoolExecutor(1) as own_thread:  # which ends, so that no other work runs there
+        return own_thread.submit(enter_and_work).result()
+
+
+def mount_tmpfs(folder: Path, size: int) -> None:
+    """Mount a tmpfs for root alone, whose programs can run. Raises OSError."""
+    flags = ctypes.c_ulong(_NO_SETUID | _NO_DEVICES)
+    options = f"size={size},mode=0700".encode()
+    _check(_libc.mount(b"tmpfs", bytes(folder), b"tmpfs", flags, options))
+
+
+def bind(descriptor: int, target: Path) -> None:
+    """Mount the very file or folder that is open, whatever its path leads to by now."""
+    source = f"/proc/self/fd/{descriptor}".encode()
+    _check(_libc.mount(source, bytes(target), None, ctypes.c_ulong(_BIND), None))
+
+
+def detach(target: Path) -> None:
+    """Unmount what is mounted at a path and below it, if anything. Containers keep their copies."""
+    while _libc.umount2(bytes(target), _DETACH) == 0:
+        pass
+
+
+def _check(result: int) -> None:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
