@@ -24,7 +24,7 @@ MAX_PLACED: Final = 250
 #: Even an empty file takes memory.
 _PAGE: Final = 4096
 
-_MAX_DEPTH: Final = 64
+MAX_DEPTH: Final = 64
 _MAX_ID: Final = 2**32 - 2
 
 #: zlib's ``wbits`` for the format of gzip.
@@ -201,8 +201,8 @@ def _path(name: str) -> EntryPath:
     path = tuple(part for part in name.split("/") if part not in {"", "."})
     if name.startswith("/") or ".." in path or "\0" in name:
         raise ValueError(f"the name {quote_input(name)} leaves its folder")
-    if len(path) > _MAX_DEPTH:
-        raise ValueError(f"{quote_input(name)} is more than {_MAX_DEPTH} folders deep")
+    if len(path) > MAX_DEPTH:
+        raise ValueError(f"{quote_input(name)} is more than {MAX_DEPTH} folders deep")
     return path
 
 

@@ -63,7 +63,7 @@ def is_unpacked(reference: SecretReference | ConfigReference) -> bool:
 
 
 def has_archives(container: ContainerSpec) -> bool:
-    return any(map(is_unpacked, (*container.secrets, *container.configs)))
+    return any(map(is_unpacked, container.secrets)) or any(map(is_unpacked, container.configs))
 
 
 def mount_at(container: ContainerSpec, path: str) -> Mount | None:

@@ -47,12 +47,14 @@ class Stack:
             (self.work / name).write_bytes(pack_archive(entries))
         anchor = anchor_of(str(self.host_folder))
         common = {"image": OF_APP, "command": FOREVER, "stop_grace_period": "0s"}
+        at_once = {"update_config": {"monitor": "1ms"}}
         stack = {
             "services": {
                 "app": common
                 | {
                     "volumes": ["data:/data", "inner:/home/inner"],
                     "secrets": [_unpacked("conf", "/home"), _unpacked("data", "/data")],
+                    "deploy": at_once,
                 },
                 "part": common
                 | {
@@ -68,7 +70,7 @@ class Stack:
                         f"{anchor.key}:{anchor.target}:ro,nocopy",
                     ],
                     "secrets": [_unpacked("one", "/etc/one")],
-                    "deploy": {"x-swarmlet": {"volumes": {"policy": "stay"}}},
+                    "deploy": at_once | {"x-swarmlet": {"volumes": {"policy": "stay"}}},
                 },
             },
             "volumes": {"data": {}, "inner": {}, anchor.key: {}},

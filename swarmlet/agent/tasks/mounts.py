@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from swarmlet.agent.tasks.mount_folders import MountFolders
 from swarmlet.agent.tasks.secrets import FileMount
 from swarmlet.agent.volumes import placing
-from swarmlet.agent.volumes.placing import Owner, FilePlacement
+from swarmlet.agent.volumes.placing import FilePlacement, Owner
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core import convert, users
 from swarmlet.engine.core.versions import parse_version
@@ -38,6 +38,9 @@ _HOLDER: Final = "/dev/.swarmlet"
 
 #: A link in that folder to the folder itself.
 _HERE: Final = "here"
+
+#: Seconds for the engine to remove a container that has never run.
+_REMOVAL_TIMEOUT: Final = 10.0
 
 _T = TypeVar("_T")
 
@@ -215,7 +218,8 @@ class TaskMounts:
         except NotFound:
             return None  # the engine will say that it knows no such user
         finally:
-            await self._engine.remove(container)
+            with trio.move_on_after(_REMOVAL_TIMEOUT, shield=True):
+                await self._engine.remove(container)
         return Owner(*ids) if ids else None
 
 
@@ -254,6 +258,8 @@ async def _read_archives(container: ContainerSpec, files: Sequence[FileMount]) -
             continue
         volume = mount_at(container, file.path)
         failure = f"{file.kind} {file.name} cannot be unpacked"
+        if volume is not None and not is_local_volume(volume):  # a template hid it from managers
+            raise PreparationFailed(f"{failure}: the mount at {file.path} is no local volume")
         try:
             with _errors(failure):
                 data = await trio.Path(sources[file.path]).read_bytes()

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from swarmlet.agent.core import placed_files
-from swarmlet.agent.core.placed_files import FOLDER, Placed, Record, FileVerdict, key_of
-from swarmlet.model.file_archives import MAX_UNPACKED, ArchiveEntry, EntryKind, EntryPath
+from swarmlet.agent.core.placed_files import FOLDER, FileVerdict, Placed, Record, key_of
+from swarmlet.model.file_archives import MAX_DEPTH, MAX_UNPACKED, ArchiveEntry, EntryKind, EntryPath
 
 _ENTRIES: Final = "user.swarmlet.placed"
 
@@ -108,7 +108,10 @@ def opened_subpath(volume: Path, subpath: str) -> Generator[int]:
 def _resolved(volume: Path, subpath: str) -> EntryPath:
     """A subpath without its links, which may lead elsewhere in the volume, as Docker allows."""
     top = volume.resolve()
-    path = Path(os.path.realpath(top / posixpath.normpath(subpath)))
+    try:
+        path = Path(os.path.realpath(top / posixpath.normpath(subpath)))
+    except (RecursionError, ValueError):  # a very long chain of links, or a NUL
+        raise OSError(errno.ELOOP, "it is no valid path") from None
     if subpath.startswith("/") or not path.is_relative_to(top):
         raise OSError(errno.EXDEV, "it leads out of the volume")
     return path.relative_to(top).parts
@@ -221,7 +224,7 @@ def _write_entry(folder: int, name: str, entry: ArchiveEntry) -> None:
     os.rename(_UNFINISHED, name, src_dir_fd=folder, dst_dir_fd=folder)
 
 
-def _remove_placed(folder: int, record: Record, keys: set[bytes]) -> None:
+def _remove_placed(folder: int, record: Record, keys: set[bytes], depth: int = 0) -> None:
     """Remove these entries, if they are as they were placed, and forget them.
 
     Folders stay: another task may have one mounted, and Git leaves out those that are empty.
@@ -231,17 +234,19 @@ def _remove_placed(folder: int, record: Record, keys: set[bytes]) -> None:
         if key not in keys or _present_content(folder, name) != record[key].content:
             continue
         if record[key].content == FOLDER:
-            _empty_folder(folder, name)
+            _empty_folder(folder, name, depth)
         else:
             os.unlink(name, dir_fd=folder)
     for key in keys:
         del record[key]
 
 
-def _empty_folder(parent: int, name: str) -> None:
+def _empty_folder(parent: int, name: str, depth: int = 0) -> None:
+    if depth > MAX_DEPTH:
+        return  # no archive has placed it; a container can write records of any depth
     with _opened(name, parent) as folder:
         record = _read(folder, _ENTRIES)
-        _remove_placed(folder, record, record.keys() - {_ITSELF})
+        _remove_placed(folder, record, record.keys() - {_ITSELF}, depth + 1)
         _write(folder, _ENTRIES, record)
 
 

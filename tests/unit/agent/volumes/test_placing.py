@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from swarmlet.agent.volumes import placing
-from swarmlet.agent.volumes.placing import Owner, FilePlacement
+from swarmlet.agent.volumes.placing import FilePlacement, Owner
 from swarmlet.model.file_archives import MAX_PLACED, ArchiveEntry, EntryKind
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files their owners")
@@ -233,3 +233,10 @@ def test_a_link_that_appears_after_the_check_of_a_subpath_is_not_followed(
     with pytest.raises(NotADirectoryError):
         place(volume, {"a": "1"}, at="link")
     assert not files_in(tmp_path / "outside")
+
+
+def test_an_endless_chain_of_links_is_one_error(volume):
+    for number in range(1500):
+        (volume / str(number)).symlink_to(str(number + 1))
+    with pytest.raises(OSError), placing.opened_subpath(volume, "0"):  # noqa: PT011
+        pass

@@ -282,6 +282,15 @@ def test_runtime_is_not_sent_to_a_manager_that_would_ignore_it(api, cli, version
     assert written or "would ignore swarmlet.runtime" in result.err
 
 
+@pytest.mark.parametrize(("version", "is_refused"), [("0.4.0", True), ("0.5.0", False)])
+def test_archive_is_not_sent_to_a_manager_that_would_not_unpack_it(api, cli, version, is_refused):
+    deployed(api)
+    api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": version}]})
+    secret = "--secret=source=site,target=/site,unpack=true"
+    result = cli("service", "create", "-d", "--no-resolve-image", "--name=shop_web", secret, "x")
+    assert ("would not unpack /site" in result.err) == is_refused
+
+
 def test_unusable_passwords_are_refused_before_anything_is_deployed(api, cli):
     Cluster(api)
     stack = json.loads(stack_file(web="a.test")) | {"secrets": {"users": {"content": "sesame"}}}
