@@ -11,6 +11,7 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.options import (
     DETACH,
+    FILE,
     INSPECT_FORMAT,
     NODE,
     TIMEOUT,
@@ -23,7 +24,8 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import CliError, DidNotConverge
+from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
+from swarmlet.cli.volume_upload import uploaded_volume
 from swarmlet.client.api import quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
@@ -239,6 +241,7 @@ def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
     epilog=example(
         "swarmlet volume restore --backup 4f2a91c7 shop_data",
         "swarmlet volume restore --as shop_yesterday shop_data",
+        "swarmlet volume restore --upload ./data shop_data",
     )
 )
 @_NAME
@@ -249,6 +252,10 @@ def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
     metavar="PLACE",
     help="A folder, a .tar file, an s3: address, or another volume, such as one set aside.",
 )
+@click.option(
+    "--upload", default="", metavar="PATH", type=FILE,
+    help="Restore from a folder or a file of this machine, on the connected manager.",
+)  # fmt: skip
 @click.option("--as", "name", default="", metavar="NAME", help="Make a new volume; tasks run on.")
 @_SECRET
 @click.option("--backup", default="", metavar="ID", help="Restore this backup, not the latest.")
@@ -261,6 +268,14 @@ def restore(
     app: App, /, volume: str, timeout: str, *, yes: bool, detach: bool, **options: object
 ) -> None:
     """Restore a volume and restart its tasks. Its present data is set aside."""
+    if upload := options.pop("upload"):
+        if detach or any(options.values()):
+            raise UsageError(
+                "--upload goes only with --yes and --timeout",
+                advice="leave out the others; swarmlet volume move takes the volume to another node",
+            )
+        _restore_upload(app, volume, str(upload), timeout, yes=yes)
+        return
     if options["name"]:
         # An older manager would overlook the new name, and replace the volume itself.
         if app.client.find("/swarmlet/volume-protection") is None:
@@ -268,6 +283,14 @@ def restore(
     else:
         app.confirm(f"Restart the tasks of {volume} with the data of a backup?", assume_yes=yes)
     _run_operation(app, volume, "restore", options, timeout, detach=detach)
+
+
+def _restore_upload(app: App, volume: str, path: str, timeout: str, *, yes: bool) -> None:
+    """A copy that breaks off must not count as the volume's data, so it gets another name first."""
+    parse_timeout(timeout)  # refuse a bad one before the copy
+    app.confirm(f"Give {volume} the data of {path}, and restart its tasks?", assume_yes=yes)
+    with uploaded_volume(app, path) as source:
+        _run_operation(app, volume, "restore", {"repository": source}, timeout, detach=False)
 
 
 @click.command(epilog=example("swarmlet volume cancel shop_data"))
