@@ -10,12 +10,14 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
 from swarmlet.cli.common.api_objects import EditableService
 from swarmlet.cli.errors import BadValue, CliError
+from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.client.api import encode_filters
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
 from swarmlet.stack.compose.mount_items import paths_in
+from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.paths import PathFacts, PathRecord, mounted_paths
 from swarmlet.stack.project import Project, absolute_path
 
@@ -50,6 +52,15 @@ def local_facts(project: Project, stack: str) -> ComposeFacts:
             path: packing.look_at(project.locate(path)) for path in declared_files(project.root)
         },
     )
+
+
+def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> ComposeFacts:
+    """Add the ``VOLUME``s of the images that the file names, for a stack that is only shown."""
+    services = node_at(project.root, "services").fields
+    images = {name: node_at(service, "image").text for name, service in services.items()}
+    declared = registry.declared_volumes(app, {image: {} for image in images.values() if image})
+    known = {name: declared[image] for name, image in images.items() if image in declared}
+    return replace(facts, image_volumes=known)
 
 
 def with_path_options(

@@ -7,9 +7,10 @@ import hashlib
 import json
 import os
 import shlex
-from collections.abc import Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -25,7 +26,7 @@ from swarmlet.cli.https.stack_checks import certificate_problems
 from swarmlet.cli.secret import create_body, read_data
 from swarmlet.cli.stacks import packing
 from swarmlet.cli.stacks.commands import editable_services
-from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options
+from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
 from swarmlet.cli.stacks.secrets import DesiredFile
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
@@ -37,13 +38,14 @@ from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.compose import memory
 from swarmlet.stack.compose.nodes import map_entries, without_keys
+from swarmlet.stack.compose.facts import ComposeFacts, ImageVolumes
 from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.compose.signs import looks_like_compose
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.load import Locator, YamlNode
 from swarmlet.stack.plan import Stack, validate_stack, volume_warnings
-from swarmlet.stack.problems import Diagnostic, StackError
+from swarmlet.stack.problems import Diagnostic, Diagnostics, StackError
 from swarmlet.stack.project import Project, load_project
 from swarmlet.stack.references import CONFIG, SECRET
 from swarmlet.stack.resources import PACK, DataSource, StackFileObject
@@ -105,7 +107,8 @@ class LoadedStack(NamedTuple):
     Without ``--build``, ``unbuilt`` has the full names of the images with ``build:``. Of those,
     the ``unnamed`` ones have no ``image:``, so that no registry has them. ``as_compose``: the
     stack is the rewrite of a Compose file. ``local_paths`` are the mounted paths that its files
-    give from this machine's point of view, made absolute.
+    give from this machine's point of view, made absolute. ``rewrite_with`` repeats the rewrite
+    with the ``VOLUME``s of each service's image, and also returns the lines that are new.
     """
 
     stack: Stack
@@ -116,6 +119,7 @@ class LoadedStack(NamedTuple):
     unnamed: frozenset[str] = frozenset()
     as_compose: bool = False
     local_paths: Sequence[str] = ()
+    rewrite_with: Callable[[ImageVolumes], tuple[Stack, list[str]]] | None = None
 
 
 def load_stack(
@@ -134,6 +138,7 @@ def load_stack(
     """
     data: list[bytes] = []
     decisions: list[str] = []
+    rewrite_with = None
     as_compose = sources.as_compose
     if as_compose is None:
         existing = (sources.existing or {}).values()
@@ -153,8 +158,12 @@ def load_stack(
             require_well_formed(project)
             facts = gather_facts(app, project, name, sources.existing)
             facts = with_path_options(facts, sources.send, sources.no_send)
+            if sources.existing is not None and not deploys:
+                facts = with_volumes_of_tags(app, facts, project)
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
+            original = project
             project, decisions = rewrite_project(project, facts)
+            rewrite_with = partial(_rewrite_again, app, original, facts, decisions)
         elif sources.send or sources.no_send:
             raise UsageError(
                 "--send and --no-send are for a Compose file", advice="add --as-compose"
@@ -177,7 +186,7 @@ def load_stack(
         app.note(line)
     as_compose = memory.is_rewritten(project.root)
     local_paths = [] if as_compose else [*mounted_paths(project)]
-    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed, as_compose, local_paths)
+    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed, as_compose, local_paths, rewrite_with)
 
 
 def _say_how_it_is_read(
@@ -215,6 +224,16 @@ def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBui
         if project.findings.problems:
             raise StackError(project.findings.problems)
     return builds
+
+
+def _rewrite_again(
+    app: App, project: Project, facts: ComposeFacts, said: list[str], volumes: ImageVolumes
+) -> tuple[Stack, list[str]]:
+    facts = replace(facts, image_volumes={**facts.image_volumes, **volumes})
+    with report_stack_errors(app, after="nothing was deployed."):
+        project, decisions = rewrite_project(project._replace(findings=Diagnostics()), facts)
+        stack = validate_stack(project, facts.stack)
+    return stack, [line for line in decisions if line not in said]
 
 
 def _split_file_list(files: str) -> list[str]:

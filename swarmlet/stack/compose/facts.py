@@ -9,6 +9,9 @@ from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostics
 from swarmlet.stack.reader import FieldReader
 
+#: By service, the paths that its image declares with ``VOLUME``.
+ImageVolumes = Mapping[str, Collection[str]]
+
 
 @dataclass(frozen=True)
 class ComposeFacts:
@@ -26,8 +29,8 @@ class ComposeFacts:
     secret_files: Mapping[str, Found] = field(default_factory=dict[str, Found])
     #: The names of the cluster's volumes.
     volumes: Collection[str] = ()
-    #: By service, the ``VOLUME``s of its image, if they are known.
-    image_volumes: Mapping[str, Collection[str]] = field(default_factory=dict[str, Collection[str]])
+    #: A service is missing if nothing is known of its image.
+    image_volumes: ImageVolumes = field(default_factory=dict[str, Collection[str]])
 
 
 @dataclass(frozen=True)

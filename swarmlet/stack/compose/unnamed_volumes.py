@@ -29,10 +29,12 @@ _SLOT: Final = "{{.Task.Slot}}"
 def name_volumes(root: YamlNode, rewriting: Rewriting) -> YamlNode:
     """Give a name to each anonymous volume, and to each ``VOLUME`` of an image that has none."""
     volumes: dict[str, YamlNode] = {}
-    new: list[str] = []
+    anonymous: list[str] = []
+    of_images: list[str] = []
     lent = {name for service in _services(root).values() for name, _, _ in _lenders(service)}
     for name in _lenders_first(root, rewriting):
         service = _with_borrowed_mounts(root, rewriting, name)
+        in_file = {mount.target for mount in mounts_of(service)}
         service = _with_image_volumes(name, service, rewriting.facts)
         items = []
         for mount in mounts_of(service):
@@ -45,10 +47,13 @@ def name_volumes(root: YamlNode, rewriting: Rewriting) -> YamlNode:
             volumes[key] = node_of({"name": _prefix(rewriting.facts, key) + slot}, mount.node.mark)
             items.append(with_key(long_form(mount.node), ["source"], key))
             if mount.target not in _named_targets(name, rewriting.facts):
+                new = anonymous if mount.target in in_file else of_images
                 new.append(f"{mount.target} of {name}")
         root = with_key(root, ["services", name], with_items(service, "volumes", items))
-    if new:
-        rewriting.decisions.append(f"data in volumes that had no name: {', '.join(new)}")
+    if anonymous:
+        rewriting.decisions.append(f"anonymous volumes are kept: {', '.join(anonymous)}")
+    if of_images:
+        rewriting.decisions.append(f"volumes that images declare are kept: {', '.join(of_images)}")
     return with_entries(root, "volumes", volumes)
 
 
