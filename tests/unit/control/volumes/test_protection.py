@@ -101,6 +101,15 @@ def test_a_second_service_on_the_volume_of_a_database_is_warned():
     assert "service name-web also has volume data open" in "".join(warnings)
 
 
+def test_different_programs_of_a_compose_file_share_a_volume_without_a_warning():
+    world = deployed(volumes_policy="move")
+    spec = with_volumes("new", "data").spec
+    container = replace(spec.task_template.container, args=("worker",))
+    template = replace(spec.task_template, container_spec=container)
+    spec = replace(spec, task_template=template, labels={"swarmlet.as-compose": "true"})
+    assert "also has" not in "".join(texts_of(volume_notes.volume_warnings(world.store, spec)))
+
+
 # --- groups ---------------------------------------------------------------------------------------
 
 
