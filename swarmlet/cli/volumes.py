@@ -272,7 +272,7 @@ def restore(
         if detach or any(options.values()):
             raise UsageError(
                 "--upload goes only with --yes and --timeout",
-                advice="leave out the others; swarmlet volume move takes the volume to another node",
+                advice="leave out the others; swarmlet volume move changes the node afterwards",
             )
         _restore_upload(app, volume, str(upload), timeout, yes=yes)
         return
