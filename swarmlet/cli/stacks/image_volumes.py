@@ -41,7 +41,9 @@ def _image_to_run(service: DesiredService) -> str:
     """Not the tag if a digest is kept: a newer image may declare other paths."""
     if isinstance(service.digest, registry.PinnedImage):
         return service.digest.image
-    spec = service.existing.details.spec if service.existing and service.has_digest else service.spec
+    spec = (
+        service.existing.details.spec if service.existing and service.has_digest else service.spec
+    )
     return spec.task_template.container.image
 
 

@@ -107,6 +107,8 @@ def _entries(
         yield entry._replace(kind=EntryKind.FOLDER)
         for child in path.iterdir():
             yield from _entries(child, (*parts, child.name), left_out)
+    elif str(path) == os.devnull:  # Compose files name it for a secret that is not needed
+        yield entry
     elif not parts:
         raise ValueError("it is no file or folder")
 

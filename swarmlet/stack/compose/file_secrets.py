@@ -14,10 +14,6 @@ from swarmlet.stack.load import YamlNode
 
 _FOLDERS: Final = {"secrets": SECRETS_AT, "configs": CONFIGS_AT}
 
-#: Keys that ask for what only a plain secret can do. Whoever writes them gets one.
-_OF_DECLARATIONS: Final = frozenset({"name", "template_driver", "external"})
-_OF_REFERENCES: Final = frozenset({"uid", "gid", "mode", "unpack"})
-
 
 def declared_files(root: YamlNode) -> list[str]:
     """The ``file:`` of each secret and config that has one."""
@@ -33,11 +29,11 @@ def pack_file_secrets(root: YamlNode, rewriting: Rewriting) -> YamlNode:
 
 
 def _rewrite_service(
-    root: YamlNode, rewriting: Rewriting, packed: dict[str, YamlNode], _name: str, service: YamlNode
+    root: YamlNode, rewriting: Rewriting, packed: dict[str, YamlNode], name: str, service: YamlNode
 ) -> YamlNode:
     items: dict[str, list[YamlNode]] = {section: [] for section in _FOLDERS}
     for section, folder in _FOLDERS.items():
-        for item in node_at(service, section).items:
+        for item, where in rewriting.reader(name, service).items(section):
             source = node_at(item, "source").text or item.text
             declared = node_at(root, section, source)
             key = stable_key(f"{section}/{source}", words_for(rewriting.facts.stack))
@@ -48,6 +44,9 @@ def _rewrite_service(
             packed[key] = node_of(declaration, declared.fields["file"].mark)
             target = posixpath.join(folder, node_at(item, "target").text or source)
             reference = {"source": key, "target": posixpath.normpath(target), "unpack": True}
+            for option in sorted(item.fields.keys() & {"uid", "gid", "mode"}):
+                message = "has no effect: as under Compose, the file keeps its own"
+                rewriting.findings.warn(item.keys[option], f"{where}.{option}", message)
             items["secrets"].append(node_of(reference, item.mark))
     for section, rewritten in items.items():
         service = with_items(service, section, rewritten)
@@ -57,8 +56,10 @@ def _rewrite_service(
 def _archive(key: str, declared: YamlNode, item: YamlNode, rewriting: Rewriting) -> NodeValue:
     """The declaration of the secret that brings a file or a folder; None for a plain one."""
     path = node_at(declared, "file").text
+    if node_at(declared, "external").value:
+        return None
     found = rewriting.facts.secret_files.get(path)
-    if found is None or declared.fields.keys() & _OF_DECLARATIONS:
+    if found is None or "template_driver" in declared.fields or "unpack" in item.fields:
         return None
     if found is Found.MISSING:
         # A fresh checkout lacks the files with passwords. A new stack gets the usual error.
@@ -67,6 +68,4 @@ def _archive(key: str, declared: YamlNode, item: YamlNode, rewriting: Rewriting)
         if deployed is not None and remark not in rewriting.decisions:
             rewriting.decisions.append(remark)
         return deployed
-    if found is Found.FILE and item.fields.keys() & _OF_REFERENCES:
-        return None
     return {"pack": {"path": path}}

@@ -114,7 +114,8 @@ def _rewrite_service(
             continue
         shared = [folder for folder in folders if _overlap(path, folder)]
         anchors |= dict.fromkeys(map(anchor_of, shared), mount)
-        if name not in rewriting.facts.deployed and _holds_data(path):
+        is_new = name not in rewriting.facts.deployed and path not in rewriting.facts.paths.mounted
+        if is_new and _holds_data(path):
             _warn_of_surprise(rewriting, f"services.{name}.volumes[{index}]", mount, path, shared)
     if anchors:
         # If the file now names a wider folder, the former anchor leads to the node with the data.

@@ -35,6 +35,7 @@ def test_a_folder_travels_with_modes_links_and_what_is_empty(tmp_path):
 def test_a_mounted_link_is_followed_and_a_missing_path_is_an_empty_folder(tmp_path):
     (tmp_path / "file").write_text("text")
     (tmp_path / "link").symlink_to("file")
+    assert [entry.kind for entry in read_archive(packed(os.devnull))] == [EntryKind.FILE]
     assert packed(tmp_path / "link") == packed(tmp_path / "file")
     assert read_archive(packed(tmp_path / "missing")) == [ArchiveEntry((), EntryKind.FOLDER, 0o755)]
 

@@ -51,6 +51,7 @@ class Cluster:
         ident = f"{kind}{len(self.api.requests)}"
         spec = {key: value for key, value in request.body.items() if key != "Data"}
         self.files[kind].append({"ID": ident, "Version": {"Index": 5}, "Spec": spec})
+        self.api.on(f"GET /{kind}/{ident}", {"ID": ident, "Spec": request.body})
         self.api.on(f"DELETE /{kind}/{ident}", lambda _: self._remove(kind, ident))
         return 201, {"ID": ident}
 
@@ -242,3 +243,36 @@ def test_external_secret_must_exist(api, cli, cluster, file):
     _deploy(cli, file)
     container = cluster.services[0]["Spec"]["TaskTemplate"]["ContainerSpec"]
     assert container["Secrets"][0]["SecretID"] == "k1"
+
+
+def test_what_is_data_is_remembered_until_the_volumes_are_removed(api, cli, cluster, file):
+    def deploy(*options: str, status: int = 0) -> str:
+        words = ("--as-compose", "--resolve-image", "never", "-c", str(file), *options, "shop")
+        result = cli("stack", "deploy", *words)
+        assert result.status == status, result.err
+        return result.err
+
+    def remove(*options: str) -> None:
+        api.on("GET /tasks", [])
+        assert cli("stack", "rm", "--yes", *options, "shop").status == 0
+        cluster.services = []
+
+    api.on("GET /swarmlet/volumes", {"Volumes": []})
+    api.on("DELETE /swarmlet/stacks/shop/volumes", [])
+    file.write_text("services: {web: {image: nginx, volumes: [./data:/data]}}")
+    deploy()
+    remove()
+    (file.parent / "data").mkdir()
+    (file.parent / "data/rows").touch()
+    assert "./data is data" in deploy()
+    assert "give one of ./data" in deploy("--send", "./dat", status=8)
+
+    # The first record comes back, and must then be the one that counts.
+    for option in ("--send", "--no-send"):
+        remove()
+        deploy(option, "./data")
+    remove()
+    assert "./data is data" in deploy()
+
+    remove("--volumes")
+    assert cluster.names() == []

@@ -266,7 +266,8 @@ def test_secrets_and_configs_with_a_file_are_mounted_as_they_are(tmp_path):
     result = rewritten(tmp_path, text)
     web = result.tree["services"]["web"]
     key, own, from_shell, *certs = web["secrets"]
-    assert (own["source"], from_shell, web["configs"]) == ("key", "from_shell", [])
+    assert (own["source"], from_shell, web["configs"]) == (key["source"], "from_shell", [])
+    assert [warning.partition(":")[0] for warning in result.warnings] == ["services.web.secrets[1].mode"]
     packed = {r["target"]: result.tree["secrets"][r["source"]]["pack"] for r in (key, *certs)}
     assert packed == {
         "/run/secrets/key": {"path": f"{tmp_path}/key"},

@@ -30,7 +30,10 @@ def test_anonymous_volumes_and_those_of_the_image_get_a_name_for_each_replica(tm
     first = rewritten(tmp_path, text, image_volumes={"db": ["/own/", "/own/data", "/run"]})
     assert volumes(first, "db").keys() == {"/cache", "/own", "/own/data"}
     assert volumes(first, "db")["/own/data"] == "shop_db-own-data-1b1617-{{.Task.Slot}}"
-    assert first.decisions == ["anonymous volumes are kept: /cache of db", "volumes that images declare are kept: /own/data of db",]
+    assert first.decisions == [
+        "anonymous volumes are kept: /cache of db",
+        "volumes that images declare are kept: /own/data of db",
+    ]
 
     # Nothing is known of the image now.
     second = rewritten(tmp_path, text, deployed=deployed(first))
