@@ -38,6 +38,7 @@ from swarmlet.cli.stacks.commands import editable_services, list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.deployment import RecordedDeployment
+from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.patience import Patience, warn_of_unfinished
 from swarmlet.cli.stacks.reruns import with_reruns
@@ -148,6 +149,9 @@ def deploy_stack(
     if built := build_images(app, loaded, name, dry=options.dry):
         existing = editable_services(app, name)  # a build takes minutes
     existing = {key: service for key, service in existing.items() if key not in options.spared}
+    planned = changes.desired_services(stack.services, existing, built, images.answers, images.logins)
+    loaded = with_image_volumes(app, loaded, name, planned)
+    stack = loaded.stack
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}
     compose_projects.require_harmless(app, in_file, current, imported=options.imported)
