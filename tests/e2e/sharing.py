@@ -15,7 +15,10 @@ PORTS = (API_ADDR.name, METRICS_ADDR.name, WEB_ADDR.name)
 SHARING = (
     ("updates", "mesh", "attachable"),
     ("failures", "ca_rotation"),
-    ("stack", "pinning", "compose_commands", "sidecars", "dead_backends", "files", "mounts"),
+    (
+        *("stack", "pinning", "compose_commands", "sidecars", "dead_backends"),
+        *("files", "mounts", "compose_files"),
+    ),
     ("events", "logs", "exec", "usage", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
     ("audit", "networks", "releases", "placement", "one_offs", "encrypted", "daemon_ports"),

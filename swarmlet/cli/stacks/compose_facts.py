@@ -14,6 +14,7 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.client.api import encode_filters
 from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
 from swarmlet.stack.compose.mount_items import paths_in
@@ -59,7 +60,7 @@ def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> Com
     services = node_at(project.root, "services").fields
     images = {name: node_at(service, "image").text for name, service in services.items()}
     declared = registry.declared_volumes(app, {image: {} for image in images.values() if image})
-    known = {name: declared[image] for name, image in images.items() if image in declared}
+    known = {without_dots(name): declared[image] for name, image in images.items() if image in declared}
     return replace(facts, image_volumes=known)
 
 

@@ -56,7 +56,7 @@ def pack_path(path: str, without: Collection[str], *, is_placed: bool) -> bytes:
     else is mounted there. ``is_placed``: the archive goes into a volume.
     """
     left_out = {Path(name).parts: name.endswith("/") for name in without}
-    entries = {(): ArchiveEntry((), EntryKind.FOLDER, 0o755)}
+    entries: dict[EntryPath, ArchiveEntry] = {(): ArchiveEntry((), EntryKind.FOLDER, 0o755)}
     size = 0
     try:
         if look_at(path) is not Found.MISSING:

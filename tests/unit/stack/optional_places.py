@@ -71,7 +71,9 @@ def _places(schema: Json, path: KeyPath, document: Json) -> Iterator[OptionalPla
     children = {key: {} for key in (*schema.get("x-unused", ()), *schema.get("x-never", ()))}
     children |= schema.get("properties", {})
     is_declared = not path or (len(path) <= 2 and path[0] in _BASE)
-    if not is_declared and (children or _has_names(schema)):
+    if path[2:] == ("pack",):  # it stands in place of the other source
+        document = _put(document, path[:-1], {"pack": {"path": "/dev/null"}})
+    elif not is_declared and (children or _has_names(schema)):
         document = _put(document, path, _needed(path))
     for key, child in children.items():
         inner = document
