@@ -60,7 +60,9 @@ def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> Com
     services = node_at(project.root, "services").fields
     images = {name: node_at(service, "image").text for name, service in services.items()}
     declared = registry.declared_volumes(app, {image: {} for image in images.values() if image})
-    known = {without_dots(name): declared[image] for name, image in images.items() if image in declared}
+    known = {
+        without_dots(name): declared[image] for name, image in images.items() if image in declared
+    }
     return replace(facts, image_volumes=known)
 
 

@@ -37,8 +37,8 @@ from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.compose import memory
-from swarmlet.stack.compose.nodes import map_entries, without_keys
 from swarmlet.stack.compose.facts import ComposeFacts, ImageVolumes
+from swarmlet.stack.compose.nodes import map_entries, without_keys
 from swarmlet.stack.compose.paths import is_path_volume, mounted_paths
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.compose.signs import looks_like_compose
@@ -186,7 +186,9 @@ def load_stack(
         app.note(line)
     as_compose = memory.is_rewritten(project.root)
     local_paths = [] if as_compose else [*mounted_paths(project)]
-    return LoadedStack(stack, project.root, data, builds, unbuilt, unnamed, as_compose, local_paths, rewrite_with)
+    return LoadedStack(
+        stack, project.root, data, builds, unbuilt, unnamed, as_compose, local_paths, rewrite_with
+    )
 
 
 def _say_how_it_is_read(

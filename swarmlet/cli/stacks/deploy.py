@@ -149,7 +149,9 @@ def deploy_stack(
     if built := build_images(app, loaded, name, dry=options.dry):
         existing = editable_services(app, name)  # a build takes minutes
     existing = {key: service for key, service in existing.items() if key not in options.spared}
-    planned = changes.desired_services(stack.services, existing, built, images.answers, images.logins)
+    planned = changes.desired_services(
+        stack.services, existing, built, images.answers, images.logins
+    )
     loaded = with_image_volumes(app, loaded, name, planned)
     stack = loaded.stack
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}

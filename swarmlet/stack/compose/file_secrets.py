@@ -43,7 +43,11 @@ def _rewrite_service(
                 continue
             packed[key] = node_of(declaration, declared.fields["file"].mark)
             target = posixpath.join(folder, node_at(item, "target").text or source)
-            reference: NodeValue = {"source": key, "target": posixpath.normpath(target), "unpack": True}
+            reference: NodeValue = {
+                "source": key,
+                "target": posixpath.normpath(target),
+                "unpack": True,
+            }
             for option in sorted(item.fields.keys() & {"uid", "gid", "mode"}):
                 message = "has no effect: as under Compose, the file keeps its own"
                 rewriting.findings.warn(item.keys[option], f"{where}.{option}", message)

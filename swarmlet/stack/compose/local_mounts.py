@@ -1,6 +1,7 @@
 """Turns mounts of paths beside the Compose file into secrets that are unpacked, and volumes."""
 
 import posixpath
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -47,7 +48,7 @@ def rewrite_local_mounts(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         root = with_key(root, ["volumes"], kept)
     root = with_entries(root, "volumes", rewriter.volumes)
     root = with_entries(root, "secrets", rewriter.secrets)
-    rewriting.decisions.extend([*_new_decisions(plan, facts), *rewriter.remarks])
+    rewriting.decisions.extend([*_new_decisions(plan, facts), *rewriter.remarks()])
     if not plan.records:
         return root
     memory = msgspec.json.encode(plan.records).decode()
@@ -109,8 +110,10 @@ class _MountRewriter:
         self.secrets: dict[str, YamlNode] = {}
         #: The keys of volumes that were only names for paths.
         self.replaced: set[str] = set()
-        #: What the user is told in each deployment, in order and each line once.
-        self.remarks: dict[str, None] = {}
+        #: The names of the paths that :meth:`remarks` speaks of.
+        self.missing: set[str] = set()
+        self.kept: set[str] = set()
+        self.unsent: set[str] = set()
 
     def service(self, name: str, service: YamlNode) -> YamlNode:
         mounts = mounts_of(service)
@@ -186,7 +189,7 @@ class _MountRewriter:
         if self._plan.lacks_files(path, found):
             if deployed is None:
                 raise ValueError(_lost(name))
-            self._remark_on_kept(name)
+            self.kept.add(name)
             return deployed
         if (
             found is Found.MISSING
@@ -194,7 +197,7 @@ class _MountRewriter:
         ):
             raise ValueError(f"{name} is missing; create it")
         if found is Found.MISSING and deployed is None and not self._plan.inside(path):
-            self.remarks[f"{name} is missing, so services get an empty folder"] = None
+            self.missing.add(name)
         return self._packed(path)
 
     def _archive_to_place(self, path: str, holder: Decided, deployed: NodeValue) -> NodeValue:
@@ -203,7 +206,7 @@ class _MountRewriter:
         if self._plan.lacks_files(holder.path, whole.found):
             if deployed is None and not self._plan.has_volume(holder.name):
                 raise ValueError(_lost(holder.name))
-            self._remark_on_kept(whole.name)
+            self.kept.add(whole.name)
             return deployed
         if found is Found.MISSING and path != holder.path:
             if deployed is not None:
@@ -216,10 +219,7 @@ class _MountRewriter:
         """An empty data folder is sent once, since its owner and mode decide who may write."""
         name, _, found = self._paths.mounted[path]
         if found.has_files:
-            self.remarks[
-                f"{holder.name} is data, so the files that it has here are not sent; "
-                f"to send them from now on, add --send {holder.name}"
-            ] = None
+            self.unsent.add(holder.name)
         # Another archive would restart the services, for a change that is not sent.
         if deployed is not None or found.has_files or self._plan.has_volume(holder.name):
             return deployed
@@ -236,8 +236,17 @@ class _MountRewriter:
             ]
         return {"pack": pack}
 
-    def _remark_on_kept(self, name: str) -> None:
-        self.remarks[f"{name} has no files here, so services keep those that they have"] = None
+    def remarks(self) -> Iterator[str]:
+        """What differs between this machine and what the services get."""
+        if self.missing:
+            yield f"missing, so services get an empty folder: {', '.join(sorted(self.missing))}"
+        if self.kept:
+            yield f"not here, so services keep the files they have: {', '.join(sorted(self.kept))}"
+        for name in sorted(self.unsent):
+            yield (
+                f"{name} is data, so the files that it has here are not sent; "
+                f"to send them from now on, add --send {name}"
+            )
 
 
 def _starts_from_image(mount: MountItem, holder: Decided) -> bool:

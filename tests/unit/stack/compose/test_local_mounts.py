@@ -146,7 +146,7 @@ def test_files_that_appear_in_a_data_folder_are_sent_only_on_request(tmp_path, i
 def test_a_forgotten_file_is_sent_once_it_exists(tmp_path):
     text = compose(web=["./a.yml:/a.yml", "./b.yml:/b.yml:ro"])
     first = rewritten(tmp_path, text)
-    assert "./b.yml is missing, so services get an empty folder" in first.decisions
+    assert "missing, so services get an empty folder: ./b.yml" in first.decisions
     write(tmp_path, "a.yml", "b.yml")
     second = rewritten(tmp_path, text, **after(first))
     assert volumes(second, "web") == {"/a.yml": named("./a.yml") + "/a.yml"}
@@ -267,7 +267,9 @@ def test_secrets_and_configs_with_a_file_are_mounted_as_they_are(tmp_path):
     web = result.tree["services"]["web"]
     key, own, from_shell, *certs = web["secrets"]
     assert (own["source"], from_shell, web["configs"]) == (key["source"], "from_shell", [])
-    assert [warning.partition(":")[0] for warning in result.warnings] == ["services.web.secrets[1].mode"]
+    assert [warning.partition(":")[0] for warning in result.warnings] == [
+        "services.web.secrets[1].mode"
+    ]
     packed = {r["target"]: result.tree["secrets"][r["source"]]["pack"] for r in (key, *certs)}
     assert packed == {
         "/run/secrets/key": {"path": f"{tmp_path}/key"},
