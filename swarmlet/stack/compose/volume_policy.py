@@ -3,13 +3,14 @@
 Under Compose, all that mount a volume see the same files. Here they do so only on one node.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.default_policy import most_replicas
 from swarmlet.model.volumes.labels import POLICY, is_stable
 from swarmlet.stack.compose.facts import Rewriting
-from swarmlet.stack.compose.mount_items import mounts_of
+from swarmlet.stack.compose.mount_items import mounts_of, with_items
 from swarmlet.stack.compose.nodes import map_entries, node_at, with_label
 from swarmlet.stack.extensions import convert_extensions
 from swarmlet.stack.load import YamlNode
@@ -31,7 +32,6 @@ def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         for name, service in services.items()
         if given[name] != "none" and not is_global(service)
     }
-    staying = _staying_volumes(volumes, given)
 
     def with_policy(name: str, service: YamlNode) -> YamlNode:
         own = volumes.get(name)
@@ -39,7 +39,11 @@ def write_policies(root: YamlNode, rewriting: Rewriting) -> YamlNode:
         if not own or given[name] or not all(map(is_stable, own)):
             return service
         _say_if_replicas_gather(name, service, own, rewriting)
-        return with_label(service, _LABELS, POLICY.name, "stay" if own & staying else "move")
+        companions = _companions(name, volumes)
+        service = _with_anchors_of(service, (services[other] for other in companions))
+        # Shared volumes have one policy, so ``move`` here could overrule a companion's ``stay``.
+        stays = any(given[c] == "stay" or any(map(is_anchor, volumes[c])) for c in companions)
+        return with_label(service, _LABELS, POLICY.name, "stay" if stays else "move")
 
     return map_entries(root, "services", with_policy)
 
@@ -62,18 +66,21 @@ def _local_volumes(service: YamlNode, root: YamlNode) -> set[str]:
     return names
 
 
-def _staying_volumes(volumes: dict[str, set[str]], given: dict[str, str]) -> set[str]:
-    """The volumes that never move, and those that services mount together with them.
+def _companions(name: str, volumes: dict[str, set[str]]) -> list[str]:
+    """The services that must share a node with one, through any chain of volumes; itself too."""
+    reached = set(volumes[name])
+    while joined := [own for own in volumes.values() if own & reached and own - reached]:
+        reached.update(*joined)
+    return [other for other, own in volumes.items() if own & reached]
 
-    They have one policy, so ``move`` on any of their services could overrule a ``stay``.
-    """
-    staying = set()
-    for name, own in volumes.items():
-        if given[name] == "stay" or any(map(is_anchor, own)):
-            staying |= own
-    while joined := [own for own in volumes.values() if own & staying and own - staying]:
-        staying.update(*joined)
-    return staying
+
+def _with_anchors_of(service: YamlNode, companions: Iterable[YamlNode]) -> YamlNode:
+    """Without them a service might start first on another node, and could never join the rest."""
+    mounts = mounts_of(service)
+    anchors = {m.source: m.node for c in companions for m in mounts_of(c) if is_anchor(m.source)}
+    missing = sorted(anchors.keys() - {mount.source for mount in mounts})
+    items = [*(mount.node for mount in mounts), *(anchors[key] for key in missing)]
+    return with_items(service, "volumes", items)
 
 
 def _say_if_replicas_gather(

@@ -79,7 +79,7 @@ def test_services_stay_together_with_a_folder_that_one_of_them_writes(tmp_path):
     )
     result = rewritten(tmp_path, text)
     assert anchors(result, "db") == {f"shop_{anchor_of('/srv/shop/db').key}"}
-    assert anchors(result, "backup") == anchors(result, "db")
+    assert anchors(result, "backup") == anchors(result, "viewer") == anchors(result, "db")
     assert [policy(result, name) for name in ("db", "backup", "viewer")] == ["stay"] * 3
     assert policy(result, "other") is None
     assert [warning.partition(";")[0] for warning in result.warnings] == [
