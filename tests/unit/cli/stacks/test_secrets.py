@@ -257,6 +257,7 @@ def test_what_is_data_is_remembered_until_the_volumes_are_removed(api, cli, clus
         assert cli("stack", "rm", "--yes", *options, "shop").status == 0
         cluster.services = []
 
+    api.on("GET /version", {"Components": []})
     api.on("GET /swarmlet/volumes", {"Volumes": []})
     api.on("DELETE /swarmlet/stacks/shop/volumes", [])
     file.write_text("services: {web: {image: nginx, volumes: [./data:/data]}}")
@@ -265,7 +266,7 @@ def test_what_is_data_is_remembered_until_the_volumes_are_removed(api, cli, clus
     (file.parent / "data").mkdir()
     (file.parent / "data/rows").touch()
     assert "./data is data" in deploy()
-    assert "give one of ./data" in deploy("--send", "./dat", status=8)
+    assert "give one of ./data" in deploy("--send", "./dat", status=2)
 
     # The first record comes back, and must then be the one that counts.
     for option in ("--send", "--no-send"):
