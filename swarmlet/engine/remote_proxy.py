@@ -10,7 +10,7 @@ managers. Each connection carries one request; after it, bytes are relayed in bo
 import re
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
-from urllib.parse import urlsplit
+from urllib.parse import urlencode, urlsplit
 
 import h11
 import msgspec
@@ -22,6 +22,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.versions import clamp, format_version, parse_version
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import InvalidInput, NotAllowed, NotFound, SwarmletError
+from swarmlet.model.compose_projects import CREATED_LABEL
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.runtime.clock import Seconds
@@ -58,6 +59,11 @@ OF_NODES: Final = frozenset(
             for kind in ("containers", "images", "networks", "volumes", "build")
         ),
     }
+)
+
+#: The one list of containers that is allowed. A stack must not harm a project that is among them.
+LIST_COMPOSE_CONTAINERS: Final = "/containers/json?" + urlencode(
+    {"all": "1", "filters": msgspec.json.encode({"label": [CREATED_LABEL]})}
 )
 
 #: A list of volumes, or the removal of one.
@@ -111,7 +117,8 @@ class RemoteEngineProxy:
             if self._api is not None and (method, path) in OF_NODES:
                 engine = await self._api()
             else:
-                await self._check(method, path)
+                if (method, target) != ("GET", LIST_COMPOSE_CONTAINERS):
+                    await self._check(method, path)
                 if self._wait_thawed and (exec_id := started_exec(path)):
                     await self._wait_thawed(exec_id)
                 version = version and clamp(version, await self._http.versions())

@@ -15,9 +15,10 @@ import trio
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import port_conflicts
 from swarmlet.engine.core.volumes import is_stopped, parse_volume
+from swarmlet.engine.remote_proxy import LIST_COMPOSE_CONTAINERS
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import compose_projects
-from swarmlet.model.compose_projects import CREATED_LABEL, PROJECT_LABEL, project_of
+from swarmlet.model.compose_projects import PROJECT_LABEL, project_of
 from swarmlet.model.json_types import Json
 from swarmlet.model.listeners import HostListeners
 from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
@@ -30,6 +31,10 @@ from swarmlet.state.store import PortKey, StoreView
 
 #: Seconds in which engines must answer, so that none holds up a deployment.
 _ASK_WITHIN: Final = Seconds(3.0)
+
+_LIST_VOLUMES: Final = "/volumes?" + urlencode(
+    {"filters": msgspec.json.encode({"label": [PROJECT_LABEL]})}
+)
 
 
 class _CheckBody(msgspec.Struct, rename="pascal"):
@@ -95,17 +100,17 @@ async def _ask_nodes(call: ApiCall) -> list[_NodeProjects]:
     found: list[_NodeProjects] = []
     own_id = call.backend.local_state().node_id
 
-    async def ask(node: Node) -> None:
-        with suppress(SwarmletError, msgspec.DecodeError):
+    async def get(node: Node, target: str) -> Json:
+        with suppress(SwarmletError):  # an older node lists its volumes, but no containers
             engine = call.engine if node.id == own_id else await call.backend.engine_of(node.id)
-            answers = []
-            for path, label in (("/containers/json", CREATED_LABEL), ("/volumes", PROJECT_LABEL)):
-                query = urlencode({"all": "1", "filters": msgspec.json.encode({"label": [label]})})
-                answer = await engine.request("GET", f"{path}?{query}", seconds=_ASK_WITHIN)
-                answers.append(msgspec.json.decode(answer.body))
-            containers, listing = answers
-            own = [container for container in containers if _is_in_use(container)]
-            found.append(_NodeProjects(node, own, listing.get("Volumes") or []))
+            answer = await engine.request("GET", target, seconds=_ASK_WITHIN)
+            return msgspec.json.decode(answer.body)
+        return None
+
+    async def ask(node: Node) -> None:
+        containers = await get(node, LIST_COMPOSE_CONTAINERS) or ()
+        volumes = (await get(node, _LIST_VOLUMES) or {}).get("Volumes") or []
+        found.append(_NodeProjects(node, list(filter(_is_in_use, containers)), volumes))
 
     nodes = call.unfiltered.view().nodes()
     with trio.move_on_after(_ASK_WITHIN):

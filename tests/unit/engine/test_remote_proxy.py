@@ -8,7 +8,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.engine.http import EngineHttpClient
-from swarmlet.engine.remote_proxy import HEAD_BYTES, RemoteEngineProxy
+from swarmlet.engine.remote_proxy import HEAD_BYTES, LIST_COMPOSE_CONTAINERS, RemoteEngineProxy
 from swarmlet.errors import EngineError, NotFound
 from swarmlet.rpc.legacy import FramedDuplexStream
 from trio.testing import memory_stream_pair
@@ -74,6 +74,11 @@ async def test_volumes_of_stacks_can_be_removed_and_no_others(proxied, engine):
         await send_request(proxied, "/volumes/mine", "DELETE")
 
 
+async def test_the_containers_of_compose_can_be_listed(proxied, engine):
+    engine.scripts["/containers/json"] = logs
+    assert await send_request(proxied, LIST_COMPOSE_CONTAINERS) == b"what it said"
+
+
 async def test_container_that_is_no_task_is_reported_as_not_found(proxied):
     with pytest.raises(EngineError, match="No such container") as refusal:
         await send_request(proxied, f"/v1.41/containers/{THEIRS}/logs")
@@ -84,6 +89,7 @@ async def test_container_that_is_no_task_is_reported_as_not_found(proxied):
     ("method", "target"),
     [
         ("GET", "/v1.41/info"),
+        ("GET", "/v1.41/containers/json?all=1"),
         ("POST", f"/v1.41/containers/{OURS}/kill"),
         ("DELETE", f"/v1.41/containers/{OURS}"),
         ("POST", f"/v1.41/containers/{OURS}/update"),
