@@ -317,7 +317,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "import": _entry(
-        "swarm_import.command:import_swarm", "Take over a Docker Swarm with its secrets and data"
+        "swarm_import.command:import_swarm", "Take over a Compose project or a Swarm with its data"
     ),
     "rebalance": _entry(
         "placement:rebalance", "Move tasks to where a new deployment would put them"

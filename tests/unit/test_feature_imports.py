@@ -16,10 +16,16 @@ LISTED: Final = Path(__file__).with_name("feature_imports.txt")
 #: These decide whether and where a task runs or stops, so they count as core.
 ORCHESTRATION: Final = {"access", "budgets", "placement", "sidecars", "volumes"}
 
-#: Modules whose job is to name all features, and packages that show all of them.
+#: Modules whose job is to name all features, packages that show all of them, and the import
+#: of a Compose project, which deploys a stack with its images.
 MAY_IMPORT_ANY: Final = (
     "swarmlet.api.routes.admission",
     "swarmlet.api.routes.table",
+    "swarmlet.cli.swarm_import.project_definition",
+    "swarmlet.cli.swarm_import.project_ending",
+    "swarmlet.cli.swarm_import.project_images",
+    "swarmlet.cli.swarm_import.project_paths",
+    "swarmlet.cli.swarm_import.project_takeover",
     "swarmlet.control.access.labels",
     "swarmlet.control.admission",
     "swarmlet.control.service_notes",

@@ -1,1 +1,1 @@
-"""``swarmlet import``: takes over a running Docker Swarm (docs/from-swarm.md)."""
+"""``swarmlet import``: takes over a Docker Swarm or a Compose project (docs/design/import.md)."""

@@ -1,4 +1,4 @@
-"""``import``: take over a running Docker Swarm."""
+"""``import``: take over a running Docker Swarm, or a project of Docker Compose."""
 
 import os
 import shlex
@@ -13,21 +13,26 @@ import click
 
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.options import SERVICE, YES
+from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.options import FILE, SERVICE, YES
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import BadValue, CliError, UsageError
 from swarmlet.cli.machines import ssh
 from swarmlet.cli.machines.machine import Machine, closing_all, connect_all
 from swarmlet.cli.service.wait import StillStarting
-from swarmlet.cli.swarm_import import ending, helpers
+from swarmlet.cli.swarm_import import ending, helpers, project_ending
 from swarmlet.cli.swarm_import.core.facts import ImportChoices
+from swarmlet.cli.swarm_import.project_ending import ProjectWayBack
+from swarmlet.cli.swarm_import.project_sides import ProjectSides, projects_on
+from swarmlet.cli.swarm_import.project_takeover import ProjectTakeover
 from swarmlet.cli.swarm_import.restart import resume_nodes
-from swarmlet.cli.swarm_import.survey import ImportSides, read_swarm
+from swarmlet.cli.swarm_import.survey import ImportSides, MachineSides, read_swarm
 from swarmlet.cli.swarm_import.takeover import Takeover
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
+from swarmlet.stack.compose.dotted_names import without_dots
 
 #: The least seconds for each wait on the way back from a failure. If a short ``--timeout`` broke it
 #: off, the services would run nowhere.
@@ -35,6 +40,7 @@ _RESCUE_LIMIT: Final = 600.0
 
 _DOCKER_SOCKET: Final = "unix:///var/run/docker.sock"
 _NAME_A_MANAGER: Final = "name a manager of the Docker Swarm, such as root@manager"
+_NAME_A_MACHINE: Final = "name the Compose project's machine or a Swarm's manager, as in root@old"
 
 
 class _DockerOverSsh(SshAddress):
@@ -65,16 +71,29 @@ def _connect(app: App, host: str) -> tuple[Client, Json]:
         return client, client.get("/info")
     except DaemonUnreachable as error:
         message = f"cannot reach Docker on {host}"
-        raise CliError(message, why=error.why, advice=_NAME_A_MANAGER) from error
+        raise CliError(message, why=error.why, advice=_NAME_A_MACHINE) from error
 
 
-def _require_manager(client: Client, host: str, state: Json) -> None:
+def _require_manager(host: str, state: Json) -> None:
     if state.get("LocalNodeState") == "locked":
         raise CliError(f"the manager on {host} is locked", advice="run docker swarm unlock there")
     if not state.get("ControlAvailable"):
-        raise CliError(f"{host} is no manager of a Docker Swarm", advice=_NAME_A_MANAGER)
-    if client.node_id():
-        raise CliError(f"{host} is swarmlet, not Docker", advice=_NAME_A_MANAGER)
+        advice = f"{_NAME_A_MANAGER}; for a Compose project, add --project NAME"
+        raise CliError(f"{host} is no manager of a Docker Swarm", advice=advice)
+
+
+def _choose_project(app: App, engine: Client, info: Json, host: str, wanted: str) -> str:
+    """The Compose project to import. Raises CliError unless it is named, or the only one."""
+    names = projects_on(app, engine, info)
+    if not names:
+        raise CliError(
+            f"{host} is no manager of a Docker Swarm, and has no containers of Docker Compose",
+            advice=f"{_NAME_A_MACHINE}; after docker compose down, run docker compose create there",
+        )
+    if wanted in names or (not wanted and len(names) == 1):
+        return wanted or names[0]
+    problem = f"no Compose project {wanted}" if wanted else "several Compose projects"
+    raise CliError(f"{host} has {problem}", advice=f"give --project with one of {', '.join(names)}")
 
 
 def _pairs(flag: str, texts: tuple[str, ...]) -> dict[str, str]:
@@ -97,24 +116,37 @@ def _require_support(app: App) -> None:
 
 @click.command(
     epilog=example(
+        "swarmlet import root@old --project shop --dry-run",
         "swarmlet import root@old-manager --dry-run",
         "swarmlet import root@old-manager --node old-db=db1",
         "swarmlet import root@old-manager --undo",
     )
 )
 @click.option("--dry-run", is_flag=True, help="Only report what would differ or be refused.")
-@click.option("--undo", is_flag=True, help="Go back to the Swarm, with all that was written since.")
+@click.option("--undo", is_flag=True, help="Go back, with all that was written since.")
 @click.option("--old-data", is_flag=True, help="With --undo: do not copy new writes back.")
-@click.option("--finish", is_flag=True, help="Let the cluster's machines leave the Swarm for good.")
+@click.option("--finish", is_flag=True, help="Leave the Swarm, or remove Compose's containers.")
+@click.option("-p", "--project", default="", metavar="NAME", help="The Compose project to import.")
+@click.option(
+    "-c", "--compose-file", "files", multiple=True, metavar="FILE", type=FILE,
+    help="A copy of the project's file, in place of that on HOST.",
+)  # fmt: skip
+@click.option(
+    "--env-file", "env_files", multiple=True, metavar="FILE", type=FILE,
+    help="With -c: the file with the variables, in place of .env.",
+)  # fmt: skip
+@click.option(
+    "--use-files", is_flag=True, help="Where a project's containers differ, run what its files say."
+)
 @click.option(
     "--node", "nodes", multiple=True, metavar="OLD=NEW",
-    help="The cluster's node for a node of the Swarm.",
+    help="The cluster's node for a node of the Swarm, or for the project's machine.",
 )  # fmt: skip
 @click.option(
     "--volume", "volumes", multiple=True, metavar="NAME=NODE",
     help="The Swarm's node whose data of a volume counts, or none.",
 )  # fmt: skip
-@click.option("--skip", multiple=True, type=SERVICE, help="Leave a service in the Swarm.")
+@click.option("--skip", multiple=True, type=SERVICE, help="Leave a service where it is.")
 @click.option(
     "--with-registry-auth", "auth", is_flag=True, help="Send your registry logins to the nodes."
 )
@@ -126,49 +158,76 @@ def _require_support(app: App) -> None:
 @click.argument("host", default="")
 @pass_app
 def import_swarm(app: App, /, host: str, timeout: str, **how: Json) -> None:
-    """Take over a Docker Swarm, with its services, secrets and data.
+    """Take over a Compose project or a Docker Swarm, with its services, secrets and data.
 
-    HOST is a manager of the Swarm: a login as for setup, or an address as in DOCKER_HOST, which is
-    the default. The command reports what would differ, and asks before it changes anything. If a
-    service fails in the cluster, all go back; a slow one stays. Run again, it goes on where it
-    stopped.
+    HOST is the project's machine, or a manager of the Swarm: a login as for setup, or an address as
+    in DOCKER_HOST, which is the default. The command reports what would differ, and asks before it
+    changes anything. If a service fails in the cluster, all go back; a slow one stays. Run again,
+    it goes on where it stopped.
     """
     if how["dry_run"] + how["undo"] + how["finish"] > 1 or how["old_data"] > how["undo"]:
         raise UsageError("give one of --dry-run, --undo and --finish; --old-data needs --undo")
+    if how["env_files"] and not how["files"]:
+        raise UsageError("--env-file needs -c", advice="without it, the files on HOST are used")
     how |= {"nodes": _pairs("--node", how["nodes"]), "volumes": _pairs("--volume", how["volumes"])}
     limit = parse_timeout(timeout)
     host = host or os.environ.get("DOCKER_HOST") or _DOCKER_SOCKET
     with ExitStack() as stack:
-        swarm, info = _connect(app, host)
-        stack.callback(swarm.close)
+        engine, info = _connect(app, host)
+        stack.callback(engine.close)
         state = info.get("Swarm") or {}
-        has_left = (how["undo"] or how["finish"]) and state.get("LocalNodeState") == "inactive"
+        is_in_swarm = state.get("LocalNodeState") not in {"inactive", "", None}
+        has_left = (how["undo"] or how["finish"]) and not (is_in_swarm or how["project"])
         if has_left and ending.complete_finish(app, info["ID"]):
             if how["undo"]:
                 raise CliError("there is no way back after --finish")
             return
-        _require_manager(swarm, host, state)
-        _require_support(app)
+        if engine.node_id():
+            raise CliError(f"{host} is swarmlet, not Docker", advice=_NAME_A_MACHINE)
         for number in (signal.SIGTERM, signal.SIGHUP):  # the temporary tasks are still removed
             stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
-        sides = ImportSides(app, swarm, limit, with_auth=how["auth"])
-        stack.callback(sides.disconnect)
-        for client in (app.client, swarm):
-            helpers.clean_up(app, client)
-        if (how["undo"] or how["finish"]) and not sides.store.exists:
-            raise CliError("this cluster has no unfinished import of that Swarm")
-        record = sides.store.record
-        if (record.is_undoing and not how["undo"]) or (record.copies_back and how["old_data"]):
-            raise CliError("the way back was interrupted", advice="run it with only --undo")
-        resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
-        try:
-            (_undo if how["undo"] else _finish if how["finish"] else _import)(sides, how)
-        except SwarmletError as error:
-            error.outcome = _state(sides)
-            raise
-        except KeyboardInterrupt:
-            app.warn(f"interrupted; {_state(sides)}")
-            raise
+        if how["project"] or not (is_in_swarm or state.get("ControlAvailable")):
+            name = _choose_project(app, engine, info, host, how["project"])
+            _run_for_project(
+                stack, ProjectSides(app, engine, name, limit, with_auth=how["auth"]), how
+            )
+            return
+        _require_manager(host, state)
+        if how["files"] or how["use_files"]:
+            raise UsageError("-c and --use-files are for a Compose project", advice="add --project")
+        _require_support(app)
+        _run_for_swarm(stack, ImportSides(app, engine, limit, with_auth=how["auth"]), how)
+
+
+def _run_for_swarm(stack: ExitStack, sides: ImportSides, how: Json) -> None:
+    stack.callback(sides.disconnect)
+    for client in (sides.app.client, sides.swarm):
+        helpers.clean_up(sides.app, client)
+    if (how["undo"] or how["finish"]) and not sides.store.exists:
+        raise CliError("this cluster has no unfinished import of that Swarm")
+    _require_resumable(sides, how)
+    resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
+    with _explaining(sides.app, partial(_state, sides)):
+        (_undo if how["undo"] else _finish if how["finish"] else _import)(sides, how)
+
+
+def _require_resumable(sides: MachineSides, how: Json) -> None:
+    record = sides.store.record
+    if (record.is_undoing and not how["undo"]) or (record.copies_back and how["old_data"]):
+        raise CliError("the way back was interrupted", advice="run it with only --undo")
+
+
+@contextmanager
+def _explaining(app: App, state: Callable[[], str]) -> Generator[None]:
+    """After an error or ^C in the block, say where the services are."""
+    try:
+        yield
+    except SwarmletError as error:
+        error.outcome = state()
+        raise
+    except KeyboardInterrupt:
+        app.warn(f"interrupted; {state()}")
+        raise
 
 
 def _state(sides: ImportSides) -> str:
@@ -184,7 +243,7 @@ def _state(sides: ImportSides) -> str:
 
 
 @contextmanager
-def _or_back(sides: ImportSides, side: str, restore: Callable[[], None]) -> Generator[None]:
+def _or_back(sides: MachineSides, side: str, restore: Callable[[], None]) -> Generator[None]:
     """If the block fails, call ``restore`` to restart the stopped services on ``side``."""
     try:
         yield
@@ -254,3 +313,92 @@ def _finish(sides: ImportSides, how: Json) -> None:
     sides.app.confirm(question, assume_yes=how["yes"])
     sides.connect_cluster()
     ending.finish(sides, swarm)
+
+
+# --- a Compose project ----------------------------------------------------------------------------
+
+
+def _run_for_project(stack: ExitStack, sides: ProjectSides, how: Json) -> None:
+    app = sides.app
+    if is_before_0_5(app):
+        raise CliError("the cluster is too old for a Compose project", advice="swarmlet upgrade")
+    stack.callback(sides.disconnect)
+    helpers.clean_up(app, app.client)
+    if (how["undo"] or how["finish"]) and not sides.store.record.project:
+        raise CliError(f"this cluster has no unfinished import of the project {sides.name}")
+    sides.require_own_record()
+    _require_resumable(sides, how)
+    with _explaining(app, partial(_project_state, sides)):
+        if how["undo"]:
+            _undo_project(sides, how)
+        elif how["finish"]:
+            _finish_project(sides, how)
+        else:
+            _import_project(sides, how)
+
+
+def _project_state(sides: ProjectSides) -> str:
+    record = sides.store.record
+    if not record.containers:
+        return f"the project is as it was on {sides.machine}"
+    if record.done and not record.halted:
+        return "the services are in the cluster"
+    ways = f"import leads to the cluster, and import --undo to {sides.machine}"
+    return f"the project is between the two sides; {ways}"
+
+
+def _import_project(sides: ProjectSides, how: Json) -> None:
+    def go_back() -> None:
+        way = ProjectWayBack(sides)
+        for step in (way.report, partial(way.copy, is_rescue=True), way.switch, way.start):
+            step()
+
+    app = sides.app
+    if sides.store.record.done:
+        # A second deployment would take back what the user has deployed since.
+        if not how["dry_run"]:
+            project_ending.resume_stack(sides)
+        app.note(f"the project {sides.name} is imported; --undo goes back, and --finish ends that")
+        return
+    choices = ImportChoices(
+        nodes=how["nodes"],
+        volumes=how["volumes"],
+        skipped=frozenset(map(without_dots, how["skip"])),
+        files=how["files"],
+        env_files=how["env_files"],
+        uses_files=how["use_files"],
+    )
+    sides.connect_engine()
+    sides.connect_cluster()
+    takeover = ProjectTakeover(sides, choices)
+    takeover.report()
+    if how["dry_run"]:
+        return
+    question = f"The project {sides.name} stops on {sides.machine}, and starts in the cluster."
+    app.confirm(question, assume_yes=how["yes"])
+    takeover.copy()
+    with _or_back(sides, sides.machine, go_back):
+        takeover.switch()
+        project_ending.resume_stack(sides)
+        takeover.start()
+    takeover.conclude()
+    app.note("the same command with --undo goes back; with --finish, it ends the import for good")
+
+
+def _undo_project(sides: ProjectSides, how: Json) -> None:
+    way = ProjectWayBack(sides, old_data=how["old_data"])
+    way.report()
+    data = "without what it wrote in the cluster" if how["old_data"] else "with its new data"
+    question = f"The stack {sides.name} is removed, and starts on {sides.machine} {data}."
+    sides.app.confirm(question, assume_yes=how["yes"])
+    way.copy()
+    with _or_back(sides, "the cluster", partial(project_ending.resume_stack, sides)):
+        way.switch()
+    way.start()
+
+
+def _finish_project(sides: ProjectSides, how: Json) -> None:
+    project_ending.require_running(sides)
+    question = f"The project's containers on {sides.machine} are removed. There is no way back."
+    sides.app.confirm(question, assume_yes=how["yes"])
+    project_ending.finish_project(sides)

@@ -6,13 +6,14 @@ import stat
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.swarm_import.core.data import container_name, is_plain, writers
 from swarmlet.cli.swarm_import.core.facts import DataPlace
 from swarmlet.cli.swarm_import.helpers import MachineSession
-from swarmlet.cli.swarm_import.survey import ImportSides
+from swarmlet.cli.swarm_import.survey import MachineSides
 from swarmlet.client.api import quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
@@ -41,7 +42,7 @@ class MachineFolder(NamedTuple):
             volume = self.machine.engine("/volumes/create", body)
         if volume is None or not is_plain(volume):
             raise CliError(f"{self.title} is missing, or is no folder of the engine")
-        return str(volume["Mountpoint"])
+        return str(PurePosixPath(volume["Mountpoint"], self.place.file))
 
     def measure(self, labels: Mapping[str, str] | None = None, *, size: bool = False) -> Json:
         is_volume = not self.place.is_path
@@ -71,7 +72,7 @@ class MachineFolder(NamedTuple):
             )
 
     def beside(self, name: str) -> "MachineFolder":
-        return MachineFolder(self.machine, DataPlace(self.place.node_id, name))
+        return MachineFolder(self.machine, DataPlace(self.place.node_id, name, self.place.file))
 
 
 class FolderCopy(NamedTuple):
@@ -81,7 +82,7 @@ class FolderCopy(NamedTuple):
     labels: Mapping[str, str]
 
 
-def _set_aside(sides: ImportSides, copy: FolderCopy, *, is_rescue: bool) -> None:
+def _set_aside(sides: MachineSides, copy: FolderCopy, *, is_rescue: bool) -> None:
     """Back up the target's data beside it. It is copied, since a mount point cannot be renamed."""
     record, folder, place, name = sides.store.record, copy.target, copy.target.place, ""
     folder.require_unwritten()
@@ -116,7 +117,7 @@ def _outermost(copies: Sequence[FolderCopy]) -> list[FolderCopy]:
 
 
 def copy_all(
-    sides: ImportSides, copies: Sequence[FolderCopy], *, final: bool, is_rescue: bool = False
+    sides: MachineSides, copies: Sequence[FolderCopy], *, final: bool, is_rescue: bool = False
 ) -> None:
     """Copy the data while the services run, or once stopped if ``final``. Old data is backed up.
 
@@ -138,8 +139,10 @@ def copy_all(
         app.note(f"the former data is kept as {', '.join(kept)}")
 
 
-def _listing(machine: MachineSession, path: str, *, digests: bool) -> dict[str, Json]:
-    frames = machine.frames("scan", path=path, digests=digests)
+def listing_of(
+    machine: MachineSession, path: str, *, digests: bool, without: Sequence[str] = ()
+) -> dict[str, Json]:
+    frames = machine.frames("scan", path=path, digests=digests, without=without)
     return {name: entry for frame in frames for name, entry in json.loads(frame).items()}
 
 
@@ -176,8 +179,8 @@ def copy_folder(
         raise CliError(f"{source.title} and {target.title} are the same folder")
     for digests in _FINAL_PASSES if final else (False,):
         with ThreadPoolExecutor(1) as pool:
-            pending = pool.submit(_listing, target.machine, target_path, digests=digests)
-            listing = _listing(source.machine, source_path, digests=digests)
+            pending = pool.submit(listing_of, target.machine, target_path, digests=digests)
+            listing = listing_of(source.machine, source_path, digests=digests)
             write, remove = _changes(listing, pending.result())
         if not listing:
             raise CliError(f"{source.title} is gone")

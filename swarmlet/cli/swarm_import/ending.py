@@ -1,9 +1,9 @@
 """Ends an import: ``--undo`` returns to the Swarm, ``--finish`` leaves the Swarm for good."""
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import POLL, count_unended, poll
@@ -14,7 +14,13 @@ from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_al
 from swarmlet.cli.swarm_import.core.facts import DataPlace, DataTransfer, ImportRecord
 from swarmlet.cli.swarm_import.core.nodes import meets
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, SwarmState, constraints_of
-from swarmlet.cli.swarm_import.survey import ImportSides, all_records, read_cluster, read_swarm
+from swarmlet.cli.swarm_import.survey import (
+    ImportSides,
+    MachineSides,
+    all_records,
+    read_cluster,
+    read_swarm,
+)
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
@@ -23,17 +29,16 @@ from swarmlet.model.system_paths import is_system_path
 #: Seconds for which a task must have run in the Swarm.
 _STEADY: Final = 5.0
 
+SidesT = TypeVar("SidesT", bound=MachineSides)
+
 # --- the way back ---------------------------------------------------------------------------------
 
 
-class WayBack:
-    """Undoes an import: moves all services except ``staying`` back to the Swarm.
-
-    After each step the record looks like an interrupted import, so import or undo can resume.
-    """
+class DataWayBack(Generic[SidesT]):
+    """The part of any way back that brings the data of all services except ``staying``."""
 
     def __init__(
-        self, sides: ImportSides, staying: Collection[str] = (), *, old_data: bool = False
+        self, sides: SidesT, staying: Collection[str] = (), *, old_data: bool = False
     ) -> None:
         self._sides, self._old_data = sides, old_data
         self._app, self._record = sides.app, sides.store.record
@@ -42,52 +47,14 @@ class WayBack:
         self._transfers: list[DataTransfer] = []
         self._copies: list[FolderCopy] = []
 
-    def report(self) -> None:
-        """Print what becomes of the data. Raises CliError if a service could not go back."""
-        if not self._names:
-            return
-        sides, record = self._sides, self._record
-        sides.connect_swarm(writes=True)
-        sides.connect_cluster()
-        swarm, present = read_swarm(sides.swarm), read_cluster(self._app.client).services.keys()
-        for name in sorted((self._names & present) - {service.name for service in swarm.services}):
-            self._app.warn(f"service {name} stays in the cluster: the Swarm no longer has it")
-            self._names.remove(name)
-        for service in (service for service in swarm.services if service.name in self._names):
-            slots = restart.slot_nodes(swarm, service, record.transfers, old_data=self._old_data)
-            record.slot_nodes[service.name], nodes = slots, set(slots) - {""}
-            if service.name in present and (reason := self._obstacle(swarm, service, nodes)):
-                raise CliError(
-                    f"service {service.name} could not start in the Swarm",
-                    why=reason,
-                    advice=f"correct that, or give it up with swarmlet service rm {service.name}",
-                )
+    def _plan_copies(self) -> None:
+        record = self._record
         self._transfers = [t for t in record.transfers if self._names.intersection(t.services)]
         if not self._old_data:
-            places = {self._plan_copy(transfer) for transfer in self._transfers}
+            planned = [self._plan_copy(transfer) for transfer in self._transfers]
+            places = {DataPlace(place.node_id, place.name) for place in planned}
             for title in sorted(set(self._other_data(places))):
                 self._app.warn(f"{title} is not copied back: the import did not fill it")
-
-    def _obstacle(self, swarm: SwarmState, service: SwarmService, nodes: set[str]) -> str:
-        record, machines, constraints = self._record, self._sides.old, constraints_of(service.spec)
-        if not service.places:
-            return ""
-        for node in sorted(nodes - machines.keys()):
-            reason = self._sides.unreached.get(node, "it was removed")
-            return f"its data belongs on {swarm.name_of(node)}, but {reason}"
-        if not any(meets(swarm.nodes[node], constraints) for node in nodes or machines):
-            return f"no active node for it meets {', '.join(constraints)}"
-        if service.image in record.images and not any(
-            machines[node].image(service.image) for node in nodes or machines
-        ):
-            return f"its nodes no longer have the image {service.image}"
-        for place in (t.source for t in record.transfers if t.size and service.name in t.services):
-            is_needed = (
-                self._old_data and place.node_id in machines and place.key not in record.asides
-            )
-            if is_needed and not self._folder(place).has_data():
-                return f"the old data of {place.title} is gone; leave out --old-data"
-        return ""
 
     def _folder(self, place: DataPlace) -> MachineFolder:
         if machine := self._sides.old.get(place.node_id) or self._sides.new.get(place.node_id):
@@ -103,7 +70,7 @@ class WayBack:
         volume = self._app.client.find(path) if transfer.pins else None
         for location in (volume or {}).get("Locations", ()):
             if location["Role"] == "primary":
-                place = DataPlace(location["NodeID"], place.name)
+                place = DataPlace(location["NodeID"], place.name, place.file)
         if not transfer.copies and place == transfer.target:
             return place
         target, is_begun = self._folder(transfer.source), transfer.source.key in self._record.asides
@@ -147,6 +114,84 @@ class WayBack:
                 former = name and folder.beside(name).path()
                 folder.machine.call("mirror", path=former, to=folder.path())
 
+    def _lost_old_data(self, transfers: Iterable[DataTransfer]) -> str:
+        """Why ``--old-data`` cannot restore one of these; "" if it can, or was not given."""
+        for place in (transfer.source for transfer in transfers if transfer.size):
+            is_needed = self._old_data and place.node_id in self._sides.old
+            if is_needed and place.key not in self._record.asides:
+                if not self._folder(place).has_data():
+                    return f"the old data of {place.title} is gone; leave out --old-data"
+        return ""
+
+    def _wait_for_stop(self, idents: Collection[str]) -> None:
+        sides, client = self._sides, self._app.client
+
+        def count() -> int:
+            # A machine of both sides still runs the tasks if only its daemon is down.
+            machines = (*sides.new.values(), *sides.old.values())
+            listed = (c for machine in machines for c in machine.engine("/containers/json"))
+            running = filter(self._will_stop, listed)
+            return count_unended(client, idents) or len({c["Id"] for c in running})
+
+        services.wait_for_stop(self._app, count, "the cluster", sides.limit)
+
+    def _give_data_back(self) -> None:
+        """Record that the data on the old side counts again."""
+        record = self._record
+        record.started = {n: at for n, at in record.started.items() if n not in self._names}
+        record.done -= self._names
+        record.is_undoing = record.copies_back = False
+        for transfer in self._transfers:
+            record.transfers.remove(transfer)
+            record.written.discard(transfer.source)
+            record.asides.pop(transfer.source.key, None)
+        self._sides.store.save()
+
+
+class WayBack(DataWayBack[ImportSides]):
+    """Undoes an import: moves all services except ``staying`` back to the Swarm.
+
+    After each step the record looks like an interrupted import, so import or undo can resume.
+    """
+
+    def report(self) -> None:
+        """Print what becomes of the data. Raises CliError if a service could not go back."""
+        if not self._names:
+            return
+        sides, record = self._sides, self._record
+        sides.connect_swarm(writes=True)
+        sides.connect_cluster()
+        swarm, present = read_swarm(sides.swarm), read_cluster(self._app.client).services.keys()
+        for name in sorted((self._names & present) - {service.name for service in swarm.services}):
+            self._app.warn(f"service {name} stays in the cluster: the Swarm no longer has it")
+            self._names.remove(name)
+        for service in (service for service in swarm.services if service.name in self._names):
+            slots = restart.slot_nodes(swarm, service, record.transfers, old_data=self._old_data)
+            record.slot_nodes[service.name], nodes = slots, set(slots) - {""}
+            if service.name in present and (reason := self._obstacle(swarm, service, nodes)):
+                raise CliError(
+                    f"service {service.name} could not start in the Swarm",
+                    why=reason,
+                    advice=f"correct that, or give it up with swarmlet service rm {service.name}",
+                )
+        self._plan_copies()
+
+    def _obstacle(self, swarm: SwarmState, service: SwarmService, nodes: set[str]) -> str:
+        record, machines, constraints = self._record, self._sides.old, constraints_of(service.spec)
+        if not service.places:
+            return ""
+        for node in sorted(nodes - machines.keys()):
+            reason = self._sides.unreached.get(node, "it was removed")
+            return f"its data belongs on {swarm.name_of(node)}, but {reason}"
+        if not any(meets(swarm.nodes[node], constraints) for node in nodes or machines):
+            return f"no active node for it meets {', '.join(constraints)}"
+        if service.image in record.images and not any(
+            machines[node].image(service.image) for node in nodes or machines
+        ):
+            return f"its nodes no longer have the image {service.image}"
+        transfers = [t for t in record.transfers if service.name in t.services]
+        return self._lost_old_data(transfers)
+
     def switch(self) -> None:
         """Remove the services from the cluster, and make the final copy of their data."""
         if not self._names:
@@ -159,29 +204,14 @@ class WayBack:
         idents = [present[name]["ID"] for name in self._names & present.keys()]
         for ident in idents:
             remove_if_present(client, f"/services/{ident}")
-
-        def count() -> int:
-            # A machine of both sides still runs the tasks if only its daemon is down.
-            machines = (*sides.new.values(), *sides.old.values())
-            listed = (c for machine in machines for c in machine.engine("/containers/json"))
-            running = filter(self._will_stop, listed)
-            return count_unended(client, idents) or len({c["Id"] for c in running})
-
-        services.wait_for_stop(self._app, count, "the cluster", sides.limit)
+        self._wait_for_stop(idents)
         copy_all(sides, self._copies, final=True)
 
     def start(self) -> None:
         """Record the Swarm's data as current, restart its services, and wait until they run."""
         sides, record = self._sides, self._record
         if self._names:
-            record.started = {n: at for n, at in record.started.items() if n not in self._names}
-            record.done -= self._names
-            record.is_undoing = record.copies_back = False
-            for transfer in self._transfers:
-                record.transfers.remove(transfer)
-                record.written.discard(transfer.source)
-                record.asides.pop(transfer.source.key, None)
-            sides.store.save()
+            self._give_data_back()
             self._remove_objects()  # on the same machines, the Swarm needs the networks' names
         swarm, failures = read_swarm(sides.swarm), []
         stopped = [s for s in swarm.services if s.is_stopped and s.name not in record.started]
@@ -269,12 +299,7 @@ def require_complete(sides: ImportSides, swarm: SwarmState) -> None:
                 advice=f"run swarmlet import, or docker service rm {service.name}",
             )
         if service.places and service.name in cluster.services:
-            path = f"/services/{cluster.services[service.name]['ID']}"
-            if not client.get(path, {"health": "1"})["Health"]["Converged"]:
-                raise CliError(
-                    f"service {service.name} does not run as asked in the cluster",
-                    advice=f"swarmlet service why {service.name} has the reason",
-                )
+            require_converged(sides.app, cluster.services[service.name]["ID"], service.name)
     kinds = (
         ("secret", swarm.plain_secrets, cluster.secrets),
         ("config", swarm.configs, cluster.configs),
@@ -297,6 +322,14 @@ def _demote(sides: ImportSides, node_id: str) -> None:
                 return
         sides.app.sleep(POLL)
     raise CliError(f"the Swarm's manager {node_id} was not demoted")
+
+
+def require_converged(app: App, ident: str, name: str) -> None:
+    if not app.client.get(f"/services/{ident}", {"health": "1"})["Health"]["Converged"]:
+        raise CliError(
+            f"service {name} does not run as asked in the cluster",
+            advice=f"swarmlet service why {name} has the reason",
+        )
 
 
 def finish(sides: ImportSides, swarm: SwarmState) -> None:

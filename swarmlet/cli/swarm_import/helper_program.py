@@ -21,7 +21,7 @@ import stat
 import subprocess
 import sys
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -140,8 +140,11 @@ def _xattrs(path: Path) -> dict[str, str]:
     }
 
 
-def _walk(root: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield each name below a root with its status, folders before their content."""
+def _walk(root: Path, without: Container[str] = ()) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield each name below a root with its status, folders before their content.
+
+    The content of the folders ``without`` is left out.
+    """
     pending = [""]
     while pending:
         name = pending.pop()
@@ -149,7 +152,7 @@ def _walk(root: Path) -> Iterator[tuple[str, os.stat_result]]:
             status = (root / name).lstat()
             if not stat.S_ISSOCK(status.st_mode):
                 yield name, status
-            if stat.S_ISDIR(status.st_mode):
+            if stat.S_ISDIR(status.st_mode) and name not in without:
                 children = sorted((child.name for child in (root / name).iterdir()), reverse=True)
                 pending += (f"{name}/{child}" if name else child for child in children)
 
@@ -317,10 +320,14 @@ class HelperSession:
     def _do_measure(self, path: str, *, size: bool, is_volume: bool = False) -> Json:
         return _measure(Path(path), size=size, is_volume=is_volume)
 
-    def _do_scan(self, path: str, *, digests: bool) -> None:
+    def _do_status(self, path: str) -> Json:
+        real = Path(path).resolve()
+        return _describe(real, real.stat(), digests=False) if real.exists() else None
+
+    def _do_scan(self, path: str, *, digests: bool, without: list[str]) -> None:
         root, batch = Path(path).resolve(), {}
         first_names: dict[tuple[int, int], str] = {}
-        for name, status in _walk(root):
+        for name, status in _walk(root, without):
             first = name
             if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                 first = first_names.setdefault((status.st_dev, status.st_ino), name)

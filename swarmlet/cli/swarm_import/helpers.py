@@ -9,7 +9,7 @@ A task ends with its session, so it does not outlive a client that was killed.
 import base64
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import IO, Final, cast
@@ -35,6 +35,7 @@ _PATIENCE: Final = 180.0
 #: The images that are tried on a node of the Swarm.
 _MAX_IMAGES: Final = 4
 _PYTHON: Final = "/usr/bin/python3"
+_VARIABLES: Final = ("LD_PRELOAD=", "LD_LIBRARY_PATH=", "LC_ALL=C.UTF-8")
 _OURS: Final = encode_filters(label=[HELPER_LABEL])
 
 
@@ -114,22 +115,30 @@ def _connect(
     return MachineSession(title, FrameStream(file, file), streams.errors)
 
 
-def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:
+def _architecture(node: Json) -> str:
+    return str(node["Description"]["Platform"]["Architecture"])
+
+
+def _mounts(architecture: str, *, writes: bool) -> list[Json]:
     folders = ["/usr", "/lib"]
-    if node["Description"]["Platform"]["Architecture"] in {"x86_64", "amd64"}:
+    if architecture in {"x86_64", "amd64"}:
         folders.append("/lib64")
     mounts = [{"Type": "bind", "Source": f, "Target": f, "ReadOnly": True} for f in folders]
     root = {"Type": "bind", "Source": "/", "Target": helper_program.HOST, "ReadOnly": not writes}
+    return [*mounts, root]
+
+
+def _service_spec(node: Json, image: str, mode: str, *, writes: bool) -> Json:
     container = {
         "Image": image,
         "Command": _command(mode),
         "User": "0:0",
         "Dir": "/",
-        "Env": ["TASK={{.Task.ID}}", "LD_PRELOAD=", "LD_LIBRARY_PATH=", "LC_ALL=C.UTF-8"],
+        "Env": ["TASK={{.Task.ID}}", *_VARIABLES],
         "Init": False,
         "Healthcheck": {"Test": ["NONE"]},
         "Privileges": {"SELinuxContext": {"Disable": True}},
-        "Mounts": [*mounts, root],
+        "Mounts": _mounts(_architecture(node), writes=writes),
     }
     return {
         "Name": f"swarmlet-import-{os.urandom(5).hex()}",
@@ -213,7 +222,9 @@ def open_swarm(
 
     def specs(node: Json) -> Iterator[Json]:
         is_relay = node["ID"] == swarm.manager_id
-        names = [images.load_empty(client, node)] if is_relay else swarm.likely_images(node["ID"])
+        names = swarm.likely_images(node["ID"])
+        if is_relay:
+            names = [images.load_empty(client, _architecture(node))]
         for image in names[:_MAX_IMAGES]:
             spec = _service_spec(node, image, "wait" if is_relay else "listen", writes=writes)
             spec["TaskTemplate"]["Networks"] = [{"Target": network}]
@@ -243,6 +254,50 @@ def open_swarm(
             is_ready = node["Status"]["State"] == "ready"
             failures[ident] = "it is drained or paused" if is_ready else "it is down"
     return machines, failures
+
+
+def open_engine(stack: ExitStack, app: App, engine: Client, *, writes: bool) -> MachineSession:
+    """Connect to a machine whose engine is in no Swarm, by a plain container."""
+    info = engine.get("/info")
+    name = f"swarmlet-import-{os.urandom(5).hex()}"
+    host_config = {
+        "Mounts": _mounts(info["Architecture"], writes=writes),
+        "NetworkMode": "none",
+        "SecurityOpt": ["label=disable"],
+        "LogConfig": {"Type": "none"},
+        "AutoRemove": True,  # it ends with its session, also if this command is killed
+        "Init": False,
+    }
+    stack.callback(_remove_from_engine, app, engine, name)
+    body = {
+        "Image": images.load_empty(engine, info["Architecture"]),
+        "Cmd": _command("wait"),
+        "Env": [f"TASK={name}", *_VARIABLES],
+        "Labels": {HELPER_LABEL: ""},
+        "HostConfig": host_config,
+    }
+    try:
+        engine.post("/containers/create", body, {"name": name})
+        engine.post(f"/containers/{name}/start")
+    except RemoteError as error:
+        message = f"cannot run a container on {info['Name']}"
+        raise CliError(message, why=error.message, advice=f"it needs {_PYTHON}") from error
+    return _connect(stack, engine, name, info["Name"], "serve")
+
+
+def _remove_from_engine(app: App, engine: Client, container: str) -> None:
+    path = f"/containers/{container}"
+    try:
+        with suppress(RemoteError):  # it has ended with its session, and the engine removes it
+            engine.delete(path, {"force": "1"})
+        for is_gone in poll(app, lambda: engine.find(f"{path}/json") is None, _PATIENCE):
+            if is_gone:
+                break
+        for image in images.empty_images(app, engine):
+            with suppress(RemoteError):  # the import of another project uses it
+                engine.delete(image)
+    except SwarmletError as error:
+        app.warn(f"the image swarmlet-import stays on {engine.path}: {error.message}")
 
 
 def open_cluster(stack: ExitStack, app: App, nodes: Sequence[Json]) -> dict[str, MachineSession]:

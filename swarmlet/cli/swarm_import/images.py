@@ -24,20 +24,22 @@ def _empty_archive(architecture: str) -> bytes:
     return build_archive(no_files, [f"{_EMPTY}:latest"], {}, architecture)
 
 
-def load_empty(engine: Client, node: Json) -> str:
+def load_empty(engine: Client, architecture: str) -> str:
     """Load the empty image into an engine. Returns its ID, for which no registry is asked."""
-    archive, headers = _empty_archive(_architecture(node)), {"Content-Type": "application/x-tar"}
+    archive = _empty_archive(normalize_architecture(architecture))
+    headers = {"Content-Type": "application/x-tar"}
     engine.post("/images/load", archive, {"quiet": "1"}, headers)
     return str(engine.get(f"/images/{_EMPTY}/json")["Id"])
 
 
-def push(app: App, name: str, pieces: Iterable[bytes]) -> PinnedImage:
-    """Push an archive of ``docker save`` to the cluster's store."""
+def push(app: App, name: str, pieces: Iterable[bytes], stack: str = "") -> PinnedImage:
+    """Push an archive of ``docker save`` to the cluster's store, perhaps as a ``stack``'s build."""
     with temporary_file() as file:
         file.writelines(pieces)
         file.flush()
         archive = ImageArchive(file, name)
-        return PinnedImage(ImageUpload(app, parse_target(name)).run(archive), archive.platforms)
+        upload = ImageUpload(app, parse_target(name), stack)
+        return PinnedImage(upload.run(archive), archive.platforms)
 
 
 def push_empty(app: App, nodes: Sequence[Json]) -> dict[str, str]:

@@ -80,8 +80,8 @@ def read_cluster(client: Client) -> ClusterState:
 class RecordStore:
     """Keeps an import's ``record`` in a config of the cluster, which each change replaces."""
 
-    def __init__(self, client: Client, swarm_id: str) -> None:
-        self._client, self._prefix = client, f"{_RECORD}{swarm_id}."
+    def __init__(self, client: Client, source_id: str) -> None:
+        self._client, self._prefix = client, f"{_RECORD}{source_id}."
         self._configs = {
             int(number): config
             for config in client.get("/configs")
@@ -123,7 +123,7 @@ def _mounted(swarm: SwarmState, nodes: Collection[Json]) -> set[str]:
     return names - {""}
 
 
-def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> MachineFacts:
+def examine(machine: MachineSession, images: Collection[str], mounted: set[str]) -> MachineFacts:
     """Examine a machine. Adds the paths that its mounted volumes bind to ``mounted``."""
     info, volumes = machine.engine("/info"), {}
     for volume in machine.engine("/volumes")["Volumes"] or ():
@@ -134,7 +134,6 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
         elif name in mounted:
             mounted.add(data.bound_path(volume.get("Options")))
         volumes[name] = volume | facts
-    names = {service.image for service in swarm.services} - {""}
     return MachineFacts(
         volumes=volumes,
         paths={
@@ -142,7 +141,7 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
             for path in mounted
             if path.startswith("/")
         },
-        images={name: image for name in names if (image := machine.image(name))},
+        images={name: image for name in images if (image := machine.image(name))},
         containers=tuple(machine.engine("/containers/json?size=1")),
         plugins=tuple(p.removesuffix(":latest") for p in info["Plugins"].get("Volume") or ()),
         free=machine.call("measure", path=info["DockerRootDir"], size=False)["free"],
@@ -150,26 +149,19 @@ def _examine(machine: MachineSession, swarm: SwarmState, mounted: set[str]) -> M
     )
 
 
-class ImportSides:
-    """The Swarm and the cluster. ``old`` and ``new`` have their connected machines by node."""
+class MachineSides:
+    """Both sides of any import. ``old`` and ``new`` have their connected machines by node."""
 
-    def __init__(self, app: App, swarm: Client, timeout: float | None, *, with_auth: bool) -> None:
-        self.app, self.swarm, self._with_auth = app, swarm, with_auth
+    def __init__(self, app: App, source_id: str, timeout: float | None, *, with_auth: bool) -> None:
+        self.app, self.with_auth = app, with_auth
         #: Seconds for tasks to run in the cluster; None for no limit.
         self.timeout = timeout
         #: Seconds for tasks to stop, and to run in the Swarm again; None for no limit.
         self.limit = timeout or None
-        self.store = RecordStore(app.client, swarm.get("/swarm")["ID"])
+        self.store = RecordStore(app.client, source_id)
         self.old: Mapping[str, MachineSession] = {}
         self.new: Mapping[str, MachineSession] = {}
-        self.unreached: Mapping[str, str] = {}
         self._tasks = ExitStack()
-
-    def connect_swarm(self, *, writes: bool = False) -> None:
-        self.app.note("starting temporary tasks in the Swarm")
-        self.old, self.unreached = helpers.open_swarm(
-            self._tasks, self.app, self.swarm, read_swarm(self.swarm), writes=writes
-        )
 
     def connect_cluster(self) -> None:
         nodes = list(filter(is_usable, self.app.client.get("/nodes")))
@@ -185,7 +177,22 @@ class ImportSides:
 
     def login(self, image: str) -> Mapping[str, str]:
         """The headers with the user's registry login for an image, if logins are to be sent."""
-        return edit.registry_headers(image, with_auth=self._with_auth)
+        return edit.registry_headers(image, with_auth=self.with_auth)
+
+
+class ImportSides(MachineSides):
+    """The Swarm and the cluster."""
+
+    def __init__(self, app: App, swarm: Client, timeout: float | None, *, with_auth: bool) -> None:
+        super().__init__(app, swarm.get("/swarm")["ID"], timeout, with_auth=with_auth)
+        self.swarm = swarm
+        self.unreached: Mapping[str, str] = {}
+
+    def connect_swarm(self, *, writes: bool = False) -> None:
+        self.app.note("starting temporary tasks in the Swarm")
+        self.old, self.unreached = helpers.open_swarm(
+            self._tasks, self.app, self.swarm, read_swarm(self.swarm), writes=writes
+        )
 
     def secret_data(self, swarm: SwarmState, secret: Json) -> str:
         """Read the data of a secret of the Swarm, in base64."""
@@ -194,8 +201,9 @@ class ImportSides:
     def survey(self, choices: ImportChoices) -> ImportSurvey:
         swarm, cluster = read_swarm(self.swarm), read_cluster(self.app.client)
         mounted = _mounted(swarm, [*swarm.nodes.values(), *cluster.nodes.values()])
-        old = {ident: _examine(machine, swarm, mounted) for ident, machine in self.old.items()}
-        new = {ident: _examine(machine, swarm, mounted) for ident, machine in self.new.items()}
+        images = {service.image for service in swarm.services} - {""}
+        old = {ident: examine(machine, images, mounted) for ident, machine in self.old.items()}
+        new = {ident: examine(machine, images, mounted) for ident, machine in self.new.items()}
         unreached = {
             n: self.unreached.get(n, "it has just joined") for n in swarm.nodes.keys() - old
         }

@@ -1,6 +1,7 @@
 """Carries out an import. Each step is recorded or can be repeated, so a second run continues."""
 
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import count_of
@@ -11,7 +12,7 @@ from swarmlet.cli.swarm_import import images, services
 from swarmlet.cli.swarm_import.copying import FolderCopy, MachineFolder, copy_all
 from swarmlet.cli.swarm_import.core.data import service_id_of
 from swarmlet.cli.swarm_import.core.facts import (
-    DataTransfer,
+    DataPlace,
     ImportChoices,
     ImportFinding,
     differs,
@@ -19,13 +20,15 @@ from swarmlet.cli.swarm_import.core.facts import (
 )
 from swarmlet.cli.swarm_import.core.plan import ImportPlan, image_tag, with_former_ports
 from swarmlet.cli.swarm_import.core.swarm import SwarmService, hostname, only_on
-from swarmlet.cli.swarm_import.survey import ImportSides, read_cluster
+from swarmlet.cli.swarm_import.survey import ImportSides, MachineSides, read_cluster
 from swarmlet.client.api import RemoteError, quote_segment
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.notices import NoticeCause, SpecNotice, notices_from_json
 from swarmlet.model.quantities import format_bytes
+
+AFTER_FAILURE: Final = "correct that, give a longer --timeout, or leave it out with --skip"
 
 
 class Takeover:
@@ -39,7 +42,7 @@ class Takeover:
         """Print the plan. Raises InvalidSpec if anything is refused."""
         findings = [*self.plan.findings, *verdicts(self._app, self.plan)]
         print_plan(self._app, self.plan)
-        _report(self._app, findings)
+        print_findings(self._app, findings)
 
     # --- while the Swarm runs ---------------------------------------------------------------------
 
@@ -105,7 +108,7 @@ class Takeover:
         self._require_stopped()
         self._copy(final=True)
         for transfer in filter(lambda t: t.pins, self.plan.data.transfers):
-            self._pin(transfer)
+            pin_volume(self._app, transfer.target)
         for service in self.plan.services:
             self._record.started[service.name] = self.plan.data.start_nodes.get(service.name, ())
         self._record.transfers += self.plan.data.transfers
@@ -124,14 +127,8 @@ class Takeover:
 
     def _replan(self) -> None:
         self.plan = ImportPlan(self._sides.survey(self._choices))
-        _report(self._app, [f for f in self.plan.findings if f.level == "refused"])
+        print_findings(self._app, [f for f in self.plan.findings if f.level == "refused"])
         self._prepare()
-
-    def _pin(self, transfer: DataTransfer) -> None:
-        """Record the volume's node in the cluster's state, which no deployment changes."""
-        node_id, path = transfer.target.node_id, quote_segment(transfer.target.name)
-        body = {"Node": node_id, "Source": node_id, "KeepOthers": True}
-        self._client.post(f"/swarmlet/volumes/{path}/move", body)
 
     # --- in the cluster ---------------------------------------------------------------------------
 
@@ -156,27 +153,12 @@ class Takeover:
                 self._release(service, idents[service.name], specs[service.name])
         # A service that did not run in the Swarm is not expected to run here.
         awaited = [idents[s.name] for s in waiting if s.places and not s.is_job]
-        print_results(self._app, self._wait(awaited))
+        print_results(self._app, wait_for_start(self._sides, awaited))
         for service in waiting:
             if service.replicas and not service.places:
                 self._app.warn(f"service {service.name} had no running task, and was not checked")
         record.done |= names
         self._store.save()
-
-    def _wait(self, idents: list[str]) -> list[ServiceProgress]:
-        """Wait until services run. Raises StillStarting for a slow one, else DidNotConverge."""
-        timeout = self._sides.timeout
-        while True:
-            try:
-                return wait_for_convergence(self._app, idents, timeout=timeout, follow="")
-            except StillStarting as error:
-                if timeout is None:  # the user has asked for no limit
-                    continue
-                error.advice = "the services go on starting in the cluster; run the command again"
-                raise
-            except DidNotConverge as error:
-                error.advice = "correct that, give a longer --timeout, or leave it out with --skip"
-                raise
 
     def _first_spec(self, service: SwarmService, spec: Json, all_nodes: Iterable[str]) -> Json:
         """The spec to create a service with: its former ports, and only the nodes with its data."""
@@ -194,25 +176,51 @@ class Takeover:
         services.update_service(self._client, ident, lambda _: spec)
 
 
+def pin_volume(app: App, place: DataPlace) -> None:
+    """Record the volume's node in the cluster's state, which no deployment changes."""
+    body = {"Node": place.node_id, "Source": place.node_id, "KeepOthers": True}
+    app.client.post(f"/swarmlet/volumes/{quote_segment(place.name)}/move", body)
+
+
+def wait_for_start(sides: MachineSides, idents: list[str]) -> list[ServiceProgress]:
+    """Wait until services run. Raises StillStarting for a slow one, else DidNotConverge."""
+    timeout = sides.timeout
+    while True:
+        try:
+            return wait_for_convergence(sides.app, idents, timeout=timeout, follow="")
+        except StillStarting as error:
+            if timeout is None:  # the user has asked for no limit
+                continue
+            error.advice = "the services go on starting in the cluster; run the command again"
+            raise
+        except DidNotConverge as error:
+            error.advice = AFTER_FAILURE
+            raise
+
+
 # --- report ---------------------------------------------------------------------------------------
 
 
 def verdicts(app: App, plan: ImportPlan) -> Iterator[ImportFinding]:
     """Let the cluster validate each service."""
     for service in plan.services:
-        subject = f"service {service.name}"
         spec = with_former_ports(plan.spec_of(service, {}), service)
-        spec["TaskTemplate"].pop("Networks", None)  # they do not exist yet
-        try:
-            query = {"requirePlatform": str(int(bool(service.places)))}
-            answer = app.client.post("/swarmlet/services/check", spec, query)
-        except RemoteError as error:
-            if error.status >= 500 and error.status != 501:
-                raise
-            yield refused(subject, f"{error.message}; change it, or leave it out with --skip")
-            continue
-        for warning in _lasting_warnings(answer):
-            yield differs(subject, warning)
+        yield from verdict_on(app, spec, must_run=bool(service.places))
+
+
+def verdict_on(app: App, spec: Json, *, must_run: bool) -> Iterator[ImportFinding]:
+    subject = f"service {spec['Name']}"
+    spec["TaskTemplate"].pop("Networks", None)  # they do not exist yet
+    try:
+        query = {"requirePlatform": str(int(must_run))}
+        answer = app.client.post("/swarmlet/services/check", spec, query)
+    except RemoteError as error:
+        if error.status >= 500 and error.status != 501:
+            raise
+        yield refused(subject, f"{error.message}; change it, or leave it out with --skip")
+        return
+    for warning in _lasting_warnings(answer):
+        yield differs(subject, warning)
 
 
 def _lasting_warnings(answer: Json) -> list[str]:
@@ -226,7 +234,7 @@ def _lasting_warnings(answer: Json) -> list[str]:
 
 def _is_settled_by_import(notice: SpecNotice) -> bool:
     if notice.cause == NoticeCause.PORT_IN_USE:
-        return notice.about == ("dockerd",)  # the Swarm frees its ports when it stops
+        return notice.about in {("dockerd",), ("docker-proxy",)}  # the stop frees their ports
     return notice.cause == NoticeCause.VOLUME_UNMANAGED  # the import pins the volumes
 
 
@@ -249,7 +257,7 @@ def print_plan(app: App, plan: ImportPlan) -> None:
         app.out(f"{source.title} of {swarm.name_of(source.node_id)} ({size}) {effect}")
 
 
-def _report(app: App, findings: list[ImportFinding]) -> None:
+def print_findings(app: App, findings: list[ImportFinding]) -> None:
     """Print the differences, then the refusals. Raises InvalidSpec if there is a refusal."""
     for finding in sorted(findings, key=lambda finding: finding.level):
         app.out(f"{finding.level}: {finding.subject}: {finding.text}")

@@ -92,6 +92,11 @@ def writers(containers: Iterable[Json], place: DataPlace) -> Iterator[Json]:
             yield container
 
 
+def has_own_files(container: Json) -> bool:
+    """Whether a container in the engine's list with sizes has written outside its volumes."""
+    return bool(container.get("SizeRw", 0) > _OWN_FILES)
+
+
 def service_id_of(container: Json) -> str:
     """The ID of the service of a container in the engine's list; "" for a plain container."""
     return str((container.get("Labels") or {}).get("com.docker.swarm.service.id", ""))
@@ -428,7 +433,7 @@ class DataPlanner:
         names = {service.id: service.name for service in self._services}
         for old, facts in self._survey.old.items():
             tasks = [(names[i], c) for c in facts.containers if (i := service_id_of(c)) in names]
-            for service in (name for name, task in tasks if task.get("SizeRw", 0) > _OWN_FILES):
+            for service in (name for name, task in tasks if has_own_files(task)):
                 text = "a task has written files outside its volumes, which a new task does not get"
                 self.findings.append(differs(f"service {service}", text))
             unnamed = {

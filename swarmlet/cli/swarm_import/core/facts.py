@@ -27,10 +27,11 @@ class MachineFacts(NamedTuple):
 
 
 class DataPlace(msgspec.Struct, frozen=True, order=True):
-    """A volume of a node, or a path of its machine."""
+    """A volume of a node, or a path of its machine. ``file`` is the one file of a volume."""
 
     node_id: str
     name: str
+    file: str = ""
 
     @property
     def is_path(self) -> bool:
@@ -60,6 +61,15 @@ class DataTransfer(msgspec.Struct, frozen=True, kw_only=True):
     size: int = 0
     services: tuple[str, ...] = ()
     labels: dict[str, str] = {}
+
+
+class ContainerBefore(msgspec.Struct, frozen=True, kw_only=True):
+    """How a container of a Compose project was before the import stopped it."""
+
+    restart_policy: dict[str, str | int] = {}
+    runs: bool = False
+    #: It was unhealthy or kept crashing, so nothing waits for it on either side.
+    is_ailing: bool = False
 
 
 class ImportRecord(msgspec.Struct, kw_only=True):
@@ -92,6 +102,13 @@ class ImportRecord(msgspec.Struct, kw_only=True):
     slot_nodes: dict[str, list[str]] = {}
     #: The Swarm's nodes that the way back has paused, and must make active again.
     paused: set[str] = set()
+    #: The name of a Compose project, and the ID of its engine.
+    project: str = ""
+    engine: str = ""
+    #: The project's containers that the import stops, by their own names.
+    containers: dict[str, ContainerBefore] = {}
+    #: The services that the way back has stopped in the cluster, and starts again if it fails.
+    halted: set[str] = set()
 
 
 class ClusterState(NamedTuple):
@@ -114,6 +131,10 @@ class ImportChoices(NamedTuple):
     nodes: Mapping[str, str] = {}
     volumes: Mapping[str, str] = {}
     skipped: frozenset[str] = frozenset()
+    #: For a Compose project: a copy of its files, and whether they count where containers differ.
+    files: tuple[str, ...] = ()
+    env_files: tuple[str, ...] = ()
+    uses_files: bool = False
 
 
 class ImportSurvey(NamedTuple):

@@ -23,6 +23,7 @@ from swarmlet.control.volumes import (
 from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound, SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.compose_projects import IMPORTED_SUFFIX
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.quantities import quote_input
@@ -176,9 +177,10 @@ def _plain_writers(
                 if runs:
                     yield protection.writer_problem(f"container {name}", volume.name, node)
                 elif node_id == group.primary:
+                    is_way_back = name.endswith(IMPORTED_SUFFIX)
                     yield protection.Problem(
                         f"stopped container {name} on {node} blocks a move of volume {volume.name}",
-                        "remove it",
+                        "end the import with --finish" if is_way_back else "remove it",
                     )
 
 

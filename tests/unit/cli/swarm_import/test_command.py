@@ -20,6 +20,7 @@ from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
         (["--old-data"], "needs --undo"),
         (["--node", "a"], "as NAME=NODE"),
         (["--volume", "v=a", "--volume", "v=b"], "each name once"),
+        (["--env-file", "x.env"], "needs -c"),
         ([], "cannot reach Docker on"),
     ],
 )
@@ -48,13 +49,14 @@ def test_docker_is_reached_with_sudo_only_if_needed_or_asked_for(monkeypatch, ho
 def run(monkeypatch):
     """Run the command for a cluster with a record; returns the cluster's client."""
 
-    def run(record, state, *words):
+    def run(record, state, *words, projects=()):
         data = base64.b64encode(msgspec.json.encode(record))
         app, swarm = Mock(), Mock(**{"node_id.return_value": "", "get.return_value": {"ID": "s"}})
         config = {"ID": "c", "Spec": {"Name": "swarmlet-import.s.1", "Data": data}}
         app.client.get.return_value = [config]
         monkeypatch.setattr(command, "_connect", lambda *_: (swarm, {"ID": "e1", "Swarm": state}))
         monkeypatch.setattr(command, "_undo", Mock())
+        monkeypatch.setattr(command, "projects_on", lambda *_: list(projects))
         monkeypatch.setattr(helpers, "clean_up", Mock())
         context = import_swarm.make_context("import", ["a", *words])
         import_swarm.callback.__wrapped__(app, **context.params)
@@ -71,6 +73,22 @@ def test_finish_that_was_killed_as_the_manager_left_can_be_repeated(run):
         run(ImportRecord(last_engine="e2"), left, "--finish")
     with pytest.raises(CliError, match="no way back"):
         run(ImportRecord(last_engine="e1"), left, "--undo")
+
+
+def test_a_compose_project_is_chosen_only_if_no_other_can_be_meant(run, monkeypatch):
+    monkeypatch.setattr(command, "ProjectSides", lambda _app, _engine, name, *_, **__: name)
+    monkeypatch.setattr(command, "_run_for_project", imported := Mock())
+    alone, worker = {"LocalNodeState": "inactive"}, {"LocalNodeState": "active"}
+    run(ImportRecord(), alone, projects=["shop"])
+    run(ImportRecord(), worker, "-p", "wiki", projects=["shop", "wiki"])
+    assert [call.args[1] for call in imported.call_args_list] == ["shop", "wiki"]
+    for state, words, message in (
+        (alone, [], "has several Compose projects"),
+        (alone, ["-p", "blog"], "has no Compose project blog"),
+        (worker, [], "is no manager of a Docker Swarm"),
+    ):
+        with pytest.raises(CliError, match=message):
+            run(ImportRecord(), state, *words, projects=["shop", "wiki"])
 
 
 def test_nodes_that_a_killed_run_has_paused_are_resumed(run, monkeypatch):
