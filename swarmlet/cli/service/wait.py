@@ -439,8 +439,7 @@ class _ConvergenceWatcher:
                 raise _failure_error(status, failure, self._failed_checks.get(status.name))
         if self._until is not None:
             view.show(statuses, stable_in=None)
-            # It is asked about each service, since it may keep time.
-            return all(list(map(self._until, statuses)))
+            return all(map(self._until, statuses))
         if not all(self._is_satisfied(status, now) for status in statuses):
             self._all_since = None
             view.show(statuses, stable_in=None)
@@ -517,7 +516,7 @@ class _ConvergenceWatcher:
         self.monitor = max(monitors, default=MONITOR)
         for service_id, status in zip(self.ids, statuses, strict=True):
             # Without this, a deployment that changes nothing would wait for the monitor time.
-            if service_id in self._unchanged_ids and _has_run_for(status, self.monitor, now):
+            if service_id in self._unchanged_ids and has_run_for(status, self.monitor, now):
                 stable.add(status.name)
         self._stable = stable
         return statuses
@@ -546,7 +545,7 @@ class _ConvergenceWatcher:
         return status
 
 
-def _has_run_for(status: ServiceProgress, seconds: float, now: dt.datetime) -> bool:
+def has_run_for(status: ServiceProgress, seconds: float, now: dt.datetime) -> bool:
     """Whether the newest task of a service has run for longer than this."""
     since = ago.parse_timestamp(status.health.since)
     return since is not None and (now - since).total_seconds() > seconds

@@ -207,19 +207,29 @@ def deploy_stack(
                 app.note(f"follow it with: swarmlet stack ps {name}")
             _name_unchecked(app, images.unchecked)
             return asked
-        until = None if options.patience is None else Patience(app, options.patience)
-        statuses = rollout.wait(ids, follow=f"swarmlet stack ps {name}", until=until)
-        unfinished = [status for status in statuses if until and not until.has_settled(status)]
+        statuses, unfinished = _wait(app, rollout, ids, name, options.patience)
         print_results(app, [status for status in statuses if status not in unfinished])
         releasing = in_release(statuses)
         # After a shorter wait, the cluster decides alone whether the deployment has succeeded.
-        if not releasing and until is None:
+        if not releasing and options.patience is None:
             _remove_obsolete(app, record, last, prune=True)
             record.mark_succeeded()
     registry.wait_for_copies(app, {"stack": name}, rollout.time_left)
     _conclude(app, name, statuses, unfinished, seconds=app.monotonic() - start)
     _name_unchecked(app, images.unchecked)
     return asked
+
+
+def _wait(
+    app: App, rollout: stack_rollout.Rollout, ids: list[str], name: str, seconds: float | None
+) -> tuple[list[ServiceProgress], list[ServiceProgress]]:
+    """Wait for services. Returns all, and those that a patience of ``seconds`` has given up on."""
+    follow = f"swarmlet stack ps {name}"
+    if seconds is None:
+        return rollout.wait(ids, follow=follow), []
+    patience = Patience(app, seconds)
+    statuses = patience.wait(rollout, ids, follow=follow)
+    return statuses, [status for status in statuses if not patience.has_settled(status)]
 
 
 def load_with_services(

@@ -112,6 +112,16 @@ def test_a_service_that_runs_only_between_its_crashes_has_not_converged(compose,
     assert "shop_web was started, but does not serve yet" in compose("up -d").err
 
 
+@pytest.mark.parametrize(("state", "status"), [("failed", 0), ("rejected", 9)])
+def test_only_wait_fails_for_a_service_that_has_started_and_exited(compose, shop, state, status):
+    end = {"Task": "shop_web.1", "TaskID": "t1", "TaskState": state, "Cause": "failed"}
+    end |= {"Node": "wrk-1", "Message": "it went wrong", "Times": 1}
+    shop.health["web"] = {"State": "failed", "Converged": False, "RunningTasks": 0}
+    shop.health["web"] |= {"Reasons": [end], "Verdict": {"Failure": "its task has failed"}}
+    assert "it went wrong" in compose("up -d", status).err
+    compose("up --wait", 9)
+
+
 def test_ctrl_c_in_the_foreground_stops_the_services_in_order(compose, shop, monkeypatch):
     logs = mock.Mock(side_effect=KeyboardInterrupt)
     monkeypatch.setattr("swarmlet.cli.compose.foreground.show_service_logs", logs)
