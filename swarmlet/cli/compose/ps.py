@@ -1,6 +1,6 @@
 """``compose ps``: the present task of each replica, with the words and fields that Compose has."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Final
 
 import click
@@ -13,9 +13,11 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.task_lookup import RUNNING
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.project import ComposeProject
+from swarmlet.cli.service.convergence import fetch_all_progress
 from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED, short_image
 from swarmlet.model.json_types import Json
+from swarmlet.model.service_health import SlotProblemCause
 
 COLUMNS: Final = (
     Column("NAME", "Name"),
@@ -64,6 +66,12 @@ def _rows(app: App, project: ComposeProject, members: dict[str, ApiService]) -> 
     if not members:
         return
     names = tasks.NameCache(app)
+    unhealthy = {
+        check.task_id
+        for _, progress in fetch_all_progress(app.client, [*members])
+        for check in progress.health.failing_checks
+        if check.cause == SlotProblemCause.UNHEALTHY
+    }
     replicas: dict[str, list[ApiTask]] = {}
     for task in tasks.sort_tasks(tasks.fetch_tasks(app, encode_filters(service=[*members])), names):
         if task.service_id in members and task.desired_state != "remove":
@@ -76,7 +84,7 @@ def _rows(app: App, project: ComposeProject, members: dict[str, ApiService]) -> 
         task, *earlier = reversed(attempts)
         service = members[task.service_id]
         state = _state(task, earlier)
-        health = _health(task) if state == "running" else ""
+        health = _health(task, unhealthy) if state == "running" else ""
         ports = (services.format_ports(service), services.format_routes(service))
         image = task.spec.container.image
         yield {
@@ -103,12 +111,12 @@ def _state(task: ApiTask, earlier: Sequence[ApiTask]) -> str:
     return "restarting" if has_crashed else "created"
 
 
-def _health(task: ApiTask) -> str:
+def _health(task: ApiTask, unhealthy: Container[str]) -> str:
     """Compose's word for a task's health; "" if neither its file nor a failure shows a check."""
+    if task.id in unhealthy:
+        return "unhealthy"
     if task.status.state == "starting":
         return "starting"
-    if task.status.failed_check:
-        return "unhealthy"
     check = task.spec.container.healthcheck
     return "healthy" if check is not None and check.test[:1] != ("NONE",) else ""
 

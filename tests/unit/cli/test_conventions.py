@@ -141,6 +141,7 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     shops = '"com.docker.stack.namespace=nope"'
     api.on("GET /services", partial(_list_unless, shops, web))
     api.on("GET /services/shop_web", web)
+    api.on(f"GET /services/{web['ID']}", web)
     task = swarm.task(web, 1)
     task["Status"]["ContainerStatus"] = {"ContainerID": "c1"}
     api.on("GET /tasks", [task])

@@ -362,6 +362,10 @@ def test_ps_shows_the_present_container_of_each_replica(compose, shop):
         ("web", "restarting"),
     ]
     assert compose("ps -q").out == "c1\n"
+    check = {"Task": "shop_web.1", "TaskID": tasks[0]["ID"], "TaskState": "running", "Times": 1}
+    check |= {"Cause": "unhealthy", "Node": "wrk-1", "Message": ""}
+    shop.health["web"] = {"FailingChecks": [check]}
+    assert "(unhealthy)" in compose("ps").out
     assert compose("ps --services --filter status=exited").out == "db\n"
     assert compose("ps -q tools").out == ""
 
