@@ -271,7 +271,7 @@ class _Archive:
 
 
 class _Placing:
-    """One pass over an archive and a volume. If it ``only_looks``, it just finds the conflicts."""
+    """One pass over an archive and a volume. If it ``only_looks``, no file's content changes."""
 
     def __init__(self, archive: _Archive, owner: Owner | None, *, only_looks: bool) -> None:
         self._archive = archive
@@ -294,7 +294,7 @@ class _Placing:
                 record.pop(key_of(path[-1]), None)
                 self._only_looks = False
             self._place(folder, record, path[-1], top)
-            self._save(folder, record)
+            _write(folder, _ENTRIES, record)
 
     def _fill(self, folder: int, entry: ArchiveEntry) -> None:
         record = _read(folder, _ENTRIES)
@@ -305,11 +305,7 @@ class _Placing:
             _remove_placed(folder, record, record.keys() - wanted)
         for child in children:
             self._place(folder, record, child.path[-1], child)
-        self._save(folder, record)
-
-    def _save(self, folder: int, record: Record) -> None:
-        if not self._only_looks:
-            _write(folder, _ENTRIES, record)
+        _write(folder, _ENTRIES, record)
 
     def _own_folder(self, folder: int, record: Record, entry: ArchiveEntry) -> None:
         """Give a folder its mode and owner, once for each change of them in the archive."""
@@ -326,8 +322,9 @@ class _Placing:
         wanted = self._archive.digests[entry.path]
         placed = record.get(key)
         is_folder = entry.kind is EntryKind.FOLDER
-        if placed == wanted and not is_folder:
-            return  # nothing to do whatever the file is now, so it is not even read
+        if placed and placed.content == wanted.content and not is_folder:
+            if placed == wanted or self._only_looks:
+                return  # nothing to do whatever the file is now, so it is not even read
         present = _present_content(folder, name)
         verdict = placed_files.judge(wanted.content, placed.content if placed else None, present)
         if verdict is FileVerdict.KEEP:
@@ -350,7 +347,7 @@ class _Placing:
         elif verdict is FileVerdict.WRITE:
             keeps_details = placed is not None and placed.details == wanted.details
             self._write_file(folder, name, entry, keeps_details=keeps_details)
-        elif placed is not None and not self._only_looks:
+        elif placed is not None:
             # Only its mode or owner has changed, or a user has copied it in, perhaps as root.
             with _opened_file(folder, name) as file:
                 if file is not None:

@@ -81,13 +81,14 @@ def test_a_folder_that_a_program_has_deleted_stays_away(volume):
     assert not files_in(volume)
 
 
-def test_a_file_that_the_user_copies_in_ends_the_conflict_and_is_replaced_again(volume):
+@pytest.mark.parametrize("in_use", [False, True])
+def test_a_file_that_the_user_copies_in_ends_the_conflict_and_is_replaced_again(volume, in_use):
     place(volume, {"a": "1"})
     change(volume / "a")
     assert place(volume, {"a": "2"})
     (volume / "a").unlink()
     (volume / "a").write_text("2")
-    assert not place(volume, {"a": "2"})
+    assert not place(volume, {"a": "2"}, in_use=in_use)
     assert details(volume / "a") == (501, 0o644)
     assert not place(volume, {"a": "3"})
     assert files_in(volume) == {"a": "3"}
@@ -142,6 +143,13 @@ def test_an_old_task_that_restarts_in_an_update_leaves_the_new_files_but_a_rollb
     assert files_in(volume) == new
     place(volume, old, by="web.1", in_use=True)
     assert files_in(volume) == old
+
+
+def test_an_old_task_does_not_take_back_a_new_mode(volume):
+    place(volume, {"run": "1"}, by="worker.1")
+    place(volume, {"run": "1"}, by="web.1", in_use=True, mode=0o755)
+    place(volume, {"run": "1"}, by="worker.1", in_use=True)
+    assert details(volume / "run") == (501, 0o755)
 
 
 def test_a_task_that_starts_alone_gets_its_own_files(volume):
