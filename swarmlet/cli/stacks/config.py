@@ -231,7 +231,7 @@ def load_builds(app: App, sources: StackInputs, name: str) -> dict[str, ImageBui
 def _rewrite_again(
     app: App, project: Project, facts: ComposeFacts, said: list[str], volumes: ImageVolumes
 ) -> tuple[Stack, list[str]]:
-    facts = replace(facts, image_volumes={**facts.image_volumes, **volumes})
+    facts = replace(facts, image_volumes={**volumes, **facts.image_volumes})
     with report_stack_errors(app, after="nothing was deployed."):
         project, decisions = rewrite_project(project._replace(findings=Diagnostics()), facts)
         stack = validate_stack(project, facts.stack)
