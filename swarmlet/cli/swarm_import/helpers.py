@@ -295,7 +295,7 @@ def _remove_from_engine(app: App, engine: Client, container: str) -> None:
                 break
         for image in images.empty_images(app, engine):
             with suppress(RemoteError):  # the import of another project uses it
-                engine.delete(image)
+                engine.delete(image, {"force": "1"})  # an ended task of the cluster may have it
     except SwarmletError as error:
         app.warn(f"the image swarmlet-import stays on {engine.path}: {error.message}")
 
