@@ -97,6 +97,10 @@ def choose_images(
             to_build.append(name)
         elif not is_at_hand and not _can_pull(app, project, loaded, spec, auth=options.auth):
             to_build.append(name)
+    for name, spec in specs.items():
+        # A digest from a registry would replace the nodes' own image with a stranger's.
+        if _is_never_pulled(project, name, choice) and pulled_images.tag_of(spec) not in pushed:
+            known.setdefault(spec["Name"], None)
     return with_builds(app, project, loaded, to_build), options._replace(known_images=known)
 
 
@@ -104,6 +108,12 @@ def _is_pulled(project: ComposeProject, name: str, choice: ImageChoice) -> bool:
     if choice.pull == "policy":
         return project.outline[name].pull_policy not in _KEEPING_POLICIES
     return choice.pull == "always"
+
+
+def _is_never_pulled(project: ComposeProject, name: str, choice: ImageChoice) -> bool:
+    """Whether the nodes must have a service's image already. One with ``build:`` is built."""
+    policy = project.outline[name].pull_policy if choice.pull == "policy" else choice.pull
+    return policy == "never" and not project.outline[name].has_build
 
 
 def has_registry_image(project: ComposeProject, loaded: LoadedStack, spec: Json) -> bool:

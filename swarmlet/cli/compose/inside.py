@@ -1,8 +1,11 @@
 """``compose exec`` and ``cp``: ``exec`` and ``cp`` with the short names of a project."""
 
+import shlex
+
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common import task_lookup
 from swarmlet.cli.common.options import FILE, F
 from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
@@ -64,10 +67,27 @@ def copy(app: App, /, source: str, destination: str, **how: Json) -> None:
 
     def in_full(argument: str) -> str:
         service, path = cp.split_argument(argument)
-        return f"{_task(app, service, how['index'])}:{path}" if service else argument
+        if not service:
+            return argument
+        task = _task(app, service, how["index"])
+        _require_running(app, task, service, path)
+        return f"{task}:{path}"
 
     options = cp.CopyOptions(keeps_owners=how["archive"], follows_link=how["follow_link"])
     cp.copy_between(app, in_full(source), in_full(destination), options)
+
+
+def _require_running(app: App, task: str, service: str, path: str) -> None:
+    """Guides have people edit a file that a one-off has generated, before the first start."""
+    if task_lookup.running_tasks(app, task.partition(".")[0]):
+        return
+    run = "swarmlet compose run -T --no-deps --entrypoint"
+    file = shlex.quote(path)
+    raise NoSuchObject(
+        f"the service {service} does not run",
+        advice=f"read a file of its volumes with {run} cat {service} {file} >FILE; "
+        f"write it with {run} tee {service} {file} <FILE",
+    )
 
 
 def _task(app: App, service: str, index: int) -> str:

@@ -213,6 +213,27 @@ def test_up_builds_what_it_cannot_pull(compose, shop, monkeypatch, service, line
     assert bool(build_images.call_args.args[1].builds) == is_built
 
 
+@pytest.mark.parametrize(
+    ("policy", "line", "is_looked_up"),
+    [
+        ("never", "up -d", False),
+        ("missing", "up -d --pull never", False),
+        ("never", "up -d --pull missing", True),
+    ],
+)
+def test_an_image_that_is_never_pulled_gets_no_digest(compose, shop, policy, line, is_looked_up):
+    service = f"{{image: 'db:17', pull_policy: {policy}}}"
+    (shop.folder / "compose.yml").write_text(f"services: {{web: {service}}}")
+    compose(line)
+    assert ("@" in shop.container("web")["Image"]) == is_looked_up
+
+
+@pytest.mark.usefixtures("running")
+def test_cp_says_how_to_edit_a_file_of_a_service_that_does_not_run(compose, shop):
+    shop.api.on("GET /tasks", [])
+    assert "--entrypoint tee db /data/conf <FILE" in compose("cp a db:/data/conf", 3).err
+
+
 def test_build_passes_its_options_on_and_takes_the_bases_along(compose, shop, monkeypatch):
     (shop.folder / "compose.yml").write_text("""
         services:
