@@ -1,0 +1,3 @@
+services:
+  worker:
+    environment: [FROM_OVERRIDE=yes]
