@@ -71,11 +71,14 @@ def load_project(  # noqa: PLR0913 - options by keyword
     profiles: Collection[str] = (),
     folder: str = "",
     locate: Locator = str,
+    includes_pass_variables: bool = False,
 ) -> Project:
     """Load a stack. Paths are relative to ``folder``, by default that of its first file.
 
     ``outer`` is the process environment. It overrides ``env_files``, by default ``.env`` in that
     folder. The stack's ``name`` is a variable, too. Raises StackError if a file cannot be read.
+    With ``includes_pass_variables``, ``environment: [NAME]`` in an included file finds that file's
+    own variables too, as in Compose.
     """
     findings = Diagnostics()
     folder = folder or folder_of(files[0])
@@ -84,7 +87,12 @@ def load_project(  # noqa: PLR0913 - options by keyword
     is_name_implied = bool(name) and PROJECT_NAME not in environ
     if is_name_implied:
         environ[PROJECT_NAME] = name
-    loader = _ProjectLoader(findings, locate, is_name_implied=is_name_implied)
+    loader = _ProjectLoader(
+        findings,
+        locate,
+        is_name_implied=is_name_implied,
+        includes_pass_variables=includes_pass_variables,
+    )
     root = loader.load_files(files, folder, environ)
     as_written = root
     services = root.fields.get("services")
@@ -167,8 +175,14 @@ def string_list(node: YamlNode | None) -> list[str]:
 
 class _ProjectLoader:
     def __init__(
-        self, findings: Diagnostics, locate: Locator = str, *, is_name_implied: bool
+        self,
+        findings: Diagnostics,
+        locate: Locator = str,
+        *,
+        is_name_implied: bool,
+        includes_pass_variables: bool = False,
     ) -> None:
+        self._includes_pass_variables = includes_pass_variables
         self._locate = locate
         self._findings = findings
         self._is_name_implied = is_name_implied
@@ -271,13 +285,23 @@ class _ProjectLoader:
             else folder_of(files[0])
         )
         env_files = [str(folder / text) for text in string_list(entry.fields.get("env_file"))]
-        return self.load_files(
-            files,
-            project_dir,
-            variables.load_environment(
-                project_dir, env_files, environ, self._findings, self._locate
-            ),
+        own = variables.load_environment(
+            project_dir, env_files, environ, self._findings, self._locate
         )
+        tree = self.load_files(files, project_dir, own)
+        return _with_passed_variables(tree, own) if self._includes_pass_variables else tree
+
+
+def _with_passed_variables(root: YamlNode, environ: Environment) -> YamlNode:
+    """Give the bare names in each service's ``environment`` their values."""
+    if "services" not in root.fields:
+        return root
+    services = dict(root.fields["services"].fields)
+    for name, service in services.items():
+        if "environment" in service.fields:
+            filled = variables.inherit_values(service.fields["environment"], environ)
+            services[name] = service.with_value({**service.fields, "environment": filled})
+    return root.with_value({**root.fields, "services": _with(root.fields["services"], services)})
 
 
 # --- extends ------------------------------------------------------------------------------------

@@ -237,6 +237,17 @@ def inline_env_files(
     return _EnvFileInliner(environ, findings, locate).inline(services)
 
 
+def inherit_values(values: YamlNode, environ: Environment) -> YamlNode:
+    """Fill in the variables that have no value from the environment."""
+    mapping = pairs_to_mapping(values)
+    inherited = {
+        name: YamlNode(node.mark, environ[name], environ[name])
+        for name, node in mapping.fields.items()
+        if node.empty and name in environ
+    }
+    return mapping.with_value(mapping.fields | inherited) if inherited else values
+
+
 class _EnvFileInliner:
     def __init__(self, environ: Environment, findings: Diagnostics, locate: Locator) -> None:
         self._environ = environ
@@ -258,7 +269,7 @@ class _EnvFileInliner:
         for files, values in _FILES:
             file_list, inline = fields.pop(files, None), fields.get(values)
             if inline is not None and values == "environment":
-                inline = self._inherit_values(inline)
+                inline = inherit_values(inline, self._environ)
             defaults = {
                 name: value.text
                 for name, value in (
@@ -272,16 +283,6 @@ class _EnvFileInliner:
             keys.setdefault(values, keys.get(files, service.mark))
             fields[values] = merge_trees([*from_files, *([inline] if inline else [])], values)
         return YamlNode(service.mark, fields, keys={key: keys[key] for key in fields})
-
-    def _inherit_values(self, values: YamlNode) -> YamlNode:
-        """Fill in the variables that have no value from the environment."""
-        mapping = pairs_to_mapping(values)
-        inherited = {
-            name: YamlNode(node.mark, self._environ[name], self._environ[name])
-            for name, node in mapping.fields.items()
-            if node.empty and name in self._environ
-        }
-        return mapping.with_value(mapping.fields | inherited) if inherited else values
 
     def _files(self, file_list: YamlNode, path: str, defaults: dict[str, str]) -> list[YamlNode]:
         """Load each file of an ``env_file`` or ``label_file`` list; report those that fail."""

@@ -145,7 +145,7 @@ def load_stack(
         as_compose = memory.is_remembered([service.details.spec for service in existing])
     parse_option("the name of the stack", service_name, name)
     with report_stack_errors(app, after=after):
-        project = read_project(sources, name if has_name else "")
+        project = read_project(sources._replace(as_compose=as_compose), name if has_name else "")
         project, builds = extract_builds(project, name) if sources.build else (project, {})
         project, unbuilt, unnamed = name_unbuilt(project, name)
         if sources.builds_later:  # or a warning would say that nothing is built
@@ -216,6 +216,7 @@ def read_project(sources: StackInputs, name: str) -> Project:
         profiles=sources.profiles,
         folder=sources.folder,
         locate=sources.locate,
+        includes_pass_variables=bool(sources.as_compose),
     )
 
 

@@ -51,6 +51,16 @@ async def test_the_option_is_remembered_until_it_is_turned_off(shop):
     assert (await shop.deploy(WEB % "cpu_shares: 2")).status == 8
 
 
+@pytest.mark.parametrize(("option", "env"), [("--as-compose", "V=own"), ("--no-as-compose", "V")])
+async def test_an_included_file_passes_its_own_variables_on_with_the_option(shop, option, env):
+    included = shop.file.with_name("web")
+    included.mkdir()
+    (included / ".env").write_text("V=own\n")
+    (included / "compose.yml").write_text(WEB % "environment: [V]")
+    await shop.deploy("include: [web/compose.yml]", option)
+    assert list(shop.spec().task_template.container.env) == [env]
+
+
 async def test_the_printed_file_changes_nothing_in_its_stack(shop):
     await shop.deploy(WEB % f"cpu_shares: 2, volumes: [/data], {UNMANAGED}", "--as-compose")
     printed = await shop.run("config", "--as-compose", "-c", str(shop.file), "shop")
