@@ -77,7 +77,7 @@ async def test_a_writer_of_another_service_counts_too():
         ({"cmd": ("add-user",)}, []),
         ({"entrypoint": ("sh",), "cmd": ("-c", "true")}, []),
         ({}, ["data", "/srv/files"]),
-        ({"cmd": ("--single",)}, ["data"]),
+        ({"cmd": ("--single",)}, ["data", "/srv/files"]),
         ({"cmd": ("/usr/bin/db", "--single")}, ["data"]),
         ({"entrypoint": ("",), "cmd": ("db", "--single")}, ["data"]),
     ],
