@@ -180,6 +180,11 @@ class App:
         if not self.quiet:
             console.echo(text, err=True)
 
+    def note_below_list(self, text: str) -> None:
+        """Print a hint after a table, but not after each redraw of ``--watch``."""
+        if self.style == "table" and self._capture is None:
+            self.note(text)
+
     @contextmanager
     def note_if_slow(self, text: str) -> Generator[None]:
         """Print ``text`` if the block takes longer than a second."""

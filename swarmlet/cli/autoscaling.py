@@ -33,9 +33,9 @@ COLUMNS: Final = (
 @click.command(
     params=[flags.label_option(label) for label in (*autoscaling.GROUP.labels, PROMETHEUS)],
     epilog=example(
-        "swarmlet service autoscale --dry-run web",
-        "swarmlet service autoscale --dry-run --scale-max 10 --scale-cpu 0.5 web",
-        "swarmlet service autoscale --scale-min 2 --scale-max 10 --scale-cpu 60% web",
+        "swarmlet service autoscale --dry-run shop_web",
+        "swarmlet service autoscale --dry-run --scale-max 10 --scale-cpu 0.5 shop_web",
+        "swarmlet service autoscale --scale-min 2 --scale-max 10 --scale-cpu 60% shop_web",
     ),
 )
 @click.argument("service", type=SERVICE)

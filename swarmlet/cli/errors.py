@@ -6,7 +6,7 @@ from typing import ClassVar, Final, TypeVar
 
 import click
 
-from swarmlet.cli.tree import NO_OPTIONS
+from swarmlet.cli.tree import FLAGS_WITHOUT_VALUE, NO_OPTIONS
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.errors import UNLOCK, SwarmletError
 from swarmlet.runtime import console
@@ -96,6 +96,14 @@ def exit_status_of(error: SwarmletError) -> int:
     return error.remote_exit_status if isinstance(error, RemoteError) else error.exit_status
 
 
+def missing_service_names(error: SwarmletError) -> tuple[str, ...]:
+    """The names that were not found, if they may stand for services or for their tasks."""
+    code = error.remote_code if isinstance(error, RemoteError) else error.code
+    if code != NoSuchObject.code or error.about is None:
+        return ()
+    return error.about.names if error.about.kind in ("service", "container", "task") else ()
+
+
 def render_error(error: SwarmletError, *, color: bool) -> str:
     """Format an error as the lines error, why, now, fix and code, omitting empty ones."""
     code = error.remote_code if isinstance(error, RemoteError) else error.code
@@ -125,6 +133,8 @@ def from_click(error: "click.ClickException") -> CliError:
         return CliError(message)
     command = error.ctx.command_path if error.ctx else "swarmlet"
     fix = f"{command} --help shows the options and an example"
+    if isinstance(error, click.BadOptionUsage):
+        fix = FLAGS_WITHOUT_VALUE.get(error.option_name, fix)
     if isinstance(error, click.NoSuchOption):
         if reason := NO_OPTIONS.get(error.option_name):
             return UnsupportedCommand(

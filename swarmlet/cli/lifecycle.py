@@ -1,5 +1,6 @@
 """``stop``, ``start`` and ``restart``: for services, for stacks, and for names of either."""
 
+from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from typing import Final, NamedTuple
 
@@ -17,6 +18,7 @@ from swarmlet.cli.service import wait
 from swarmlet.cli.service.change import force_update
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
 
@@ -39,12 +41,20 @@ def stop_services(app: App, services: Sequence[ApiService], waiting: Waiting) ->
 
 def start_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
     """Start stopped services together, and wait until all run."""
+    if _starts_several_of_a_stack(services):
+        app.note("these start together; compose start and stack deploy follow depends_on")
     _set_all(app, services, stopped=False)
     if waiting.detach:
         return
     # An update that has waited for the start may fail it. A rollback of last week must not.
     unchanged = {s.id for s in services if not fetch_progress(app.client, s.id)[1].updating}
     _wait(app, services, waiting.timeout, unchanged=unchanged)
+
+
+def _starts_several_of_a_stack(services: Sequence[ApiService]) -> bool:
+    """The cluster does not store ``depends_on``, so a worker may start before its database."""
+    stacks = Counter(s.spec.labels.get(STACK_LABEL) for s in services if s.stopped)
+    return any(count > 1 for stack, count in stacks.items() if stack)
 
 
 def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
@@ -151,9 +161,10 @@ _HELP: Final = {
     "stop": "Stop {}, and wait until their tasks have ended.\n\n"
     "They keep their settings, replicas and data, and are no problem. They stay stopped until "
     "start, restart or stack deploy.",
-    "start": "Start stopped {} with the replicas that they had, and wait until they run.",
+    "start": "Start stopped {} with the replicas that they had, and wait until they run.\n\n"
+    "They start together, whatever depends_on says. compose start and stack deploy follow it.",
     "restart": "Replace the tasks of {} as an update does, one service after the other.\n\n"
-    "Stopped services are started. Jobs do not run again.",
+    "Stopped services are started. Jobs do not run again. The order is not that of depends_on.",
 }
 
 _EXAMPLE_NAMES: Final = {targets.SERVICE: "shop_web shop_worker", targets.STACK: "shop"}

@@ -114,8 +114,8 @@ def logs(app: App, /, names: tuple[str, ...], **how: Json) -> None:
 
 @click.command(
     epilog=example(
-        "swarmlet service logs -f web",
-        "swarmlet service logs --since 2d --until 1d --grep error web api",
+        "swarmlet service logs -f shop_web",
+        "swarmlet service logs --since 2d --until 1d --grep error shop_web shop_api",
     )
 )
 @click.argument("service", nargs=-1, required=True, type=SERVICE)
@@ -150,7 +150,7 @@ def show_stack_logs(app: App, names: Sequence[str], options: LogOptions) -> None
     _show(app, {"stack": ",".join(names)}, older_sources, options._asdict())
 
 
-@click.command(epilog=example("swarmlet task logs web.1", "swarmlet task logs q3x0f8c1a2"))
+@click.command(epilog=example("swarmlet task logs shop_web.1", "swarmlet task logs q3x0f8c1a2"))
 @click.argument("task", nargs=-1, required=True, type=TASK)
 @_options
 @pass_app

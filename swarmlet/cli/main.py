@@ -59,10 +59,10 @@ GROUP_EXAMPLES: Final = {
     "notify": ("swarmlet notify add https://ntfy.sh/TOPIC", "swarmlet notify test"),
     "route": (
         "swarmlet route ls",
-        "swarmlet service update --route-add shop.example.com,port=80 web",
+        "swarmlet service update --route-add shop.example.com,port=80 shop_web",
     ),
-    "job": ("swarmlet job ls", "swarmlet job history backup"),
-    "task": ("swarmlet task ls --filter service=web",),
+    "job": ("swarmlet job ls", "swarmlet job history shop_backup"),
+    "task": ("swarmlet task ls --filter service=shop_web",),
     "stack": ("swarmlet stack deploy -c shop.yml shop",),
     "compose": ("swarmlet compose up -d", "swarmlet compose -f production.yml logs -f web"),
     "network": ("swarmlet network create backend", "swarmlet network ls"),
@@ -89,7 +89,8 @@ GROUP_NOTES: Final = {
     "Else create another, and give it to the service with service update --config-rm and "
     "--config-add.",
     "image": "stack deploy --build builds and pushes. For a private registry, use docker login and "
-    "stack deploy --with-registry-auth.",
+    "stack deploy --with-registry-auth. To see whether there are newer images: stack deploy "
+    "--diff, or compose pull.",
     "job": "A scheduled job is a service, so service logs, update and rm apply. To create one: "
     "service create --mode replicated-job --schedule CRON. For a command that runs only once, use "
     "swarmlet run.",
@@ -97,7 +98,7 @@ GROUP_NOTES: Final = {
     "update --route-add or --route-rm.",
     "secret": "A secret cannot change. One from a stack file is replaced by the next deployment. "
     "Else create another, and give it to the service with service update --secret-rm and "
-    "--secret-add.",
+    "--secret-add. To read one: swarmlet exec SERVICE cat /run/secrets/NAME.",
     "service": "A service keeps containers of one image running. The service web of the stack shop "
     "is called shop_web.",
     "volume": "A node creates a volume when a service mounts it. For copies and regular backups, "
@@ -224,6 +225,11 @@ class _Root(LazyGroup):
         except BrokenPipeError:
             discard_stdout()
             ctx.exit(0)
+        except SwarmletError as error:
+            from swarmlet.cli.common import targets  # noqa: PLC0415 - only a failure needs it
+
+            targets.advise_full_names(ctx.ensure_object(App), error)
+            raise
 
 
 cli: Final = _Root(

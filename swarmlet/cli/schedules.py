@@ -51,7 +51,9 @@ def ls(app: App) -> None:
     print_table(app, _JOB_COLUMNS, rows, key="ID")
 
 
-@click.command(epilog=example("swarmlet job history backup", "swarmlet job history --log 7 backup"))
+@click.command(
+    epilog=example("swarmlet job history shop_backup", "swarmlet job history --log 7 shop_backup")
+)
 @_JOB
 @click.option("--log", type=int, metavar="RUN", help="Show the end of the log of this run.")
 @list_options()
@@ -66,7 +68,7 @@ def history(app: App, name: str, log: int | None) -> None:
     print_table(app, _RUN_COLUMNS, rows, key="Run")
 
 
-@click.command(epilog=example("swarmlet job run backup"))
+@click.command(epilog=example("swarmlet job run shop_backup"))
 @_JOB
 @DETACH
 @TIMEOUT
@@ -86,7 +88,7 @@ def run(app: App, name: str, timeout: str, *, detach: bool) -> None:
     app.note(f"job {name}: run {number} {record['State']}")
 
 
-@click.command(epilog=example("swarmlet job stop backup"))
+@click.command(epilog=example("swarmlet job stop shop_backup"))
 @_JOBS
 @pass_app
 def stop(app: App, names: tuple[str, ...]) -> None:
@@ -94,7 +96,7 @@ def stop(app: App, names: tuple[str, ...]) -> None:
     _post_each(app, names, "stop")
 
 
-@click.command(epilog=example("swarmlet job suspend backup"))
+@click.command(epilog=example("swarmlet job suspend shop_backup"))
 @_JOBS
 @pass_app
 def suspend(app: App, names: tuple[str, ...]) -> None:
@@ -102,7 +104,7 @@ def suspend(app: App, names: tuple[str, ...]) -> None:
     _post_each(app, names, "suspend")
 
 
-@click.command(epilog=example("swarmlet job resume backup"))
+@click.command(epilog=example("swarmlet job resume shop_backup"))
 @_JOBS
 @pass_app
 def resume(app: App, names: tuple[str, ...]) -> None:

@@ -28,6 +28,8 @@ def status(app: App) -> None:
 
     The exit status is 0 without a problem, 9 with any, 5 without a quorum, and 6 if not everything
     could be checked. A deployer sees the problems of the nodes and of its own stacks.
+
+    For one stack or service: swarmlet stack ps STACK, or swarmlet service why SERVICE.
     """
     is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)

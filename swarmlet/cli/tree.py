@@ -94,7 +94,7 @@ ROOT: Final[CommandTree] = {
         {
             "add": _entry("machines.setup:add", "Install swarmlet over ssh, and join the cluster"),
             "ls": _entry("node.show:ls", "List nodes"),
-            "ps": _entry("node.show:ps", "List the tasks of nodes"),
+            "ps": _entry("node.show:ps", "List the tasks of one node; task ls has those of all"),
             "inspect": _entry("node.show:inspect", "Show details of nodes"),
             "update": _entry("node.change:update", "Change a node's availability, role or labels"),
             "promote": _entry("node.change:promote", "Make nodes managers"),
@@ -185,9 +185,9 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "task": GroupEntry(
-        "Manage tasks: the containers of services",
+        "Show what runs on which node: the containers of services",
         {
-            "ls": _entry("task.show:ls", "List tasks"),
+            "ls": _entry("task.show:ls", "List what runs on every node"),
             "inspect": _entry("task.show:inspect", "Show details of tasks"),
             "logs": _entry("logs:task", "Show the logs of tasks"),
             "restart": _entry("task.show:restart", "Stop tasks and start new ones in their place"),
@@ -268,7 +268,7 @@ ROOT: Final[CommandTree] = {
         },
     ),
     "image": GroupEntry(
-        "Manage the images that the cluster stores",
+        "Store images in the cluster, and learn how to find newer ones",
         {
             "push": _entry("images.commands:push", "Push an image to the cluster, for all nodes"),
             "ls": _entry("images.commands:ls", "List the cluster's images"),
@@ -444,9 +444,16 @@ NO_OPTIONS: Final = {
     "--isolation": _WINDOWS,
     "--max-snapshots": _AUTO_COMPACTION,
     "--no-resolve": "log lines always show names; --raw leaves them out",
+    "--previous": "the logs of earlier tasks are included; swarmlet task logs shows one task's",
     "--scope": "the driver decides it: overlay networks span all nodes",
     "--skip-interpolation": "the output shows what would be deployed, with variables filled in",
     "--snapshot-interval": _AUTO_COMPACTION,
+}
+
+#: Flags that Docker also takes as ``--flag=false``, and what to write here.
+FLAGS_WITHOUT_VALUE: Final = {
+    "--detach": "write --detach alone, or leave it out",
+    "--interactive": "leave it out; for a command that must not read stdin, add </dev/null",
 }
 
 #: Docker's aliases of subcommands.

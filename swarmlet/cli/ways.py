@@ -48,6 +48,9 @@ SYNONYMS: Final = {
     "env": "vars variables environment",
     "use": "use-context switch",
     "validate": "lint",
+    "why": "explain",
+    "endpoints": "ip address addresses",
+    "outdated": "newer updates",
 }
 
 
@@ -79,7 +82,7 @@ WAYS: Final = (
     Way("swarmlet stack deploy -c FILE --build STACK", "build the images, and deploy them",
         "build, builder, buildx, image build"),
     Way("swarmlet stack deploy -c FILE --diff STACK", "show what would change, also newer images",
-        "diff, plan, outdated"),
+        "diff, plan, outdated, image outdated"),
     Way("swarmlet stack deploy -c FILE STACK", "give all services the newest images of their tags",
         "pull, image pull, outdated"),
     Way("swarmlet stack deploy -c FILE --with-registry-auth STACK",
@@ -94,6 +97,7 @@ WAYS: Final = (
         "stack status, stack inspect"),
     Way("swarmlet service ls", "list services with their replicas, images and ports",
         "ps, ls all, port, ports, image ps"),
+    Way("swarmlet service ls --watch", "follow the replicas until they run", "wait"),
     Way("swarmlet task ls", "list the containers of all services", "ps, task ps, task status"),
     Way("swarmlet service why SERVICE", "say whether it runs as asked, or why not",
         "service status, debug, troubleshoot"),
@@ -145,6 +149,8 @@ WAYS: Final = (
         "ls logs, inspect logs, attach"),
     Way("swarmlet cp SERVICE:PATH FOLDER", "copy files out of a service that has the volume",
         "volume cp, volume export"),
+    Way("swarmlet run SERVICE ls PATH", "list the files of a volume that the service has",
+        "volume browse, volume exec"),
     Way("swarmlet forward SERVICE PORT", "reach a port from this machine", "port, connect"),
     Way("swarmlet events", "show events as they happen", "ls events, node events"),
     Way("swarmlet stats", "show the use of processor and memory", "node stats"),

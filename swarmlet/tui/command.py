@@ -51,7 +51,10 @@ MIN_REFRESH = 0.05
 @click.option("--ascii", "plain", is_flag=True, help="Use only ASCII characters.")
 @pass_app
 def top(app: App, view: str, refresh: float, *, readonly: bool, once: bool, plain: bool) -> None:
-    """Show the live dashboard of the cluster."""
+    """Show the live dashboard of the cluster. In it, ? lists all keys.
+
+    For a table of CPU and memory: swarmlet stats. For processes: swarmlet exec SERVICE ps.
+    """
     if refresh < MIN_REFRESH:
         raise BadValue(
             f"--refresh: {refresh:g} is too small", advice=f"use {MIN_REFRESH:g} or more"

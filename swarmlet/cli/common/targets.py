@@ -1,12 +1,14 @@
 """Finds the services that a user means by names of services and of stacks."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.services import list_services
-from swarmlet.cli.errors import NoSuchObject, UsageError
+from swarmlet.cli.errors import NoSuchObject, UsageError, missing_service_names
+from swarmlet.errors import SwarmletError
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.paths import name_some
@@ -72,12 +74,28 @@ def _advice(name: str, listed: Sequence[ApiService], verb: str, kinds: Sequence[
     """What a user may have meant by a name that was not found."""
     for other in _meanings(name, listed):
         return f"it is a {other.kind}: swarmlet {other.kind} {verb} {name}"
+    if advice := _name_in_full([name], listed):
+        return advice
     full_names = [service.spec.name for service in listed]
-    if in_stacks := [full for full in full_names if full.endswith(f"_{name}")]:
-        return f"a service's name begins with its stack: {name_some(in_stacks)}"
     if verb in _TASK_VERBS and name.partition(".")[0] in full_names:
         return f"for one task: swarmlet task {verb} {name}"
     lists = " and ".join(f"swarmlet {kind} ls" for kind in kinds)
     if verb == "logs":
         return f"see {lists}; service logs and stack logs also find those that were removed"
     return f"see {lists}"
+
+
+def advise_full_names(app: App, error: SwarmletError) -> None:
+    """Let an error about a missing ``db`` name the services that a stack file calls so."""
+    if names := missing_service_names(error):
+        with suppress(SwarmletError):  # the first error matters, and has general advice
+            error.advice = _name_in_full(names, list_services(app)) or error.advice
+
+
+def _name_in_full(names: Sequence[str], listed: Sequence[ApiService]) -> str:
+    """The advice for names such as ``db`` or ``db.1``; "" if no stack has such a service."""
+    endings = tuple(f"_{name.partition('.')[0]}" for name in names)
+    in_stacks = [service.spec.name for service in listed if service.spec.name.endswith(endings)]
+    if not in_stacks:
+        return ""
+    return f"a service's name begins with its stack: {name_some(in_stacks)}"

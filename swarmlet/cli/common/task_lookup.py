@@ -6,8 +6,9 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import tasks
-from swarmlet.cli.errors import FULL_NAME, NoSuchObject
+from swarmlet.cli.errors import NoSuchObject
 from swarmlet.client.api import RemoteError, encode_filters, quote_segment
+from swarmlet.errors import About
 from swarmlet.model.json_types import Json
 
 #: The states in which a task has a running container, the preferred one last.
@@ -27,20 +28,23 @@ def find_latest_task(app: App, reference: str) -> Json:
     task = _find(app, reference, runs=False)
     if task is None:
         raise NoSuchObject(
-            f"there is no task {reference}", advice="swarmlet task ls lists the tasks"
+            f"there is no task {reference}",
+            advice="swarmlet task ls lists the tasks",
+            about=About("task", (reference,)),
         )
     return task
 
 
 @contextmanager
-def advising_full_name() -> Generator[None]:
+def advising_full_name(name: str) -> Generator[None]:
     """An engine that finds no container cannot know that the name may be one of a Compose file."""
     try:
         yield
     except RemoteError as error:
         if error.status != 404:
             raise
-        raise NoSuchObject(error.message, advice=error.advice or FULL_NAME) from error
+        about = About("container", (name,))
+        raise NoSuchObject(error.message, advice=error.advice, about=about) from error
 
 
 def running_tasks(app: App, service: str) -> list[Json]:

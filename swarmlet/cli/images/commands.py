@@ -27,6 +27,11 @@ COLUMNS: Final = (
     Column("SERVICES", "Services", 1),
 )
 
+_ONLY_STORED: Final = (
+    "this lists only what the cluster stores; swarmlet service ls shows the images that run\n"
+    "to find newer ones: swarmlet stack deploy --diff -c FILE STACK, or swarmlet compose pull"
+)
+
 
 @click.command(
     epilog=example("swarmlet image push app:2", "swarmlet image push --input app.tar app:2")
@@ -59,7 +64,11 @@ def push(app: App, image: str, archive: str | None) -> None:
 @list_options("name")
 @pass_app
 def ls(app: App, wanted: FilterValues) -> None:
-    """List the images of the cluster's store, with their nodes and the services that need them."""
+    """List the images of the cluster's store, with their nodes and the services that need them.
+
+    For the images that services run: swarmlet service ls. To see whether there are newer ones:
+    swarmlet stack deploy --diff -c FILE STACK, or swarmlet compose pull.
+    """
     prefixes = tuple(wanted.get("name") or [""])
     images = [i for i in app.client.get("/swarmlet/images") if i["Repository"].startswith(prefixes)]
     images.sort(key=lambda image: (image["Repository"], image["PushedAt"]))
@@ -72,6 +81,8 @@ def ls(app: App, wanted: FilterValues) -> None:
     if app.quiet:
         rows = list({row["ID"]: row for row in rows}.values())
     print_table(app, COLUMNS, rows, key="ID")
+    if not rows or app.is_terminal(err=True):
+        app.note_below_list(_ONLY_STORED)
     registry.warn_of_missing_copies(app)
 
 

@@ -81,6 +81,8 @@ def upgrade(
 
     Nodes are reached as setup and node add reached them, or else by their host names and addresses.
     Name a MACHINE (USER@HOST) only for a node that is not found in these ways.
+
+    For newer images of your applications, use stack deploy or compose pull.
     """
     passphrase = read_passphrase(passphrase_file, confirm=False) if passphrase_file else ""
     was_repaired = _repair_silent_nodes(app, machine, skip, allow_older=allow_older)

@@ -73,12 +73,17 @@ def _format_manager_status(node: ApiNode) -> str:
 @NO_RESOLVE
 @pass_app
 def ps(app: App, node: tuple[str, ...], wanted: FilterValues, *, no_resolve: bool) -> None:
-    """List the tasks of nodes (default: this node)."""
+    """List the tasks of nodes (default: the one that answers this command).
+
+    For what runs on every node: swarmlet task ls.
+    """
     node_tasks = []
     for name in node or ("self",):
         node_id = get_node(app, name).id
         node_tasks += tasks.fetch_tasks(app, encode_filters(**wanted, node=[node_id]))
     tasks.print_tasks(app, node_tasks, no_resolve=no_resolve)
+    if not node and app.is_terminal(err=True):
+        app.note_below_list("these are the tasks of one node; for every node: swarmlet task ls")
 
 
 def get_node(app: App, name: str) -> ApiNode:

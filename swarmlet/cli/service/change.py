@@ -82,9 +82,9 @@ def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> Non
     headings=flags.HEADINGS,
     params=flags.update_params(),
     epilog=example(
-        "swarmlet service update --image nginx:1.30 web",
-        "swarmlet service update --network-add backend --publish-add 8080:80 web",
-        "swarmlet service update --env-add DEBUG=1 --constraint-rm node.role==worker web",
+        "swarmlet service update --image nginx:1.30 shop_web",
+        "swarmlet service update --network-add backend --publish-add 8080:80 shop_web",
+        "swarmlet service update --env-add DEBUG=1 --constraint-rm node.role==worker shop_web",
     ),
 )
 @DETACH
@@ -109,7 +109,7 @@ def update(app: App, /, service: str, **given: Json) -> None:
     _wait_for_service(app, service, detach=given["detach"], timeout=timeout)
 
 
-@click.command("edit", epilog=example("swarmlet service edit web"))
+@click.command("edit", epilog=example("swarmlet service edit shop_web"))
 @click.argument("name", metavar="SERVICE", type=SERVICE)
 @DETACH
 @TIMEOUT
@@ -252,7 +252,7 @@ def _wait_for_service(app: App, name: str, *, detach: bool, timeout: float | Non
         _print_routes(app, service["ID"], service["Spec"])
 
 
-@click.command(epilog=example("swarmlet service scale web=5 worker=2"))
+@click.command(epilog=example("swarmlet service scale shop_web=5 shop_worker=2"))
 @click.argument(
     "scales", nargs=-1, required=True, metavar="SERVICE=REPLICAS...", type=ObjectNameType("scale")
 )
@@ -267,7 +267,7 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
         name, equals, number = argument.rpartition("=")
         if not equals or not number.isdigit():
             raise UsageError(
-                f"expected SERVICE=REPLICAS, not {argument!r}", advice="for example web=3"
+                f"expected SERVICE=REPLICAS, not {argument!r}", advice="for example shop_web=3"
             )
         replicas[name] = number
     done: list[str] = []
@@ -284,7 +284,7 @@ def scale(app: App, scales: tuple[str, ...], timeout: str, *, detach: bool) -> N
 
 
 @click.command(
-    epilog=example("swarmlet service promote web", "swarmlet service promote --full web")
+    epilog=example("swarmlet service promote shop_web", "swarmlet service promote --full shop_web")
 )
 @click.argument("service", type=SERVICE)
 @click.option("--full", is_flag=True, help="Skip all remaining steps.")
@@ -311,7 +311,9 @@ def promote(app: App, service: str, timeout: str, *, full: bool, detach: bool) -
 
 
 @click.command(
-    epilog=example("swarmlet service rollback web", "swarmlet service rollback --to 214 web")
+    epilog=example(
+        "swarmlet service rollback shop_web", "swarmlet service rollback --to 214 shop_web"
+    )
 )
 @click.argument("service", type=SERVICE)
 @click.option(
@@ -349,7 +351,7 @@ def _was_only_restarted(service: Json) -> bool:
     return [change.path for change in changes] == ["TaskTemplate.ForceUpdate"]
 
 
-@click.command(epilog=example("swarmlet service override db"))
+@click.command(epilog=example("swarmlet service override shop_db"))
 @click.argument("service", type=SERVICE)
 @pass_app
 def override(app: App, service: str) -> None:
@@ -363,7 +365,7 @@ def override(app: App, service: str) -> None:
     app.out(f"{', '.join(dict.fromkeys(names))} may stop now.")
 
 
-@click.command(epilog=example("swarmlet service rm web"))
+@click.command(epilog=example("swarmlet service rm shop_web"))
 @click.argument("service", nargs=-1, required=True, type=SERVICE)
 @pass_app
 def rm(app: App, service: tuple[str, ...]) -> None:

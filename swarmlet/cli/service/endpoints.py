@@ -30,7 +30,7 @@ COLUMNS: Final = (
 )
 
 
-@click.command(epilog=example("swarmlet service endpoints web"))
+@click.command(epilog=example("swarmlet service endpoints shop_web"))
 @click.argument("service", type=SERVICE)
 @FORMAT
 @pass_app

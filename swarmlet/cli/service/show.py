@@ -40,20 +40,24 @@ def ls(app: App, wanted: FilterValues) -> None:
     services.print_services(app, matches)
 
 
-@click.command(epilog=example("swarmlet service ps web", "swarmlet service ps --no-trunc web"))
+@click.command(
+    epilog=example("swarmlet service ps shop_web", "swarmlet service ps --no-trunc shop_web")
+)
 @click.argument("service", nargs=-1, required=True, type=SERVICE)
 @list_options("id", "name", "node", "desired-state")
 @NO_RESOLVE
 @pass_app
 def ps(app: App, service: tuple[str, ...], wanted: FilterValues, *, no_resolve: bool) -> None:
-    """List the tasks of services, earlier ones included."""
+    """List the tasks of services, earlier ones included. For all services: swarmlet task ls."""
     ids = [str(services.get_service(app, name)["ID"]) for name in service]
     service_tasks = tasks.fetch_tasks(app, encode_filters(**wanted, service=ids))
     tasks.print_tasks(app, service_tasks, no_resolve=no_resolve)
 
 
 @click.command(
-    epilog=example("swarmlet service inspect web", "swarmlet service inspect --pretty web")
+    epilog=example(
+        "swarmlet service inspect shop_web", "swarmlet service inspect --pretty shop_web"
+    )
 )
 @click.argument("service", nargs=-1, required=True, type=SERVICE)
 @click.option("--pretty", is_flag=True, help="Show readable text instead of JSON.")
@@ -90,9 +94,9 @@ _LATEST: Final = 3
 
 @click.command(
     epilog=example(
-        "swarmlet service history web",
-        "swarmlet service history web --diff",
-        "swarmlet service history web --diff 214",
+        "swarmlet service history shop_web",
+        "swarmlet service history shop_web --diff",
+        "swarmlet service history shop_web --diff 214",
     )
 )
 @click.argument("service", required=False, type=SERVICE)

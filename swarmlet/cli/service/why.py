@@ -28,7 +28,7 @@ from swarmlet.runtime.plain_text import one_line
 MAX_ALIKE: Final = 20
 
 
-@click.command("why", epilog=example("swarmlet service why web"))
+@click.command("why", epilog=example("swarmlet service why shop_web"))
 @click.argument("name", metavar="SERVICE", type=SERVICE)
 @pass_app
 def service(app: App, name: str) -> None:
@@ -213,7 +213,9 @@ def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:
         yield "When the node returns, one task remains in each slot."
 
 
-@click.command("why", epilog=example("swarmlet task why web.1", "swarmlet task why q3x0f8c1a2"))
+@click.command(
+    "why", epilog=example("swarmlet task why shop_web.1", "swarmlet task why q3x0f8c1a2")
+)
 @click.argument("name", metavar="TASK", type=TASK)
 @pass_app
 def task(app: App, name: str) -> None:

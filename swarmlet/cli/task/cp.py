@@ -67,9 +67,9 @@ class _RemotePath(NamedTuple):
 def copy(app: App, /, source: str, destination: str, *, archive: bool, follow_link: bool) -> None:
     """Copy a file or a folder into a task or out of it, on any node.
 
-    Write the task's side as TASK:PATH, where TASK is a service (web) or one of its tasks (web.1).
-    FOLDER/. copies only the contents. In place of the local path, - is a tar archive on stdin or
-    stdout.
+    Write the task's side as TASK:PATH, where TASK is a service (shop_web) or one of its tasks
+    (shop_web.1). FOLDER/. copies only the contents. In place of the local path, - is a tar archive
+    on stdin or stdout.
     """
     options = CopyOptions(keeps_owners=archive, follows_link=follow_link)
     copy_between(app, source, destination, options)
@@ -124,7 +124,7 @@ def _container_of(app: App, task: str, running: Json | None) -> str:
     """
     if running:
         return str(running["ID"])
-    with task_lookup.advising_full_name():
+    with task_lookup.advising_full_name(task):
         return str(app.client.get(f"/containers/{quote_segment(task)}/json")["Id"])
 
 

@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup, terminal
 from swarmlet.cli.common.options import ObjectNameType
-from swarmlet.cli.errors import FULL_NAME, NoSuchObject
+from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task import streams
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import quote_segment
-from swarmlet.errors import SwarmletError, Unavailable
+from swarmlet.errors import About, SwarmletError, Unavailable
 from swarmlet.model.json_types import Json
 
 #: The default command: bash if the image has it, else sh.
@@ -41,10 +41,10 @@ class ExecInterrupted(Unavailable):
 @click.command(
     context_settings={"allow_interspersed_args": False},
     epilog=example(
-        "swarmlet exec web.1",
-        "swarmlet exec web.1 ls -l /srv",
-        "gunzip < dump.sql.gz | swarmlet exec -i db psql -U shop",
-        "swarmlet exec --image busybox web",
+        "swarmlet exec shop_web.1",
+        "swarmlet exec shop_web.1 ls -l /srv",
+        "gunzip < dump.sql.gz | swarmlet exec -i shop_db psql -U shop",
+        "swarmlet exec --image busybox shop_web",
     ),
 )
 @click.option("-i", "--interactive", is_flag=True, help="Pass stdin to the command.")
@@ -59,9 +59,9 @@ class ExecInterrupted(Unavailable):
 def execute(app: App, /, task: str, command: tuple[str, ...], **given: Json) -> int:
     """Run COMMAND (default: a shell) in TASK, on any node.
 
-    TASK is a service (web), one of its tasks (web.1), or the identifier of a task or a container.
-    If stdin and stdout are terminals, the command has a terminal too. It gets a redirected file,
-    but a pipe only with -i. The exit status is that of the command.
+    TASK is a service (shop_web), one of its tasks (shop_web.1), or the identifier of a task or a
+    container. If stdin and stdout are terminals, the command has a terminal too. It gets a
+    redirected file, but a pipe only with -i. The exit status is that of the command.
 
     With --image, COMMAND runs in a container of that image, which shares the task's network and
     processes. The task's files are in /proc/1/root.
@@ -90,7 +90,7 @@ def run_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool 
         body["ConsoleSize"] = streams.terminal_size()  # engines before 23.0 need a resize too
     running_task = task_lookup.find_running_task(app, task)
     exec_path = f"/containers/{quote_segment(running_task['ID'] if running_task else task)}/exec"
-    with task_lookup.advising_full_name():
+    with task_lookup.advising_full_name(task):
         path = f"/exec/{quote_segment(str(app.client.post(exec_path, body)['Id']))}"
     try:
         _run(app, path, interactive=interactive, tty=tty)
@@ -98,7 +98,9 @@ def run_inside(app: App, task: str, command: RemoteCommand, *, privileged: bool 
         _warn_if_running(app, path, task)
         raise
     status = _exit_status(app, path, may_detach=interactive and tty)
-    if status in _NOT_STARTED:
+    if status in _NOT_STARTED and command.words and command.words[0].startswith("-"):
+        app.note(f"{command.words[0]} was taken for the command: put options before {task}")
+    elif status in _NOT_STARTED:
         missing = "such program" if command.words else "shell"
         app.note(f"if the image has no {missing}, bring one: swarmlet exec --image busybox {task}")
     return status
@@ -113,7 +115,7 @@ def run_beside(
     interactive, tty = _streams(app, command)
     running_task = task_lookup.find_running_task(app, task)
     if running_task is None:
-        raise NoSuchObject(f"there is no task {task}", advice=FULL_NAME)
+        raise NoSuchObject(f"there is no task {task}", about=About("service", (task,)))
     # As with a plain exec, no entry point of the image comes between.
     request = replace(
         command.as_one_off(tty=tty),

@@ -13,7 +13,7 @@ from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import BadValue, NoSuchObject
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.amounts import format_count
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import About, FailedPrecondition
 from swarmlet.model.peaks import PEAKS_KEPT_FOR, PeakHistory, PeakSeries
 from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.runtime.clock import SECOND
@@ -101,6 +101,7 @@ def _select(app: App, history: PeakHistory, names: Sequence[str]) -> list[PeakSe
             raise NoSuchObject(
                 f"no service, stack or node called {name} has peaks in this period",
                 advice="swarmlet stats --since 48h lists all that have some",
+                about=About("service", (name,)),
             )
     return [series for series in everything if not _names_of(series).isdisjoint(names)]
 

@@ -21,7 +21,9 @@ def ls(app: App, wanted: FilterValues, *, no_resolve: bool) -> None:
     tasks.print_tasks(app, matches, no_resolve=no_resolve)
 
 
-@click.command(epilog=example("swarmlet task restart web.3", "swarmlet task restart q3x0f8c1a2"))
+@click.command(
+    epilog=example("swarmlet task restart shop_web.3", "swarmlet task restart q3x0f8c1a2")
+)
 @click.argument("task", nargs=-1, required=True, type=TASK)
 @pass_app
 def restart(app: App, task: tuple[str, ...]) -> None:
@@ -44,7 +46,9 @@ def restart(app: App, task: tuple[str, ...]) -> None:
     for_each_name(app, task, restart_task)
 
 
-@click.command(epilog=example("swarmlet task inspect web.1", "swarmlet task inspect q3x0f8c1a2"))
+@click.command(
+    epilog=example("swarmlet task inspect shop_web.1", "swarmlet task inspect q3x0f8c1a2")
+)
 @click.argument("task", nargs=-1, required=True, type=TASK)
 @INSPECT_FORMAT
 @pass_app

@@ -14,6 +14,7 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.task.peaks import print_peaks
 from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.display.resources.tasks import task_name, task_node, task_usage
+from swarmlet.errors import About
 from swarmlet.model.dashboard import Board, TaskRow
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime import console
@@ -37,9 +38,9 @@ _OTHER_LINES: Final = 3
 @click.command(
     epilog=example(
         "swarmlet stats",
-        "swarmlet stats --no-stream web db.1",
+        "swarmlet stats --no-stream shop_web shop_db.1",
         "swarmlet stats --since 12h",
-        "swarmlet stats --since 02:00 --until 04:00 db",
+        "swarmlet stats --since 02:00 --until 04:00 shop_db",
     )
 )
 @click.argument(
@@ -62,12 +63,16 @@ _OTHER_LINES: Final = 3
 def stats(app: App, names: tuple[str, ...], since: str, until: str, *, no_stream: bool) -> None:
     """Show the resource usage of tasks: processor, memory, network and disk.
 
+    It goes on until Ctrl-C, also into a pipe. For one table, add --no-stream.
+
     With --since, show the highest processor and memory usage of each node and service, and when
     that was. Name services, stacks or nodes to see their course over that time.
     """
     if since or until:
         print_peaks(app, names, since, until)
         return
+    if not no_stream and not app.is_terminal():
+        app.note("this goes on until Ctrl-C; for one table, add --no-stream")
     cluster = ClusterModel()
     for line in app.client.stream_json("/swarmlet/board"):
         board = decode(line, Board)
@@ -93,7 +98,11 @@ def _running_tasks(cluster: ClusterModel, names: Sequence[str]) -> list[TaskRow]
     tasks = [t for t in cluster.tasks.values() if not names or _names(cluster, t) & set(names)]
     for name in names:
         if not any(name in _names(cluster, task) for task in tasks):
-            raise NoSuchObject(f"{name} has no tasks", advice="swarmlet service ls lists services")
+            raise NoSuchObject(
+                f"{name} has no tasks",
+                advice="swarmlet service ls lists services",
+                about=About("task", (name,)),
+            )
     return sorted(
         (task for task in tasks if task.state == "running"),
         key=lambda task: (-task_usage(cluster, task).cpu, task_name(cluster, task)),

@@ -1,5 +1,6 @@
 """The command tree: every command loads, has help with an example, and is imported lazily."""
 
+import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -30,6 +31,16 @@ def test_every_command_shows_an_example(path):
     assert "Example:" in result.output
     assert f"swarmlet {path[0].replace('swarm', '') or ''}".strip() in result.output
     assert all(len(line) <= 90 for line in result.output.splitlines())
+
+
+@pytest.mark.parametrize(
+    "noun", ["exec", "run", "cp", "forward", "stats", "service", "task", "job"]
+)
+def test_the_examples_call_services_as_a_stack_does(noun):
+    helps = [CliRunner().invoke(cli, [*p, "--help"]).output for p in paths() if p[0] == noun]
+    lines = [line for text in helps for line in text.partition("Example:")[2].splitlines()]
+    short_name = re.compile(r"(?<!--name)(?<!-h)[ =](web|db|backup)\b")
+    assert [line for line in lines if short_name.search(line)] == []
 
 
 def test_swarm_verbs_are_aliases():

@@ -7,6 +7,7 @@ from fnmatch import filter as matching
 import pytest
 from swarmlet import __version__
 from swarmlet.cli import hints
+from swarmlet.cli.app import App
 from swarmlet.cli.errors import render_error
 from swarmlet.cli.main import GROUP_NOTES
 from swarmlet.cli.tree import ROOT, GroupEntry, entry_at
@@ -88,6 +89,10 @@ secret update key: service update --secret-rm
 job create: service create --name JOB
 domains:add shop.example.com: service update --route-add
 why web: service why
+explain pod web.1: task why
+ip web: service endpoints
+wait web: service ls --watch
+volume browse data: run SERVICE ls
 """
 CASES = [line.rpartition(": ")[::2] for line in MEANT.strip().splitlines()]
 
@@ -118,6 +123,7 @@ def test_a_known_word_leads_to_our_command_and_does_nothing(cli, api, line, expe
         ("service help", "swarmlet service --help lists the commands"),
         ("rename a b", "swarmlet --help lists the commands"),
         ("plugin install a", "swarmlet --help lists the commands"),
+        ("stack deploy --detach=false shop", "write --detach alone, or leave it out"),
         ("docker", "swarmlet --help lists the commands"),
         ("/", "swarmlet --help lists the commands"),
     ],
@@ -183,6 +189,7 @@ WRITTEN = {
 
 #: For the other ways: where the help of the command, or of its options, promises the job.
 PROMISED = {
+    "service ls --watch": "show changes",
     "stack deploy -c": "Each image is the newest of its tag",
     "stack deploy -c --build": "Build the images",
     "stack deploy -c --diff": "each field that would change",
@@ -259,3 +266,25 @@ def test_the_options_that_the_help_of_a_group_names_exist(note):
     paths = [path for path in ("service create", "service update", "stack deploy") if path in note]
     flags = ["--help", *(flag for path in paths for flag in flags_of(path))]
     assert [name for name in re.findall(r"--[\w*-]+", note) if not matching(flags, name)] == []
+
+
+@pytest.mark.parametrize(
+    ("line", "is_terminal", "is_shown"),
+    [("node ps", True, True), ("node ps", False, False), ("node ps wrk-1", True, False)],
+)
+def test_the_tasks_of_one_node_lead_to_those_of_all(
+    cli, api, monkeypatch, line, is_terminal, is_shown
+):
+    node = swarm.node("mgr-1")
+    api.on(f"GET /nodes/{node['ID']}", node)
+    api.on("GET /nodes/wrk-1", swarm.node("wrk-1"))
+    monkeypatch.setattr(App, "is_terminal", lambda _, err=False: is_terminal and err)
+    done = cli(*line.split())
+    assert (done.status, "swarmlet task ls" in done.err) == (0, is_shown)
+
+
+@pytest.mark.parametrize("line", ["image --help", "image ls --help", "image ls", "image newer"])
+def test_the_commands_for_images_lead_to_newer_ones(cli, api, line):
+    api.on("GET /swarmlet/images", [])
+    done = cli(*line.split())
+    assert re.search(r"stack\s+deploy[^.]*--diff", done.out + done.err)

@@ -64,6 +64,12 @@ async def test_a_stopped_stack_shows_as_stopped_and_comes_back(cluster, run):
     assert len(cluster.store.tasks_of_service(cluster.world.named("shop_migrate").id)) == tasks
 
 
+async def test_a_start_says_that_it_does_not_follow_depends_on(run):
+    await run("stop shop")
+    assert "depends_on" not in (await run("start shop_web")).err
+    assert "these start together" in (await run("start shop")).err
+
+
 async def test_names_are_checked_before_anything_stops(cluster, run):
     await run("service create -d --no-resolve-image --name shop app:1")
     before = cluster.store.index

@@ -97,3 +97,8 @@ def test_stats_fails_for_an_unknown_name(cli):
 )
 def test_sizes_are_formatted_in_binary_units(size, text):
     assert format_bytes(size) == text
+
+
+def test_stats_says_how_it_ends_if_its_output_is_a_pipe(cli):
+    assert "add --no-stream" in cli("stats").err
+    assert cli("stats", "--no-stream").err == ""
