@@ -111,6 +111,17 @@ def waiting_line(task: Task, reason: str) -> str:
     return f"{slot_name(task)} waits for {reason}; {advice}"
 
 
+def one_off_lines(view: StoreView, node_id: str) -> list[str]:
+    """A line for each one-off on a node. None can move, and a cut one is not run again."""
+    if node_id in view.down_nodes():
+        return []  # only the node itself removes their records, so a wait would never end
+    names = sorted(each.name for each in view.containers_on_node(node_id) if each.one_off)
+    return [
+        f"the one-off {name} keeps the node until it ends; to stop it now, run docker stop there"
+        for name in names
+    ]
+
+
 def notes(view: StoreView, service: Service, now: Instant) -> Iterator[str]:
     """The lines of ``service why`` about a service's budget."""
     if budget := budget_of(view, service):

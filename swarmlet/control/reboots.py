@@ -71,6 +71,7 @@ def outlook(view: StoreView, node: Node, now: Instant) -> Outlook:
     # The task of a global service belongs to its node: it is no reason to keep that node.
     result.staying = {task.service_name for task in down_until_return if task.slot}
     result.waiting = list(_budget_waits(Gate(view, now), down_until_return, down_while_moving))
+    result.waiting += planned_work.one_off_lines(view, node.id)
     _hold_sleepers(view, node, result)
     for service, line in _unrecovered_services(view, node):
         result.lacking.append(line)

@@ -11,10 +11,12 @@ class _Report(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class DrainBudgets(_Report, frozen=True):
-    """The budgets that a drain would wait for, and what it would risk."""
+    """The budgets and one-offs that a drain would wait for, and what it would risk."""
 
     waiting: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    #: How many of ``waiting`` are one-offs, which no list of tasks has.
+    one_offs: int = 0
 
 
 class ImageLoss(_Report, frozen=True):

@@ -97,8 +97,9 @@ def reboot(  # noqa: PLR0913 - its options
 ) -> None:
     """Drain and reboot nodes over ssh, one at a time, within the budgets and the quorum.
 
-    The command first shows which services would be interrupted. After each node, it waits until
-    all serves again. It stops at the first node that does not come back; repeat it to continue.
+    The command first shows which services would be interrupted. It waits for a node's one-offs,
+    and after each node until all serves again. It stops at the first node that does not come back;
+    repeat it to continue.
     """
     if bool(node) == every:
         raise UsageError("name the nodes or give --all", advice="swarmlet node ls lists the nodes")
@@ -277,7 +278,7 @@ class RollingReboot:
         machine.report("rebooted; all serves again")
 
     def _wait_for_budgets(self, node: ClusterNode, machine: Machine, turn: Reboot) -> Reboot:
-        """Wait until the budgets allow the drain; return the progress to store with the drain."""
+        """Wait until budgets and one-offs allow the drain; return the progress to store with it."""
         self._record(node, turn)  # from now on, a person can override
         try:
             outlook = self._wait_for(node, machine, lambda outlook: "; ".join(outlook.waiting))

@@ -127,7 +127,7 @@ def lead(app: App, node: str) -> None:
 
 @click.command(epilog=example("swarmlet node drain wrk-2", "swarmlet node drain --wait wrk-2"))
 @NODES
-@click.option("--wait", is_flag=True, help="Wait until the nodes run no tasks.")
+@click.option("--wait", is_flag=True, help="Wait until the nodes run no tasks and no one-offs.")
 @TIMEOUT
 @pass_app
 def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
@@ -196,7 +196,7 @@ class _Drain(NamedTuple):
     node: ApiNode
     live_tasks: int
     volumes: list[DrainWait]
-    #: A line for each task that a budget keeps on the node.
+    #: A line for each task that a budget keeps on the node, and for each one-off.
     budget_waits: tuple[str, ...]
 
     @property
@@ -216,7 +216,9 @@ def _read_drain(app: App, node_id: str) -> _Drain:
     node_tasks = tasks.fetch_tasks(app, encode_filters(node=[node_id]))
     live_tasks = sum(task.status.state in LIVE for task in node_tasks)
     volumes = reports.moving_volumes(app, node_id)
-    budget_waits = reports.drain_budgets(app, node_id).waiting if live_tasks else ()
+    budgets = reports.drain_budgets(app, node_id)
+    live_tasks += budgets.one_offs
+    budget_waits = budgets.waiting if live_tasks else ()
     return _Drain(get_node(app, node_id), live_tasks, volumes, budget_waits)
 
 

@@ -21,9 +21,12 @@ from swarmlet.state.sidecars import main_of
 async def inspect_drain(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/nodes/{id}/budgets``: what a drain would wait for, and what it would risk."""
     view = await fresh_view(call)
-    tasks = [t for t in view.tasks_on_node(find_node(view, call.params["id"]).id) if t.is_active]
+    node = find_node(view, call.params["id"])
+    tasks = [task for task in view.tasks_on_node(node.id) if task.is_active]
     waiting = sorted(planned_work.waiting_lines(view, tasks, call.backend.now(), drains=True))
-    return ApiResponse(DrainBudgets(tuple(waiting), tuple(planned_work.risk_warnings(view, tasks))))
+    one_offs = planned_work.one_off_lines(view, node.id)
+    warnings = planned_work.risk_warnings(view, tasks)
+    return ApiResponse(DrainBudgets((*waiting, *one_offs), tuple(warnings), len(one_offs)))
 
 
 async def inspect_reboot(call: ApiCall) -> ApiResponse:

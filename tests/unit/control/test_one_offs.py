@@ -2,7 +2,7 @@
 
 import pytest
 from msgspec.structs import replace
-from swarmlet.control import forwarding, one_offs
+from swarmlet.control import forwarding, one_offs, planned_work, reboots
 from swarmlet.control.volumes import notes
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.objects import NodeState
@@ -42,6 +42,22 @@ def scale_to_zero(world):
     service = world.found("db")
     world.update(replace(service, spec=service.spec.with_replicas(0)))
     world.rest()
+
+
+def test_a_reboot_waits_for_a_one_off_without_volumes_unless_its_node_is_down(world):
+    world.service(a_service("web"))
+    world.rest()
+    world.do(attach(world, "n2", "web"))
+
+    def waiting(node_id):
+        return reboots.outlook(world.store, world.store.node(node_id), world.now).waiting
+
+    [line] = waiting("n2")
+    assert f"the one-off a.run.{IDENT} keeps the node" in line
+    assert waiting("n1") == []
+    node = world.store.node("n2")
+    world.nodes(replace(node, status=replace(node.status, state=NodeState.DOWN)))
+    assert planned_work.one_off_lines(world.store, "n2") == []
 
 
 def test_a_one_off_goes_to_its_volumes_also_if_no_task_is_left(world):

@@ -261,6 +261,16 @@ def test_drain_can_wait_until_the_node_is_empty(cli, api):
     assert result.out == "Node wrk-1 is empty.\n"
 
 
+def test_a_node_with_a_one_off_is_not_called_empty(cli, api):
+    _node_routes(api, "wrk-1")
+    budgets = {"Waiting": ["the one-off web.run.x keeps the node"], "OneOffs": 1}
+    api.on(f"GET /swarmlet/nodes/{swarm.node('wrk-1')['ID']}/budgets", budgets)
+    assert "warning: the one-off web.run.x" in cli("node", "drain", "wrk-1").err
+    result = cli("node", "drain", "--wait", "--timeout=1s", "wrk-1")
+    assert (result.status, result.out) == (9, "")
+    assert "error: wrk-1 still runs 1 task; the one-off web.run.x" in result.err
+
+
 def test_a_drain_that_times_out_counts_the_tasks_that_are_left(cli, api):
     _node_routes(api, "wrk-1")
     api.on("GET /tasks", [swarm.task(swarm.service("web"), 1)])
