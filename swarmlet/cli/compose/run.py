@@ -69,6 +69,8 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
 
     The services that it depends on are started first. SERVICE itself is neither started nor
     changed. The container is removed at its end, and the exit status is that of COMMAND.
+
+    In a loop or a piped script, add </dev/null, or the container takes the rest of that input.
     """
     remote = parse_command(command, how)
     settings = OneOffRequest(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import SERVICE
-from swarmlet.cli.errors import FULL_NAME, parse_option
+from swarmlet.cli.errors import FULL_NAME, UsageError, parse_option
 from swarmlet.cli.task import one_off, streams
 from swarmlet.cli.task.streams import RemoteCommand
 from swarmlet.client.api import RemoteError, quote_segment
@@ -49,11 +49,25 @@ def run(app: App, /, service: str, command: tuple[str, ...], **given: Json) -> i
     It has the service's image, variables, secrets, networks and volumes, but gets no clients. It
     works even if the service crashes or is stopped. It gets stdin, and a terminal if stdin and
     stdout are terminals. It ends with this command, and the exit status is that of COMMAND.
+
+    In a loop or a piped script, add </dev/null, or the one-off takes the rest of that input.
     """
+    _refuse_late_option(service, command)
     settings = OneOffRequest(
         entrypoint=parse_entrypoint(given["entrypoint"]), write_volumes=given["write_volumes"]
     )
     return run_one_off(app, service, RemoteCommand.parse(command, given), settings)
+
+
+def _refuse_late_option(service: str, command: tuple[str, ...]) -> None:
+    """Such an option would go to the image's entry point, and start the service's own program."""
+    flags = {flag for option in run.params for flag in (*option.opts, *option.secondary_opts)}
+    first = command[0].partition("=")[0] if command else ""
+    if first.startswith("-") and first in {*flags, "-it"}:
+        raise UsageError(
+            f"{first} stands after {service}, where the command begins",
+            advice=f"put it before {service}; if it is for the service's program, put -- before it",
+        )
 
 
 def parse_entrypoint(text: str | None) -> tuple[str, ...]:
@@ -70,12 +84,10 @@ def run_one_off(app: App, service: str, command: RemoteCommand, settings: OneOff
     ``settings`` has the parts of the request that a command in a task lacks.
     """
     tty = streams.has_terminals() if command.tty is None else command.tty
-    if tty and command.interactive:
-        streams.require_terminal_input()
     # A terminal would change the bytes of a file, and could not pass its end on.
+    if tty and (command.interactive or streams.has_redirected_input()):
+        streams.require_terminal_input()
     passes_input = not tty or sys.stdin.isatty()
-    if not passes_input:
-        streams.warn_of_dropped_input(app, "leave out -t")
     name, _, slot = service.partition(".")
     request = replace(
         command.as_one_off(tty=tty),

@@ -118,11 +118,11 @@ def is_unread_file() -> bool:
 
 def warn_of_dropped_input(app: App, way_out: str) -> None:
     """Warn if stdin is redirected and has bytes, or may get some. Nothing is read from it."""
-    if _has_redirected_input():
+    if has_redirected_input():
         app.warn(f"the command does not get the redirected input: {way_out}")
 
 
-def _has_redirected_input() -> bool:
+def has_redirected_input() -> bool:
     status = _status_of_input()
     if status is None:
         return False

@@ -48,6 +48,34 @@ def test_a_one_off_whose_reader_has_gone_is_no_success(api, tmp_path, shares_pip
         assert b"its output was closed" in done.stderr
 
 
+def test_a_terminal_with_piped_input_is_refused_before_anything_runs(api, tmp_path):
+    done = subprocess.run(
+        [sys.executable, "-m", "swarmlet", "-H", f"unix://{tmp_path}/api.sock", "run", "-t", "web"],
+        input=b"hi\n", capture_output=True, check=False, timeout=60,
+    )  # fmt: skip
+    assert (done.returncode, api.requests) == (2, [])
+    assert b"leave out -t" in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "is_refused"),
+    [
+        *(("--entrypoint sh", True), ("--user=root id", True), ("-it sh", True)),
+        *(("-- --user=mysql", False), ("-c port=5433", False), ("command -e", False)),
+    ],
+)
+def test_an_option_of_run_after_the_service_is_refused(cli, api, words, is_refused):
+    done = cli("run", "db", *words.split())
+    assert ("put it before db" in done.err) == is_refused
+    assert bool(api.sent("POST /swarmlet/services/db/run")) != is_refused
+
+
+@pytest.mark.parametrize("line", ["run --help", "run --interactive=false db", "compose run --help"])
+def test_a_script_is_told_how_to_keep_its_input(cli, line):
+    done = cli(*line.split())
+    assert "</dev/null" in done.out + done.err
+
+
 async def echo_interrupts(connection, prompt):
     """A command whose terminal shows each Ctrl-C, and then a prompt. The key q ends it."""
 
