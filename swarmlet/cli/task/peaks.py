@@ -11,8 +11,10 @@ from swarmlet.cli.common.silent_nodes import require_all_nodes
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import period_query
 from swarmlet.cli.errors import BadValue, NoSuchObject
+from swarmlet.cli.machines.core import traffic
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.display.amounts import format_count
+from swarmlet.display.times import from_stamp
 from swarmlet.errors import About, FailedPrecondition
 from swarmlet.model.peaks import PEAKS_KEPT_FOR, PeakHistory, PeakSeries
 from swarmlet.model.quantities import format_bytes, format_duration
@@ -55,7 +57,8 @@ def print_peaks(app: App, names: Sequence[str], since: str, until: str) -> None:
         rows = [row for series in shown for row in _course(history, series, width)]
         print_table(app, COURSE_COLUMNS, rows)
     else:
-        services = sorted(history.services, key=lambda series: -(_highest(series.memory) or 0))
+        services = [series for series in history.services if not _is_traffic_check(series)]
+        services.sort(key=lambda series: -(_highest(series.memory) or 0))
         shown = [*history.nodes, *services]
         width = 1
         print_table(app, SUMMARY_COLUMNS, [_summary(history, series) for series in shown])
@@ -104,6 +107,11 @@ def _select(app: App, history: PeakHistory, names: Sequence[str]) -> list[PeakSe
                 about=About("service", (name,)),
             )
     return [series for series in everything if not _names_of(series).isdisjoint(names)]
+
+
+def _is_traffic_check(series: PeakSeries) -> bool:
+    """Whether it is one of the temporary services of ``setup``, which the user has never seen."""
+    return series.name.startswith(f"{traffic.NAME}-")
 
 
 def _names_of(series: PeakSeries) -> set[str]:
@@ -198,11 +206,24 @@ def _warn(app: App, history: PeakHistory, shown: Sequence[PeakSeries]) -> None:
             app.warn(f"{series.name} had a process killed for lack of memory: {periods}")
     # The gap of any node is also one in the sums of services.
     has_services = any(not series.id for series in shown)
+    first_windows = _first_windows(app, history)
     for node in history.nodes:
-        gaps = [window for window, value in enumerate(node.cpu) if value is None]
+        windows = range(first_windows.get(node.id, 0), len(node.cpu))
+        gaps = [window for window in windows if node.cpu[window] is None]
         is_only_the_latest = gaps == [len(node.cpu) - 1]  # its first sample may be still to come
         if gaps and not is_only_the_latest and (has_services or node in shown):
             app.warn(f"node {node.name} has recorded nothing: {_periods(history, gaps)}")
+
+
+def _first_windows(app: App, history: PeakHistory) -> dict[str, int]:
+    """By node ID, the first window that began after the node had joined. No earlier one is a gap."""
+    if all(None not in node.cpu[:1] for node in history.nodes):
+        return {}
+    windows = {}
+    for node in app.client.get("/nodes"):
+        joined_at = from_stamp(node.get("CreatedAt", ""))
+        windows[node["ID"]] = max(0, (joined_at - history.start) // history.step + 1)
+    return windows
 
 
 def _periods(history: PeakHistory, windows: Sequence[int]) -> str:

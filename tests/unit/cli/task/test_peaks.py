@@ -121,3 +121,22 @@ def test_an_older_manager_is_named_as_the_cause(api, cli):
     done = cli("stats", "--since", "1h")
     assert done.status != 0
     assert "older release of swarmlet, which keeps no peaks" in done.err
+
+
+@pytest.mark.parametrize(
+    ("joined_at", "warning"),
+    [("08:11:00", ""), ("08:01:00", "03:05 to 03:15"), ("07:00:00", "03:00 to 03:15")],
+)
+def test_the_time_before_a_node_joined_is_no_gap(api, cli, joined_at, warning):
+    node = series("w1", None, None, None, 190, id="n1")
+    api.on("GET /swarmlet/peaks", {"start": START, "nodes": [node], "services": []})
+    api.on("GET /nodes", [{"ID": "n1", "CreatedAt": f"2027-01-15T{joined_at}.123456789Z"}])
+    errors = cli("stats", "--since", "1h").err
+    assert errors.partition("has recorded nothing: 15 Jan ")[2].strip() == warning
+
+
+def test_the_temporary_services_of_setup_are_not_listed(api, cli):
+    services = [series("swarmlet-traffic-check-q3x0f8c1a2", 1), series("shop_db", 1)]
+    api.on("GET /swarmlet/peaks", HISTORY | {"services": services})
+    names = cli("stats", "--since", "1h", "--format", "{{.Name}}").out.split()
+    assert names == ["w1", "shop_db"]
