@@ -1,6 +1,9 @@
 """Copies bytes both ways between a client and a server, such as an engine after an upgrade."""
 
 import enum
+import socket
+import struct
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -24,9 +27,11 @@ class _CopyResult(enum.Enum):
 async def splice(client: Stream, server: Stream) -> None:
     """Copy bytes between a client and a server until both have closed, or one breaks.
 
-    A broken connection is not passed on as an EOF: the caller closes both. A server that reads no
-    more input may still send output.
+    A broken connection is not passed on as an EOF: the caller closes both, which resets a TCP
+    connection that has not got its EOF. A server that reads no more input may still send output.
     """
+    for stream in (client, server):
+        _set_reset_on_close(stream, resets=True)
     async with trio.open_nursery() as nursery:
 
         async def up() -> None:
@@ -52,7 +57,15 @@ async def _copy(source: Stream, target: Stream) -> _CopyResult:
         try:
             if not data:
                 await target.send_eof()
+                _set_reset_on_close(target, resets=False)
                 return _CopyResult.ENDED
             await target.send_all(data)
         except (trio.BrokenResourceError, trio.ClosedResourceError):
             return _CopyResult.TARGET_BROKE
+
+
+def _set_reset_on_close(stream: Stream, *, resets: bool) -> None:
+    """A plain close looks like an EOF to a TCP peer, which would take a cut file for whole."""
+    if isinstance(stream, trio.SocketStream) and stream.socket.family != socket.AF_UNIX:
+        with suppress(OSError):  # it has broken already
+            stream.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))

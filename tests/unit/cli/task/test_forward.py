@@ -1,9 +1,15 @@
 """The local side of ``forward`` and ``run``: ports, and what is said of an older manager."""
 
 import socket
+import subprocess
+import sys
 
 import pytest
+import trio
 from swarmlet.cli.task import forward
+from swarmlet.rpc.multiplex import Multiplexer
+
+from tests.fakes.api_server import Upgraded
 
 
 @pytest.mark.parametrize(
@@ -43,3 +49,47 @@ def test_run_with_the_name_of_an_image_leads_to_service_create(cli, api):
     api.refuse("POST /swarmlet/services/busybox/run", 404, "service busybox not found")
     done = cli("run", "--rm", "busybox")
     assert (done.status, "swarmlet service create" in done.err) == (3, True)
+
+
+async def send_half(connection):
+    """A task that answers each request with four bytes, and ends only one of the answers."""
+
+    async def work():
+        while True:
+            stream = await client.accept()
+            request = await stream.receive_some()
+            await stream.send_all(b"half")
+            if request == b"whole":
+                await stream.send_eof()
+            if request != b"endless":
+                stream.close()
+
+    with trio.socket.from_stdlib_socket(connection) as sock:
+        client = Multiplexer(trio.SocketStream(sock), "the client")
+        await client.serve(work)
+
+
+def test_a_download_that_is_cut_does_not_look_whole(api, tmp_path):
+    talk = Upgraded(lambda connection: trio.run(send_half, connection.dup()))
+    api.on("POST /swarmlet/services/db/forward", talk)
+    program = [sys.executable, "-m", "swarmlet", "-H", f"unix://{tmp_path}/api.sock"]
+
+    def begin(request):
+        local = socket.create_connection(("127.0.0.1", port), timeout=60)
+        local.sendall(request)
+        assert local.recv(4) == b"half"
+        return local
+
+    with subprocess.Popen([*program, "forward", "db", "0:80"], stdout=subprocess.PIPE) as process:
+        try:
+            port = int(process.stdout.readline().split()[0].partition(b":")[2])
+            with begin(b"whole") as local:
+                assert local.recv(1) == b""
+            with begin(b"cut") as local, pytest.raises(ConnectionResetError):
+                local.recv(1)
+            with begin(b"endless") as local:
+                process.terminate()
+                with pytest.raises(ConnectionResetError):
+                    local.recv(1)
+        finally:
+            process.kill()
