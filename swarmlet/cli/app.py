@@ -28,6 +28,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.notices import SpecNotice
 from swarmlet.runtime import console
+from swarmlet.runtime.clock import in_local_zone
 from swarmlet.runtime.plain_text import one_line
 
 P = ParamSpec("P")
@@ -175,10 +176,16 @@ class App:
             self._capture = None
             self.quiet = quiet
 
+    def local_times(self, text: str) -> str:
+        """A daemon's sentence with its times in the reader's zone, unless a program reads it."""
+        if self.style != "table" or isinstance(text, console.TrustedText):
+            return text
+        return in_local_zone(text)
+
     def note(self, text: str) -> None:
         """Print progress or a hint to stderr, unless ``--quiet`` is set."""
         if not self.quiet:
-            console.echo(text, err=True)
+            console.echo(self.local_times(text), err=True)
 
     def note_below_list(self, text: str) -> None:
         """Print a hint after a table, but not after each redraw of ``--watch``."""
@@ -198,6 +205,7 @@ class App:
 
     def warn(self, text: str) -> None:
         """Print a one-line warning to stderr, even with ``--quiet``."""
+        text = self.local_times(text)
         line = console.join(self.colorize("warning:", "yellow", err=True), " ", one_line(text))
         if self._capture is None:
             console.echo(line, err=True)

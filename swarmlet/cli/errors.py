@@ -10,6 +10,7 @@ from swarmlet.cli.tree import FLAGS_WITHOUT_VALUE, NO_OPTIONS
 from swarmlet.client.api import RemoteError, is_unknown_route
 from swarmlet.errors import UNLOCK, SwarmletError
 from swarmlet.runtime import console
+from swarmlet.runtime.clock import in_local_zone
 from swarmlet.runtime.plain_text import one_line
 
 T = TypeVar("T")
@@ -122,7 +123,7 @@ def render_error(error: SwarmletError, *, color: bool) -> str:
     if fix:
         lines.append(f"  fix:  {one_line(fix)}")
     lines.append(f"  code: {code}   exit status {exit_status_of(error)}")
-    return console.join(head, "\n".join(lines))
+    return console.join(head, in_local_zone("\n".join(lines)))
 
 
 def from_click(error: "click.ClickException") -> CliError:

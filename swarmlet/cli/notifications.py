@@ -219,7 +219,7 @@ def silence(app: App, /, length: str, **names: str | None) -> None:
     """
     duration = parse_duration_option("--for", length)
     created = app.client.post("/swarmlet/silences/create", _scope(names) | {"Duration": duration})
-    app.out(describe_silence(created))
+    app.out(app.local_times(describe_silence(created)))
 
 
 @click.command(epilog=example("swarmlet notify unsilence", "swarmlet notify unsilence --node w1"))

@@ -1,5 +1,6 @@
 """``job``: scheduled jobs and their runs."""
 
+import datetime as dt
 from typing import Final
 
 import click
@@ -26,6 +27,7 @@ _JOB_COLUMNS: Final = (
     Column("STATE", "State"),
     Column("NEXT RUN", "NextRun"),
     Column("LAST RUN", "LastRun", 2),
+    Column("ZONE", "Zone", 3),
 )
 _RUN_COLUMNS: Final = (
     Column("RUN", "Run"),
@@ -45,9 +47,9 @@ _JOBS: Final = click.argument("names", metavar="JOB...", nargs=-1, required=True
 @list_options()
 @pass_app
 def ls(app: App) -> None:
-    """List scheduled jobs."""
+    """List scheduled jobs. ZONE is that of the schedule; the next run is in your own."""
     jobs = app.client.get("/swarmlet/jobs")
-    rows = [_job_row(job) for job in jobs]
+    rows = [_job_row(job, _shown_zone(app, job)) for job in jobs]
     print_table(app, _JOB_COLUMNS, rows, key="ID")
 
 
@@ -64,7 +66,7 @@ def history(app: App, name: str, log: int | None) -> None:
     if log is not None:
         _print_log(app, _find_run(job, log))
         return
-    rows = [_run_row(record, job["Zone"]) for record in job["Runs"]]
+    rows = [_run_row(record, _shown_zone(app, job)) for record in job["Runs"]]
     print_table(app, _RUN_COLUMNS, rows, key="Run")
 
 
@@ -161,18 +163,23 @@ def _print_log(app: App, record: Json) -> None:
         app.out(one_line(line))
 
 
-def _job_row(job: Json) -> TableRow:
+def _shown_zone(app: App, job: Json) -> dt.tzinfo | None:
+    """Programs get times in the zone of the job's schedule, and people in their own (None)."""
+    return None if app.style == "table" else parse_zone(job["Zone"])
+
+
+def _job_row(job: Json, zone: dt.tzinfo | None) -> TableRow:
     last = job["LastRun"]
     reason = " (time limit)" if last and last.get("TimedOut") else ""
     last_run = ago.describe_age(last["StartedAt"], last["State"], f" ago{reason}") if last else ""
     return {
         **{key: job[key] for key in ("ID", "Name", "Schedule", "Zone", "State")},
-        "NextRun": _format_time(job["NextRun"], job["Zone"]),
+        "NextRun": _format_time(job["NextRun"], zone),
         "LastRun": last_run,
     }
 
 
-def _run_row(record: Json, zone: str) -> TableRow:
+def _run_row(record: Json, zone: dt.tzinfo | None) -> TableRow:
     log = record["Log"] or ""
     times = record["Times"]
     details = (
@@ -200,6 +207,6 @@ def _has_only_exit_code(record: Json) -> bool:
     return older_texts.run_has_only_exit_code(record["Message"], record["ExitCode"])
 
 
-def _format_time(stamp: str, zone: str) -> str:
+def _format_time(stamp: str, zone: dt.tzinfo | None) -> str:
     moment = ago.parse_timestamp(stamp)
-    return f"{moment.astimezone(parse_zone(zone)):%Y-%m-%d %H:%M:%S %Z}" if moment else ""
+    return f"{moment.astimezone(zone):%Y-%m-%d %H:%M:%S %Z}" if moment else ""

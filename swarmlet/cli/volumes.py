@@ -321,7 +321,7 @@ def _run_operation(
             output = (shown_text(text).strip() for text in status.get("Output", "").split("\n"))
             raise CliError(line, why=" / ".join(filter(None, output)))
         if status["State"] == "done":
-            app.out(line)
+            app.out(app.local_times(line))
             return
         if line != shown:
             app.note(line)

@@ -2,8 +2,9 @@
 
 import datetime as dt
 import random
+import re
 from collections.abc import Callable
-from typing import NewType, Protocol
+from typing import Final, NewType, Protocol
 
 #: Wall-clock time in nanoseconds since the Unix epoch, UTC, as stored in objects.
 Instant = NewType("Instant", int)
@@ -63,6 +64,22 @@ class SteadyClock:
 def format_time(instant: int) -> str:
     """Format a time for a message, in UTC and to the second."""
     return f"{dt.datetime.fromtimestamp(instant // SECOND, dt.UTC):%Y-%m-%d %H:%M:%S} UTC"
+
+
+_FORMATTED_TIME: Final = re.compile(r"\b(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d) UTC\b")
+
+
+def in_local_zone(text: str) -> str:
+    """A message with each time of :func:`format_time` in this machine's zone, which it names."""
+
+    def convert(match: re.Match[str]) -> str:
+        try:
+            moment = dt.datetime.fromisoformat(match[1]).replace(tzinfo=dt.UTC)
+            return f"{moment.astimezone():%Y-%m-%d %H:%M:%S %Z}"
+        except (ValueError, OverflowError):  # a task has written it, and it is no time
+            return match[0]
+
+    return _FORMATTED_TIME.sub(convert, text)
 
 
 def system_rng() -> Rng:

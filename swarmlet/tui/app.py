@@ -94,6 +94,10 @@ class _CapturingApp(App):
     def out_lines(self, lines: Iterable[bytes], *, err: bool = False) -> None:
         self.output.append(b"".join(lines).decode(errors="replace"))
 
+    def local_times(self, text: str) -> str:
+        """Leave the times to the pager, which also shows the wait for a deadline."""
+        return text
+
     def note(self, text: str) -> None:
         """Discard progress messages; the dashboard itself shows the progress."""
 

@@ -64,11 +64,13 @@ class ProblemReport(NamedTuple):
             colour = "yellow" if label == "warning" else "red"
             age = ago.describe_age(problem.since or "")
             title = one_line(f": {problem.title}{f' (began {age})' if age else ''}")
-            yield console.join(app.colorize(label, colour), title)
+            yield console.join(app.colorize(label, colour), app.local_times(title))
             details = [("why:", problem.reason)]
             details += (("from:", p.title) for p in self.found if p.id in problem.caused_by)
             details.append(("next:", "" if problem.advice == running else problem.advice))
-            yield from (f"  {key:<6}{one_line(text)}" for key, text in details if text)
+            for key, text in details:
+                if text:
+                    yield f"  {key:<6}{app.local_times(one_line(text))}"
 
     def has(self, kind: ProblemKind, name: str) -> bool:
         """Whether a problem of this kind is listed for the object with this name."""

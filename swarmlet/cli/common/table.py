@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common import template
 from swarmlet.runtime import console
+from swarmlet.runtime.clock import in_local_zone
 from swarmlet.runtime.plain_text import one_line
 
 GAP: Final = 3
@@ -74,7 +75,7 @@ def render_table(
     columns: Sequence[Column], rows: Sequence[TableRow], *, width: int | None, color: bool = False
 ) -> list[str]:
     """Return the lines of a table no wider than ``width``. Cells are cut, never wrapped."""
-    cells = [[one_line(row.get(c.field, "")) for c in columns] for row in rows]
+    cells = [[in_local_zone(one_line(row.get(c.field, ""))) for c in columns] for row in rows]
     widths = [max([len(c.title), *(len(line[i]) for line in cells)]) for i, c in enumerate(columns)]
     if width is not None:
         _shrink(columns, widths, width)

@@ -52,7 +52,7 @@ def service(app: App, name: str) -> None:
     notes = (n for n in status.health.notes if not report.explains(n.message, status.name))
     lines += [f"{_topic_title(note.topic)}: {note.message}" for note in notes]
     for line in lines:
-        app.out(one_line(line))
+        app.out(app.local_times(one_line(line)))
 
 
 def _group_of(app: App, status: ServiceProgress) -> set[str]:
