@@ -28,6 +28,7 @@ from swarmlet.errors import NotSupported, SwarmletError, Unavailable
 from swarmlet.model.dashboard import ALL_PROBLEMS, Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.log_colours import coloured_spans
 from swarmlet.tui.core.state import (
@@ -211,7 +212,7 @@ async def repeat_read(
 #: Earlier lines that a log begins with: of all tasks, and of each task from an older manager.
 LOG_LAST: Final = 1000
 LOG_TAIL: Final = 200
-#: The same with a filter: the most that a manager sends.
+#: The same with a filter or a period: the most that a manager sends.
 LOG_SEARCHED: Final = 10_000
 
 #: Returns a task's name, given its ID and its node's ID.
@@ -240,8 +241,9 @@ async def follow_log(
             trio.from_thread.run(send.send, batch)
 
     async def follow() -> None:
-        last = LOG_SEARCHED if effect.is_filtered else LOG_LAST
-        query = {effect.kind: effect.id, "follow": "1", "last": str(last)}
+        last = LOG_SEARCHED if effect.is_filtered or effect.since else LOG_LAST
+        period = {"since": str(effect.since // SECOND)} if effect.since else {}
+        query = {effect.kind: effect.id, "follow": "1", "last": str(last), **period}
         if effect.text:
             query |= {"grep": effect.text, "ignore-case": "1"}
         try:
@@ -256,8 +258,8 @@ async def follow_log(
             source = await trio.to_thread.run_sync(
                 _log_source, client, effect, abandon_on_cancel=True
             )
-            tail = "all" if effect.is_filtered else str(LOG_TAIL)
-            query = {**log_lines.EVERYTHING, "follow": "1", "tail": tail}
+            tail = "all" if effect.is_filtered or effect.since else str(LOG_TAIL)
+            query = {**log_lines.EVERYTHING, "follow": "1", "tail": tail, **period}
             await consume_stream(client, source.path, query, partial(use, source))
 
     try:

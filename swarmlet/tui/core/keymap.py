@@ -109,6 +109,13 @@ KEYS: Final = (
     KeyBinding("past", ("h",), "show or hide ended tasks", "history", ("tasks",)),
     KeyBinding("mark", ("space",), "mark the row; actions apply to all marked rows", "", LISTS),
     KeyBinding("follow", ("f",), "follow new lines", "follow", ("text",)),
+    KeyBinding(
+        "period",
+        ("s",),
+        "show a log since 1m, 5m, 15m, 1h, 6h or 24h ago, in turn",
+        "since",
+        ("text",),
+    ),
     KeyBinding("times", ("t",), "show or hide timestamps", "times", ("text",)),
     KeyBinding("wrap", ("w",), "wrap long lines", "wrap", ("text",)),
     KeyBinding(

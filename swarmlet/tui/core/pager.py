@@ -11,6 +11,7 @@ from swarmlet.display.cells import Span
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.times import local_text, local_time
 from swarmlet.model.logs.lines import instant_of
+from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core import filters
 from swarmlet.tui.core.lists import position_after
@@ -23,6 +24,8 @@ from swarmlet.tui.core.text import Line, display_width, fit_text, keep_end
 KEPT: Final = 10_000
 #: Columns of one step of horizontal scrolling.
 SCROLL_COLUMNS: Final = 20
+#: How far back a log goes after each press of a key. With 0, it has its last lines.
+_PERIODS: Final = tuple(minutes * 60 * SECOND for minutes in (0, 1, 5, 15, 60, 6 * 60, 24 * 60))
 
 
 def append_lines(pager: Pager, batch: LinesReceived) -> Pager:
@@ -59,6 +62,10 @@ def search_word(pager: Pager) -> str:
     names = " ".join(pager.sources).lower()
     words = (word for word in filters.plain_words(pager.searched) if word.lower() not in names)
     return max(words, key=len, default="")
+
+
+def next_period(pager: Pager) -> int:
+    return _PERIODS[(_PERIODS.index(pager.period) + 1) % len(_PERIODS)]
 
 
 def scroll(pager: Pager, key: str) -> Pager:

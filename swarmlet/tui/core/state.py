@@ -79,6 +79,8 @@ class Pager(msgspec.Struct, frozen=True, kw_only=True):
     query: str = ""
     #: The filter with which the lines of a log were requested.
     searched: str = ""
+    #: How far back a log was requested, in nanoseconds; 0 for its last lines.
+    period: int = 0
     top: int = 0
     left: int = 0
     first: int = 0
@@ -292,7 +294,8 @@ class CaptureCommand(msgspec.Struct, frozen=True):
 class FollowLog(msgspec.Struct, frozen=True):
     """The effect that streams a log. With a filter, it goes further back.
 
-    ``text`` is a word of the filter, for which the nodes search the whole log.
+    ``text`` is a word of the filter, for which the nodes search the whole log. With an instant
+    ``since``, no earlier line is wanted.
     """
 
     number: int
@@ -300,6 +303,7 @@ class FollowLog(msgspec.Struct, frozen=True):
     id: str
     is_filtered: bool = False
     text: str = ""
+    since: int = 0
 
 
 class StopLog(msgspec.Struct, frozen=True):

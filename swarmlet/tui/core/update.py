@@ -11,6 +11,7 @@ from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.navigation import UpdateResult
 from swarmlet.tui.core.pager import append_lines, export_text, scroll, scroll_sideways, search_word
 from swarmlet.tui.core.screen import details
+from swarmlet.tui.core.pager import next_period
 from swarmlet.tui.core.state import (
     VIEWS,
     ActionFinished,
@@ -110,13 +111,28 @@ def _with_search(state: DashboardState, effects: tuple[Effect, ...]) -> UpdateRe
     pager = page.pager
     if page.name != "log" or pager is None or state.prompt or pager.query == pager.searched:
         return state, effects
+    after, more = _request_log(state, pager)
+    return after, (*effects, *more)
+
+
+def _change_period(state: DashboardState, _: str) -> UpdateResult:
+    pager = state.page.pager
+    if state.page.name != "log" or pager is None:
+        return state, ()
+    return _request_log(state, replace(pager, period=next_period(pager)))
+
+
+def _request_log(state: DashboardState, pager: Pager) -> UpdateResult:
+    """Empty the open log, and request it with the filter and the period of ``pager``."""
+    page = state.page
+    since = state.cluster.at - pager.period if pager.period else 0
     number = state.pager_count + 1
     pager = replace(pager, number=number, searched=pager.query, lines=(), top=-1, ended="")
     follow = FollowLog(
-        number, page.scope.kind, page.scope.id, bool(pager.query), search_word(pager)
+        number, page.scope.kind, page.scope.id, bool(pager.query), search_word(pager), since
     )
     after = navigation.with_page(replace(state, pager_count=number), replace(page, pager=pager))
-    return after, (*effects, follow)
+    return after, (follow,)
 
 
 def _on_drawn(state: DashboardState, message: Rendered) -> DashboardState:
@@ -261,6 +277,7 @@ _GLOBAL_ACTIONS: Final[dict[str, Callable[[DashboardState, str], UpdateResult]]]
     "leave": _on_escape,
     "pane": _next_pane,
     "freeze": _freeze,
+    "period": _change_period,
     "filter": lambda state, _: (open_prompt(state, "/"), ()),
     "command": lambda state, _: (open_prompt(state, ":"), ()),
     "help": _open_help,

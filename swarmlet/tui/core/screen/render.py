@@ -12,7 +12,7 @@ from swarmlet.display.reads import ApiRead
 from swarmlet.display.resources.nodes import node_severity, node_state
 from swarmlet.display.table import TableSpec
 from swarmlet.display.times import local_text, local_time
-from swarmlet.model.quantities import format_bytes
+from swarmlet.model.quantities import format_bytes, format_duration
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.lists import TABLES
@@ -283,6 +283,8 @@ def _render_pager(state: DashboardState, pager: Pager, width: int, height: int) 
     )
     drawn = draw_text(pager, state.displayed_cluster, width, height - len(head) - 1)
     parts = [amounts.format_count(len(pager.lines), "line")]
+    if pager.period:
+        parts.append(f"since {format_duration(pager.period)} ago")
     if pager.query:
         parts.append(f"filter {one_line(pager.query)}")
     if pager.query and current.name == "log":
@@ -298,6 +300,8 @@ def _render_pager(state: DashboardState, pager: Pager, width: int, height: int) 
 def _search_range(pager: Pager) -> str:
     if pager.query != pager.searched:
         return "enter: search further back"
+    if pager.period:
+        return ""
     return "in the whole log" if search_word(pager) else "in the last 10 000 lines"
 
 

@@ -39,6 +39,23 @@ def go(user, keys):
     return " ".join(user.text.replace("└", " ").split())
 
 
+def test_a_small_screen_leads_to_the_keys_that_its_footer_lacks(user):
+    go(user, "3")
+    assert "? help" in user.lines[-1]
+    go(user, "?")
+    assert {"E", "F", "f", "x", "X"} <= {line.split()[0] for line in user.lines if line.strip()}
+
+
+def test_a_key_takes_a_log_through_periods_and_keeps_its_filter(user):
+    assert "since 5m ago" in go(user, "5 l s s")
+    assert "s since" in user.lines[-1]
+    go(user, "/timeout enter s s s s s")
+    now = user.state.cluster.at
+    minutes = [e.since and (now - e.since) // (60 * 10**9) for e in user.effects[1:]]
+    assert minutes == [1, 5, 5, 15, 60, 360, 1440, 0]
+    assert user.effects[-1].text == "timeout"
+
+
 def test_totals_count_only_the_nodes_that_report(user):
     assert "2/3 nodes" in user.lines[0]
     assert "96 %" in user.line("CPU")
