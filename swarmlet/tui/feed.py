@@ -28,7 +28,6 @@ from swarmlet.errors import NotSupported, SwarmletError, Unavailable
 from swarmlet.model.dashboard import ALL_PROBLEMS, Board, task_label
 from swarmlet.model.logs.lines import STDERR
 from swarmlet.runtime.clock import SECOND
-from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.tui.core.log_colours import coloured_spans
 from swarmlet.tui.core.state import (

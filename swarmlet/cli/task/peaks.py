@@ -216,7 +216,7 @@ def _warn(app: App, history: PeakHistory, shown: Sequence[PeakSeries]) -> None:
 
 
 def _first_windows(app: App, history: PeakHistory) -> dict[str, int]:
-    """By node ID, the first window that began after the node had joined. No earlier one is a gap."""
+    """By node ID, the first window after the node had joined. No earlier one is a gap."""
     if all(None not in node.cpu[:1] for node in history.nodes):
         return {}
     windows = {}

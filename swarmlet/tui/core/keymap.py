@@ -7,8 +7,9 @@ from swarmlet.model.access.roles import ClientRole
 from swarmlet.tui.core.lists import TABLES
 from swarmlet.tui.core.state import VIEWS
 
-#: The contexts of bindings, named after the list with the cursor. The pager's is ``text``.
+#: The contexts of bindings, named after the list with the cursor. A pager's is one of _PAGERS.
 LISTS: Final = tuple(TABLES)
+_PAGERS: Final = ("text", "log")
 
 
 class KeyBinding(NamedTuple):
@@ -108,16 +109,16 @@ KEYS: Final = (
     ),
     KeyBinding("past", ("h",), "show or hide ended tasks", "history", ("tasks",)),
     KeyBinding("mark", ("space",), "mark the row; actions apply to all marked rows", "", LISTS),
-    KeyBinding("follow", ("f",), "follow new lines", "follow", ("text",)),
+    KeyBinding("follow", ("f",), "follow new lines", "follow", _PAGERS),
     KeyBinding(
         "period",
         ("s",),
         "show a log since 1m, 5m, 15m, 1h, 6h or 24h ago, in turn",
         "since",
-        ("text",),
+        ("log",),
     ),
-    KeyBinding("times", ("t",), "show or hide timestamps", "times", ("text",)),
-    KeyBinding("wrap", ("w",), "wrap long lines", "wrap", ("text",)),
+    KeyBinding("times", ("t",), "show or hide timestamps", "times", _PAGERS),
+    KeyBinding("wrap", ("w",), "wrap long lines", "wrap", _PAGERS),
     KeyBinding(
         "filter", ("/",), "filter: words, !without, ~pattern, column=word, label=word", "filter"
     ),
@@ -130,8 +131,8 @@ KEYS: Final = (
     KeyBinding("details", ("i",), "show all details above the list, if some are left out"),
     KeyBinding("pane", ("tab",), "go to the next list on the page"),
     KeyBinding("leave", ("esc", "backspace"), "go back"),
-    KeyBinding("left", ("left",), "show the beginning of long lines", "", ("text",)),
-    KeyBinding("right", ("right",), "show the rest of long lines", "", ("text",)),
+    KeyBinding("left", ("left",), "show the beginning of long lines", "", _PAGERS),
+    KeyBinding("right", ("right",), "show the rest of long lines", "", _PAGERS),
     KeyBinding("up", ("up", "k"), "go up"),
     KeyBinding("down", ("down", "j"), "go down"),
     KeyBinding("pgup", ("pgup", "ctrl-b"), "go up one page"),
@@ -160,7 +161,7 @@ def may_change(role: ClientRole, context: str) -> bool:
 
 
 def bindings_for(context: str, role: ClientRole) -> list[KeyBinding]:
-    """A role's key bindings for ``context`` (a list's name, or ``text``), global ones last."""
+    """A role's key bindings for ``context`` (a list or a pager), global ones last."""
     return [
         bind
         for bind in KEYS

@@ -33,8 +33,10 @@ NOTICE: Final = 8.0
 
 
 def key_context(state: DashboardState) -> str:
-    """The context for key bindings: the name of the focused list, or ``text`` in the pager."""
+    """The context for key bindings: the name of the focused list, ``log``, or ``text``."""
     page = state.page
+    if page.name == "log":
+        return "log"
     return "text" if page.pager else page.panes[page.focus].table
 
 

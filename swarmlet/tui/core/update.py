@@ -9,9 +9,15 @@ from swarmlet.display.cluster import ClusterModel, apply_board
 from swarmlet.tui.core import actions, commands, keymap, line_editor, lists, navigation
 from swarmlet.tui.core.line_editor import TextInput
 from swarmlet.tui.core.navigation import UpdateResult
-from swarmlet.tui.core.pager import append_lines, export_text, scroll, scroll_sideways, search_word
+from swarmlet.tui.core.pager import (
+    append_lines,
+    export_text,
+    next_period,
+    scroll,
+    scroll_sideways,
+    search_word,
+)
 from swarmlet.tui.core.screen import details
-from swarmlet.tui.core.pager import next_period
 from swarmlet.tui.core.state import (
     VIEWS,
     ActionFinished,
@@ -117,8 +123,7 @@ def _with_search(state: DashboardState, effects: tuple[Effect, ...]) -> UpdateRe
 
 def _change_period(state: DashboardState, _: str) -> UpdateResult:
     pager = state.page.pager
-    if state.page.name != "log" or pager is None:
-        return state, ()
+    assert pager is not None, "only a log has this key"
     return _request_log(state, replace(pager, period=next_period(pager)))
 
 
