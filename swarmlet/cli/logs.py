@@ -249,7 +249,7 @@ def _with_advice(error: RemoteError, targets: Mapping[str, str]) -> Exception:
     for kind in targets.keys() & {"stack", "task"}:
         if name := error.missing_name(kind, targets[kind].split(",")):
             advice = error.advice or f"swarmlet {kind} ls lists the {kind}s"
-            return NoSuchObject(f"there is no {kind} {name}", advice=advice)
+            return NoSuchObject(f"there is no {kind} {name}", advice=advice, about=error.about)
     return error
 
 

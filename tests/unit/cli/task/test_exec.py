@@ -64,7 +64,7 @@ def test_a_name_without_its_stack_leads_to_the_full_name(api, cli, line):
     [
         *("exec db ls", "exec db.1 ls", "exec --image busybox db ls", "run db ls", "cp . db:/"),
         *("forward db 0:80", "logs db", "restart db", "stop db", "start db", "task why db.1"),
-        "service inspect db",
+        *("service inspect db", "task logs db.1"),
     ],
 )
 def test_a_name_without_its_stack_names_the_real_services_and_changes_none(api, cli, line):
@@ -74,6 +74,8 @@ def test_a_name_without_its_stack_names_the_real_services_and_changes_none(api, 
 
     api.on("GET /services", [swarm.service(name) for name in ("blog_db", "mongodb", "wiki_db")])
     api.on("GET /services/db", missing)
+    no_task = {"message": "task db.1 not found", "missing": {"kind": "task", "names": ["db.1"]}}
+    api.on("GET /swarmlet/logs", (404, no_task))
     for verb in ("run", "forward"):
         api.on(f"POST /swarmlet/services/db/{verb}", missing)
     done = cli(*line.split())
