@@ -107,13 +107,21 @@ def should_restart(policy: EffectiveRestartPolicy, last: Task) -> bool:
 def _fails_after_first_run(policy: EffectiveRestartPolicy, history: list[Task], last: Task) -> bool:
     """Whether a failure is restarted because it cannot be that of a one-time task.
 
-    Nothing in the spec tells such a task from a server. But a server that was rebooted or moved, or
-    has run for long, may have failed only because the cluster took its database away for a moment.
+    Nothing in the spec tells such a task from a server. But a server that was rebooted or moved,
+    was healthy, or has run for long, may have failed only because the cluster took its database
+    away for a moment.
     """
     if not policy.after_first_run or last.status.state is TaskState.COMPLETE:
         return False
     is_rebooted = last.status.cause is TaskCause.FAILED_AFTER_BOOT
-    return is_rebooted or has_run_long(last) or earlier_run(history, last) is not None
+    has_served = _was_healthy(last) or has_run_long(last)
+    return is_rebooted or has_served or earlier_run(history, last) is not None
+
+
+def _was_healthy(task: Task) -> bool:
+    """Whether a task has passed a health check of its spec. Until then, it is not running."""
+    check = task.spec.container.healthcheck
+    return bool(task.running_at) and check is not None and check.test[:1] not in ((), ("NONE",))
 
 
 def earlier_run(tasks: Iterable[Task], latest: Task) -> Task | None:

@@ -73,7 +73,8 @@ RERUN: Final = Label(
 RESTART_LATER: Final = Label(
     "swarmlet.restart.after-first-run",
     parse_bool,
-    help="Despite the condition none, restart a task that fails after a reboot, a move or an hour.",
+    help="Despite the condition none, restart a task that fails after a reboot, a move, "
+    "a passed health check or an hour.",
     places=(Place.CONTAINER,),
     strict=True,
 )

@@ -9,7 +9,7 @@ from swarmlet.model.basic_labels import RESTART_LATER
 from swarmlet.model.objects import ARCHIVE_PLUGIN, ContainerStatus, TaskCause, TaskState
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.serving import OPTIONAL
-from swarmlet.model.specs import Availability, RestartPolicy
+from swarmlet.model.specs import Availability, HealthConfig, RestartPolicy
 
 from tests.fakes.deployers import current_node
 from tests.fakes.world import World, a_network, a_service, result_of
@@ -31,10 +31,10 @@ def world():
     return world
 
 
-def web(image="app:1", label=OPTIONAL, **how):
+def web(image="app:1", label=OPTIONAL, check=None, **how):
     service = a_service(replicas=1, image=image, networks=("id-net",), **how)
     template = service.spec.task_template
-    container = replace(template.container, labels={label.name: "true"})
+    container = replace(template.container, labels={label.name: "true"}, healthcheck=check)
     template = replace(template, container_spec=container)
     return replace(service, spec=replace(service.spec, task_template=template))
 
@@ -179,6 +179,23 @@ def test_a_task_that_was_moved_is_restarted(started):
     drain(started, only_task(started).node_id)
     assert comes_back(started)
     assert not comes_back(started, TaskState.COMPLETE)
+
+
+@pytest.mark.parametrize(
+    ("image", "test", "is_restarted"),
+    [
+        ("app:1", ("CMD", "ping"), True),
+        ("slow:1", ("CMD", "ping"), False),
+        ("app:1", ("NONE",), False),
+        ("app:1", (), False),
+    ],
+)
+def test_a_task_that_has_passed_its_health_check_is_restarted(world, image, test, is_restarted):
+    never = RestartPolicy(condition="none")
+    world.service(web(image, RESTART_LATER, HealthConfig(test=test), restart=never))
+    world.run()
+    comes_back(world)
+    assert any(task.is_active for task in world.wanted()) is is_restarted
 
 
 def test_a_task_that_has_run_for_long_is_restarted(started):
