@@ -5,6 +5,7 @@ No request has been sent on a new connection, so if opening fails, the next mana
 
 import http.client
 import os
+import re
 import socket
 import subprocess
 import tempfile
@@ -34,6 +35,9 @@ _KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 10, "TCP_KEEPC
 
 _RESPONSE_START: Final = b"HTTP/1."
 _MAX_LOGIN_OUTPUT: Final = 65_536
+
+#: ssh says this when a shared login is full, and logs in again. So it is never why a call fails.
+_UNSHARED: Final = re.compile(r"(?m)^(mux_client_request_session:|ControlSocket .* exists,).*")
 
 
 class _UnixConnection(http.client.HTTPConnection):
@@ -97,7 +101,7 @@ class _SshConnection(http.client.HTTPConnection):
         if self._stderr is None:
             return None
         self._stderr.seek(0)
-        output = self._stderr.read().decode(errors="replace").strip()
+        output = _UNSHARED.sub("", self._stderr.read().decode(errors="replace")).strip()
         if not output:
             return None
         if record := find_error_record(output):

@@ -377,6 +377,11 @@ def test_errors_of_ssh_and_of_the_remote_side_are_shown(anywhere, tmp_path, ssh,
     refused = _over_ssh(anywhere, tmp_path, "service", "ls")
     assert "  why:  me@lab-1: Permission denied\n" in refused.err
     assert "ssh me@lab-1 swarmlet version" in refused.err
+    (ssh.parent / "bin/ssh").write_text(
+        "#!/bin/sh\necho 'mux_client_request_session: session request failed' >&2"
+    )
+    unshared = _over_ssh(anywhere, tmp_path, "service", "ls")
+    assert (unshared.status, "mux_client" in unshared.err) == (6, False)
     monkeypatch.setenv("PATH", "/none")
     assert "there is no ssh on this machine" in _over_ssh(anywhere, tmp_path, "service", "ls").err
 
