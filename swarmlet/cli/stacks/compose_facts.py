@@ -19,7 +19,7 @@ from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
 from swarmlet.stack.compose.mount_items import paths_in
 from swarmlet.stack.compose.nodes import node_at
-from swarmlet.stack.compose.paths import PathFacts, PathRecord, mounted_paths
+from swarmlet.stack.compose.paths import MAX_STACK_NAME, PathFacts, PathRecord, mounted_paths
 from swarmlet.stack.project import Project, absolute_path
 
 
@@ -28,6 +28,7 @@ def gather_facts(
 ) -> ComposeFacts:
     """The facts for a well-formed project. ``existing`` is None if no cluster may be asked."""
     facts = local_facts(project, stack)
+    _require_room_in_name(facts)
     if existing is None:
         return facts
     services = {name.removeprefix(f"{stack}_"): service for name, service in existing.items()}
@@ -53,6 +54,16 @@ def local_facts(project: Project, stack: str) -> ComposeFacts:
             path: packing.look_at(project.locate(path)) for path in declared_files(project.root)
         },
     )
+
+
+def _require_room_in_name(facts: ComposeFacts) -> None:
+    """Else the error would be about the names of our own secrets, and blame the user's file."""
+    if len(facts.stack) > MAX_STACK_NAME and (facts.paths.mounted or facts.secret_files):
+        raise BadValue(
+            f"the name {facts.stack} has {len(facts.stack)} characters; "
+            f"a project that mounts its own files can have {MAX_STACK_NAME}",
+            advice="choose a shorter one; for swarmlet compose, set COMPOSE_PROJECT_NAME in .env",
+        )
 
 
 def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> ComposeFacts:

@@ -32,6 +32,9 @@ _SUFFIX: Final = ".path"
 #: digest of a version, they make the 64 that the name of a secret can have.
 _NAME_ROOM: Final = 40
 
+#: The characters of a stack's name that fit into the names of all secrets and configs for paths.
+MAX_STACK_NAME: Final = 38
+
 #: A path that begins with one of the two variables that differ between machines.
 _MACHINE_VARIABLE: Final = re.compile(r"(?:\$\{\w+:?-)*\$\{?(PWD|HOME)\b")
 

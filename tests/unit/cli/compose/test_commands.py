@@ -7,6 +7,7 @@ from unittest import mock
 import pytest
 from swarmlet.cli.stacks import deploy
 from swarmlet.cli.task import one_off
+from swarmlet.stack.compose.paths import MAX_STACK_NAME
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Pieces
@@ -80,6 +81,10 @@ def test_the_file_for_the_cluster_counts_in_a_plain_up(compose, shop):
     (shop.folder / "compose.swarmlet.yml").write_text("services: {web: {deploy: {replicas: 3}}}")
     compose("up -d")
     assert shop.services["web"]["Spec"]["Mode"] == {"Replicated": {"Replicas": 3}}
+
+
+def test_the_longest_name_of_a_project_leaves_room_for_its_paths(compose):
+    compose(f"-p {'x' * MAX_STACK_NAME} up --dry-run")
 
 
 def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
@@ -432,6 +437,7 @@ def test_config_shows_the_files_as_compose_does_and_fails_for_a_mistake(cli, com
         ("up --scale tools=2", 2, "tools is not among"),
         ("up --force-recreate --no-recreate", 2, "contradict"),
         ("-p Shop ps", 2, "lower-case"),
+        (f"-p {'x' * 39} up", 2, "set COMPOSE_PROJECT_NAME"),
         ("-f none.yml up", 8, "none.yml"),
         ("--project-directory / up", 2, "has a compose.yaml"),
         ("run -v .:/x web", 16, "compose.swarmlet.yml"),
