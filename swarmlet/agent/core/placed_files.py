@@ -84,3 +84,14 @@ def judge(wanted: bytes, placed: bytes | None, present: bytes | None) -> FileVer
     if wanted == placed:
         return FileVerdict.KEEP
     return FileVerdict.CONFLICT
+
+
+#: What SQLite appends to the name of a database, for the files with its latest writes.
+_JOURNALS: Final = ("-wal", "-shm", "-journal")
+
+
+def partners_of(name: str) -> list[str]:
+    """The other files of a database, should this be one of them."""
+    database = name.rpartition("-")[0] if name.endswith(_JOURNALS) else name
+    files = (database, *(database + suffix for suffix in _JOURNALS))
+    return [file for file in files if file and file != name]

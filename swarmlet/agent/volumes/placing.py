@@ -189,8 +189,10 @@ def _opened_file(folder: int, name: str) -> Generator[int | None]:
 def _present_content(folder: int, name: str) -> bytes | None:
     try:
         status = os.lstat(name, dir_fd=folder)
-    except FileNotFoundError:
-        return None
+    except OSError as exc:
+        if exc.errno in {errno.ENOENT, errno.ENAMETOOLONG}:
+            return None
+        raise
     if stat.S_ISDIR(status.st_mode):
         return FOLDER
     if stat.S_ISLNK(status.st_mode):
@@ -200,6 +202,18 @@ def _present_content(folder: int, name: str) -> bytes | None:
         if file is None or status.st_size > MAX_UNPACKED:
             return placed_files.FOREIGN
         return placed_files.content_of(EntryKind.FILE, os.read(file, status.st_size + 1))
+
+
+def _has_changed_partner(folder: int, record: Record, name: str) -> bool:
+    """Whether a file is a part of a database that a program has written to.
+
+    The writes may all be in the journal, and a database beside another one's journal is destroyed.
+    """
+    for partner in placed_files.partners_of(name):
+        placed = record.get(key_of(partner))
+        if _present_content(folder, partner) != (placed.content if placed else None):
+            return True
+    return False
 
 
 def _set_details(descriptor: int, mode: int, uid: int, gid: int) -> None:
@@ -229,11 +243,14 @@ def _remove_placed(folder: int, record: Record, keys: set[bytes], depth: int = 0
 
     Folders stay: another task may have one mounted, and Git leaves out those that are empty.
     """
-    for name in os.listdir(folder) if keys else ():
-        key = key_of(name)
-        if key not in keys or _present_content(folder, name) != record[key].content:
-            continue
-        if record[key].content == FOLDER:
+    untouched = [
+        name
+        for name in (os.listdir(folder) if keys else ())
+        if key_of(name) in keys and _present_content(folder, name) == record[key_of(name)].content
+        if not _has_changed_partner(folder, record, name)
+    ]
+    for name in untouched:
+        if record[key_of(name)].content == FOLDER:
             _empty_folder(folder, name, depth)
         else:
             os.unlink(name, dir_fd=folder)
@@ -334,7 +351,8 @@ class _Placing:
         if verdict is FileVerdict.WRITE:
             if self._only_looks:
                 return
-            if not _make_way(folder, name, present, for_folder=is_folder):
+            is_data = not is_folder and _has_changed_partner(folder, record, name)
+            if is_data or not _make_way(folder, name, present, for_folder=is_folder):
                 verdict = FileVerdict.CONFLICT
         if verdict is FileVerdict.CONFLICT:
             self.conflicts.append(entry.path)

@@ -73,6 +73,30 @@ def test_what_a_program_has_changed_made_or_deleted_stays(volume, program, then,
         assert files_in(volume) == left
 
 
+@pytest.mark.parametrize(
+    ("written", "then", "conflicts"),
+    [
+        ("a.db-wal", {"a.db": "2"}, ["a.db"]),
+        ("a.db-wal", {}, []),
+        ("a.db", {"a.db": "1", "a.db-shm": "2", "a.db-wal": "2"}, ["a.db-shm", "a.db-wal"]),
+        ("a.db", {"a.db": "1", "a.db-journal": "2"}, ["a.db-journal"]),
+    ],
+)
+def test_a_database_is_never_mixed_with_that_of_a_local_run(volume, written, then, conflicts):
+    place(volume, {"a.db": "1"})
+    change(volume / written)
+    before = files_in(volume)
+    assert place(volume, then) == conflicts
+    assert files_in(volume) == before
+
+
+def test_a_database_that_no_program_has_written_to_changes_with_its_journal(volume):
+    longest = "x" * 255
+    for files in ({"a.db": "1", "a.db-wal": "1", longest: "1"}, {"a.db": "2", "a.db-wal": "2"}, {}):
+        assert not place(volume, files)
+        assert files_in(volume) == files
+
+
 def test_a_folder_that_a_program_has_deleted_stays_away(volume):
     place(volume, {"install": {"a": "1"}})
     shutil.rmtree(volume / "install")
