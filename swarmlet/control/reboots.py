@@ -12,7 +12,6 @@ from swarmlet.control.restart import runs_once
 from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Node, Service, Task
 from swarmlet.model.reboots import Gap, GapKind, Outlook, Reboot, turn_of
-from swarmlet.model.volumes.labels import POLICY
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.budgets import serving_slots
@@ -134,8 +133,8 @@ def _hold_sleepers(view: StoreView, node: Node, result: Outlook) -> None:
 
 def _can_leave(view: StoreView, nodes: NodeSet, task: Task) -> bool:
     """Whether a task could move to another node if its own were drained."""
-    policies = (POLICY.read(volumes.group_labels(view, g)) for g in volumes.groups_of(view, task))
-    if not task.slot or any(policy != "move" for policy in policies):
+    groups = volumes.groups_of(view, task)
+    if not task.slot or not all(volumes.is_move_asked_for(view, group) for group in groups):
         return False
     needs = scheduler.requirements(view, nodes.policies, as_unplaced(view, task))
     others = (load for load in nodes.loads.values() if load.node.id != task.node_id)

@@ -223,13 +223,21 @@ def _leaves_with_drain(view: StoreView, group: VolumeGroup) -> bool:
         return False
     if group_policy(view, group) != "move":
         return False
-    if has_settings(view, group):
+    if is_move_asked_for(view, group):
         return True
     # Nobody has asked for a move, so maintenance does not depend on one that is needless or
     # impossible. The tasks stop, and wait for their node.
     turn = turn_of(node)
     is_rebooting = turn is not None and bool(turn.availability)
     return not is_rebooting and _has_other_node(view, group)
+
+
+def is_move_asked_for(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a user's own settings give a volume group the policy ``move``."""
+    services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
+    managed = (service.spec for service in services if volume_labels.is_managed(service.spec))
+    is_implied = all(map(volume_labels.has_implied_policy, managed))
+    return not is_implied and group_policy(view, group) == "move"
 
 
 def _has_other_node(view: StoreView, group: VolumeGroup) -> bool:

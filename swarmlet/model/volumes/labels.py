@@ -7,6 +7,7 @@ from typing import Final
 
 from swarmlet.model.cron import CronSchedule, parse_cron
 from swarmlet.model.labels import Label, LabelGroup, one_of
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
 from swarmlet.model.volumes.retention import parse_retention
@@ -217,6 +218,11 @@ def has_settings(spec: ServiceSpec) -> bool:
 
 def has_volume_label(labels: Mapping[str, str]) -> bool:
     return not labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
+
+
+def has_implied_policy(spec: ServiceSpec) -> bool:
+    """Whether a service's only volume label is the policy that ``--as-compose`` writes out."""
+    return AS_COMPOSE_LABEL in spec.labels and spec.labels.keys() & _NAMES == {POLICY.name}
 
 
 def is_managed(spec: ServiceSpec) -> bool:

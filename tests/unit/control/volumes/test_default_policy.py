@@ -5,7 +5,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.volumes import default_policy, notes, protection, user_requests
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
 from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa, TaskState
 from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.reboots import PROGRESS, Reboot
@@ -219,15 +219,38 @@ def test_a_service_that_no_other_node_may_run_stops_for_a_drain_and_keeps_its_da
     assert data_of(world, "db") == (0,)
 
 
-def test_a_service_waits_for_the_reboot_of_its_node_and_does_not_move():
-    world, home = with_database()
-    node = world.store.node(home)
+def begin_reboot(world, node_id):
+    node = world.store.node(node_id)
     turn = {PROGRESS.name: msgspec.json.encode(Reboot(availability="active")).decode()}
     world.nodes(replace(node, spec=replace(node.spec, labels=turn)))
-    drain(world, home)
+    drain(world, node_id)
+
+
+def test_a_service_waits_for_the_reboot_of_its_node_and_does_not_move():
+    world, home = with_database()
+    begin_reboot(world, home)
     assert (nodes_of(world, "db"), world.group().primary) == ([], home)
     (waiting,) = world.wanted("db")
     assert f"volume data is on node host-{home}" in waiting.status.err
+
+
+@pytest.mark.parametrize(
+    ("labels", "more", "moves"),
+    [
+        ({AS_COMPOSE_LABEL: "true"}, {}, False),
+        ({AS_COMPOSE_LABEL: "true"}, {"volumes_copies": "2"}, True),
+        ({}, {}, True),
+    ],
+)
+def test_the_policy_that_as_compose_writes_out_moves_nothing_for_a_reboot(labels, more, moves):
+    world = cluster("none")
+    made = service("db", volumes_policy="move", **more)
+    deploy(world, replace(made, spec=replace(made.spec, labels=made.spec.labels | labels)))
+    world.write()
+    (home,) = nodes_of(world, "db")
+    begin_reboot(world, home)
+    assert (world.group().primary != home) is moves
+    assert len(nodes_of(world, "db")) == moves
 
 
 def test_a_move_that_fails_leaves_the_task_running_on_the_drained_node():
