@@ -3,6 +3,7 @@
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 import msgspec
 
@@ -19,7 +20,13 @@ from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
 from swarmlet.stack.compose.mount_items import paths_in
 from swarmlet.stack.compose.nodes import node_at
-from swarmlet.stack.compose.paths import MAX_STACK_NAME, PathFacts, PathRecord, mounted_paths
+from swarmlet.stack.compose.paths import (
+    MAX_STACK_NAME,
+    LocalPath,
+    PathFacts,
+    PathRecord,
+    mounted_paths,
+)
 from swarmlet.stack.project import Project, absolute_path
 
 
@@ -34,7 +41,7 @@ def gather_facts(
     services = {name.removeprefix(f"{stack}_"): service for name, service in existing.items()}
     facts = replace(facts, deployed={name: each.details.spec for name, each in services.items()})
     if facts.paths.mounted:
-        paths = replace(facts.paths, remembered=_remembered_paths(app, stack))
+        paths = with_memory(facts.paths, project, _remembered_paths(app, stack))
         facts = replace(facts, paths=paths, never_started=_never_started(app, services))
     if paths_in(project.root):
         facts = replace(facts, volumes=_volume_names(app))
@@ -44,7 +51,7 @@ def gather_facts(
 def local_facts(project: Project, stack: str) -> ComposeFacts:
     """The facts of a new stack, for which only this machine is asked."""
     mounted = {
-        path: local._replace(found=packing.look_at(project.locate(path)))
+        path: _looked_at(local, project.locate(path))
         for path, local in mounted_paths(project).items()
     }
     return ComposeFacts(
@@ -64,6 +71,23 @@ def _require_room_in_name(facts: ComposeFacts) -> None:
             f"a project that mounts its own files can have {MAX_STACK_NAME}",
             advice="choose a shorter one; for swarmlet compose, set COMPOSE_PROJECT_NAME in .env",
         )
+
+
+def _looked_at(local: LocalPath, place: str) -> LocalPath:
+    return local._replace(found=packing.look_at(place), files=packing.list_files(place))
+
+
+def with_memory(
+    paths: PathFacts, project: Project, remembered: Mapping[str, PathRecord]
+) -> PathFacts:
+    """Add what a stack remembers, and which of the files that it got are not here."""
+    mounted = dict(paths.mounted)
+    for name, record in remembered.items():
+        if (path := absolute_path(name, paths.folder)) in mounted:
+            folder = Path(project.locate(path))
+            absent = tuple(file for file in record.files if not os.path.lexists(folder / file))
+            mounted[path] = mounted[path]._replace(absent=absent)
+    return replace(paths, mounted=mounted, remembered=remembered)
 
 
 def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> ComposeFacts:
@@ -102,9 +126,9 @@ def _mounted_path(option: str, typed: str, paths: PathFacts) -> str:
 
 def _remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
     try:
-        return msgspec.json.decode(
-            secrets.read_memory(app, stack) or b"{}", type=dict[str, PathRecord]
-        )
+        # A viewer gets it without its content, which must not pass for a new stack.
+        memory = secrets.read_memory(app, stack)
+        return {} if memory is None else msgspec.json.decode(memory, type=dict[str, PathRecord])
     except (msgspec.MsgspecError, ValueError) as error:
         raise CliError(
             f"the config {secrets.memory_name(stack)} does not tell which paths are data",

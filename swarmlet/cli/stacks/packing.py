@@ -3,6 +3,7 @@
 import os
 import stat
 from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -23,6 +24,9 @@ from swarmlet.stack.compose.paths import Found
 
 #: Files that only keep an empty folder in a repository, or that a file manager leaves there.
 _PLACEHOLDERS: Final = frozenset({".gitkeep", ".keep", ".gitignore", ".DS_Store"})
+
+#: The names of so many files of a folder are remembered. All must fit into one config.
+_MAX_LISTED: Final = 500
 
 _TOO_LARGE: Final = (
     f"it is larger than {format_bytes(SECRET_BYTES)} when it is compressed, "
@@ -47,6 +51,23 @@ def look_at(path: str) -> Found:
         if folders or files:
             found = Found.PLACEHOLDERS
     return Found.FOLDER if errors else found
+
+
+def list_files(path: str) -> tuple[str, ...]:
+    """The first files of a folder, the topmost first, as paths that start there."""
+    files: list[str] = []
+    folders = [Path(path)]
+    for folder in folders:
+        with suppress(OSError):  # it is no folder, or packing says what is wrong
+            for child in sorted(folder.iterdir()):
+                if child.is_dir() and not child.is_symlink():
+                    folders.append(child)
+                elif child.name not in _PLACEHOLDERS:
+                    # JSON cannot hold a name that is no text.
+                    files += filter(str.isprintable, [str(child.relative_to(path))])
+                if len(files) == _MAX_LISTED:
+                    return tuple(files)
+    return tuple(files)
 
 
 def pack_path(path: str, without: Collection[str], *, is_placed: bool) -> bytes:

@@ -110,11 +110,11 @@ def memory_name(stack: str) -> str:
     return f"{stack}_{PATH_MEMORY}"
 
 
-def read_memory(app: App, stack: str) -> bytes:
-    """The latest record of a stack's paths; empty if it has none."""
+def read_memory(app: App, stack: str) -> bytes | None:
+    """The latest record of a stack's paths; None if it has none."""
     versions = _memory_versions(app, stack)
     if not versions:
-        return b""
+        return None
     stored = app.client.get(f"{CONFIG.path}/{quote_segment(versions[-1].id)}")
     return base64.b64decode(stored["Spec"].get("Data") or "")
 

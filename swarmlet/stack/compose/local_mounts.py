@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.model.naming import AS_COMPOSE_LABEL, PATH_MEMORY
+from swarmlet.model.paths import name_some
 from swarmlet.stack.compose.facts import ComposeFacts, Rewriting
 from swarmlet.stack.compose.mount_items import (
     MountItem,
@@ -114,6 +115,7 @@ class _MountRewriter:
         self.missing: set[str] = set()
         self.kept: set[str] = set()
         self.unsent: set[str] = set()
+        self._compared: set[str] = set()
 
     def service(self, name: str, service: YamlNode) -> YamlNode:
         mounts = mounts_of(service)
@@ -127,6 +129,8 @@ class _MountRewriter:
                 continue
             if mount.type == "volume":
                 self.replaced.add(mount.source)
+            where = f"services.{name}.volumes[{index}]"
+            self._warn_of_dropped_files(mount, path, where)
             targets = {mount.target: path}
             # Under Compose, whoever mounts a folder also sees the data that others keep in it.
             for inner in self._plan.inside(path):
@@ -139,9 +143,18 @@ class _MountRewriter:
                     items += self._items(mount, part, target)
                     secrets += self._references(mount, part, target)
                 except ValueError as error:
-                    where = f"services.{name}.volumes[{index}]"
                     self._findings.report(mount.node.mark, where, str(error))
         return with_items(with_items(service, "volumes", items), "secrets", secrets)
+
+    def _warn_of_dropped_files(self, mount: MountItem, path: str, where: str) -> None:
+        """Another checkout lacks what Git ignores, such as keys."""
+        if path not in self._compared and (dropped := self._plan.dropped_files(path)):
+            message = (
+                f"{self._paths.mounted[path].name} lacks files that were sent before, so services "
+                f"lose them: {name_some(dropped)}; to undo that, put them back and deploy again"
+            )
+            self._findings.warn(mount.node.mark, where, message)
+        self._compared.add(path)
 
     def _items(self, mount: MountItem, path: str, target: str) -> list[YamlNode]:
         """The item of ``volumes:`` for a path, if it needs one. Raises ValueError."""
@@ -185,7 +198,8 @@ class _MountRewriter:
         return None
 
     def _archive_to_read(self, mount: MountItem, path: str, deployed: NodeValue) -> NodeValue:
-        name, _, found = self._paths.mounted[path]
+        local = self._paths.mounted[path]
+        name, found = local.name, local.found
         if self._plan.lacks_files(path, found):
             if deployed is None:
                 raise ValueError(_lost(name))
@@ -201,8 +215,9 @@ class _MountRewriter:
         return self._packed(path)
 
     def _archive_to_place(self, path: str, holder: Decided, deployed: NodeValue) -> NodeValue:
-        name, _, found = self._paths.mounted[path]
-        whole = self._paths.mounted.get(holder.path, self._paths.mounted[path])
+        local = self._paths.mounted[path]
+        name, found = local.name, local.found
+        whole = self._paths.mounted.get(holder.path, local)
         if self._plan.lacks_files(holder.path, whole.found):
             if deployed is None and not self._plan.has_volume(holder.name):
                 raise ValueError(_lost(holder.name))
@@ -217,7 +232,8 @@ class _MountRewriter:
 
     def _archive_of_data(self, path: str, holder: Decided, deployed: NodeValue) -> NodeValue:
         """An empty data folder is sent once, since its owner and mode decide who may write."""
-        name, _, found = self._paths.mounted[path]
+        local = self._paths.mounted[path]
+        name, found = local.name, local.found
         if found.has_files:
             self.unsent.add(holder.name)
         # Another archive would restart the services, for a change that is not sent.

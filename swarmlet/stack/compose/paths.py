@@ -73,6 +73,8 @@ class PathRecord(msgspec.Struct, frozen=True, omit_defaults=True):
     keeping: Keeping
     is_file: bool = False
     source: str = ""
+    #: The files of a folder that were last sent. Nobody can read them from its secret.
+    files: tuple[str, ...] = ()
 
 
 class LocalPath(NamedTuple):
@@ -81,6 +83,10 @@ class LocalPath(NamedTuple):
     name: str
     is_written: bool
     found: Found = Found.MISSING
+    #: The first files of a folder, as paths that start there.
+    files: tuple[str, ...] = ()
+    #: Those of its remembered files that this machine does not have.
+    absent: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -206,7 +212,7 @@ class PathPlan:
     @property
     def records(self) -> dict[str, PathRecord]:
         """What the stack must remember, by name."""
-        return {each.name: each.record for _, each in sorted(self._decided.items())}
+        return {each.name: self._with_files(each) for _, each in sorted(self._decided.items())}
 
     def holder(self, path: str) -> Decided | None:
         """The nearest volume or folder of a node that is at a path, or above it."""
@@ -225,8 +231,33 @@ class PathPlan:
         decided = self._decided.get(path)
         if decided is None or path in self._facts.send or found.has_files:
             return False
+        record = decided.record
         # An empty folder was emptied on purpose, unless Docker made it in place of a missing file.
-        return found is not Found.EMPTY or decided.record.is_file
+        # But a guide's mkdir in another checkout must not empty a volume, which may have data.
+        has_placed_files = record.keeping is Keeping.SENT and bool(record.files)
+        return found is not Found.EMPTY or record.is_file or has_placed_files
+
+    def dropped_files(self, path: str) -> tuple[str, ...]:
+        """The files that were sent with a folder, and that this deployment takes away."""
+        decided = self._decided.get(path)
+        return self._facts.mounted[path].absent if decided and self._is_sent_now(decided) else ()
+
+    def _is_sent_now(self, decided: Decided) -> bool:
+        local = self._facts.mounted.get(decided.path)
+        if local is None or decided.record.keeping not in (Keeping.READ, Keeping.SENT):
+            return False
+        return not self.lacks_files(decided.path, local.found)
+
+    def _with_files(self, decided: Decided) -> PathRecord:
+        if not self._is_sent_now(decided):
+            return decided.record
+        apart = [inner.path for inner in self.inside(decided.path)]
+        files = (
+            file
+            for file in self._facts.mounted[decided.path].files
+            if not any(is_within(posixpath.join(decided.path, file), inner) for inner in apart)
+        )
+        return replace(decided.record, files=tuple(files))
 
     def _holders(self) -> list[Decided]:
         decided = (each for _, each in sorted(self._decided.items()))
@@ -243,11 +274,10 @@ class PathPlan:
         keeping = self._first_keeping(path, local, had_files=before is not None)
         if keeping is None:
             return None
-        is_file = local.found is Found.FILE
-        if before and self.lacks_files(path, local.found):
-            is_file = before.is_file
         source = self._on_nodes[path] if keeping is Keeping.NODE else ""
-        return PathRecord(keeping, is_file, source)
+        if before and self.lacks_files(path, local.found):
+            return replace(before, keeping=keeping, source=source)
+        return PathRecord(keeping, local.found is Found.FILE, source)
 
     def _may_leave(self, path: str, local: LocalPath, outer: Decided) -> bool:
         """Whether a path gets a decision of its own, although it lies in another one."""

@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from swarmlet.cli.stacks.compose_facts import local_facts
+from swarmlet.cli.stacks.compose_facts import local_facts, with_memory
 from swarmlet.model.json_types import Json
 from swarmlet.stack.compose.rewrite import require_well_formed, rewrite_project
 from swarmlet.stack.dump import dump_stack
@@ -37,7 +37,8 @@ def rewritten(folder: Path, text: str, *, paths=None, environ=None, **facts) -> 
     project = load_project([str(file)], environ or {}, name="shop")
     require_well_formed(project)
     known = local_facts(project, "shop")
-    known = replace(known, paths=replace(known.paths, **(paths or {})), **facts)
+    given = replace(known.paths, **(paths or {}))
+    known = replace(known, paths=with_memory(given, project, given.remembered), **facts)
     project, decisions = rewrite_project(project, known)
     stack = validate_stack(project, "shop")
     printed = dump_stack(project.root)

@@ -180,6 +180,40 @@ def test_a_folder_that_was_emptied_is_sent_empty(tmp_path):
     assert sent(rewritten(tmp_path, text, **after(first)), "web") == sent(first, "web")
 
 
+def test_an_empty_folder_empties_a_volume_only_on_request(tmp_path):
+    write(tmp_path, "data/key")
+    text = compose(web=["./data:/data"])
+    first = rewritten(tmp_path, text)
+    (tmp_path / "data/key").unlink()
+    second = rewritten(tmp_path, text, **after(first))
+    assert (sent(second, "web"), second.warnings) == ({"/data": "kept"}, [])
+    emptied = rewritten(tmp_path, text, **after(second, send={f"{tmp_path}/data"}))
+    assert sent(emptied, "web") == sent(first, "web")
+    assert rewritten(tmp_path, text, **after(emptied)).decisions == []
+
+
+@pytest.mark.parametrize("mode", ["ro", "rw"])
+@pytest.mark.parametrize("is_down", [False, True])
+def test_the_files_that_a_checkout_would_take_away_are_named_once(tmp_path, mode, is_down):
+    write(tmp_path, "laptop/conf/a", "laptop/conf/tls/$key", "laptop/conf/.DS_Store", "ci/conf/a")
+    text = compose(web=[f"./conf:/conf:{mode}"], worker=[f"./conf:/conf:{mode}"])
+    first = rewritten(tmp_path / "laptop", text)
+    second = rewritten(tmp_path / "ci", text, **after(first, is_down=is_down))
+    [warning] = second.warnings
+    assert "./conf lacks files that were sent before, so services lose them: tls/$key;" in warning
+    assert rewritten(tmp_path / "ci", text, **after(second)).warnings == []
+
+
+def test_files_of_a_data_folder_inside_a_sent_one_are_never_missed(tmp_path):
+    write(tmp_path, "app/a")
+    text = compose(web=["./app:/app"], db=["./app/db:/db"])
+    first = rewritten(tmp_path, text)
+    write(tmp_path, "app/db/local-run")
+    second = rewritten(tmp_path, text, **after(first))
+    shutil.rmtree(tmp_path / "app/db")
+    assert rewritten(tmp_path, text, **after(second)).warnings == []
+
+
 def test_a_volume_stays_when_its_mount_becomes_read_only(tmp_path):
     first = rewritten(tmp_path, compose(web=["./data:/data"]))
     second = rewritten(tmp_path, compose(web=["./data:/data:ro"]), **after(first))
