@@ -147,6 +147,8 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     spared_service: str = ""
     #: A plain container that could write to the task's volumes when the task started.
     other_writer: str = ""
+    #: The node's warning about sent files that it did not place, since a program had changed them.
+    unapplied: str = ""
     #: For an ended task: somebody has stopped or removed its container through the engine.
     stopped_by_hand: bool = False
     #: It runs, but gets no clients until it opens a port at which another replica listens.

@@ -42,6 +42,7 @@ class ProblemKind(enum.StrEnum):
     DATA_LEFT_BEHIND = "data-left-behind"
     VOLUME_UNPROTECTED = "volume-unprotected"
     VOLUME_DIFFERS = "volume-differs"
+    FILES_UNAPPLIED = "files-unapplied"
     IMAGE_LOST = "image-lost"
     NETWORK_FULL = "network-full"
     CERTIFICATE_FAILED = "certificate-failed"
@@ -82,6 +83,7 @@ KINDS_SINCE_0_5: Final = {
         "data of volume {} was left behind",
         "swarmlet volume ls",
     ),
+    ProblemKind.FILES_UNAPPLIED: (_WARNING, "{} runs without your version of a file", _WHY),
 }
 KINDS_SINCE_0_4: Final = {
     ProblemKind.QUORUM_LOST: (

@@ -132,6 +132,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "lacks_room": V0_5,
         "spared_service": V0_5,
         "other_writer": V0_5,
+        "unapplied": V0_5,
         "stopped_by_hand": V0_5,
         "stands_by": V0_5,
     },

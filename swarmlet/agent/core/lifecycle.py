@@ -84,6 +84,8 @@ class ObservedTask(msgspec.Struct, frozen=True, kw_only=True):
     remark: str = ""
     #: A plain container that could write to the task's volumes at its last start.
     other_writer: str = ""
+    #: The warning about the sent files that were left out at its last start.
+    unapplied: str = ""
     failed_check: str = ""
     serving: Serving = Serving()
     #: The engine has sent the process a signal to stop, as for ``docker stop``.
@@ -351,6 +353,7 @@ def _report(  # noqa: PLR0913 - the fields of a status
         cause=cause,
         container=container_status,
         other_writer=observed.other_writer,
+        unapplied=observed.unapplied,
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
     )
     return LifecycleStep(action, status)

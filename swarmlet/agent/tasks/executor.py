@@ -221,14 +221,14 @@ class TaskExecutor:
         self._watcher.observe(handle, created)
         handle.observe(remark=await self._volume_warnings(task, container_id))
 
-    async def _volume_warnings(self, task: Assignment, container_id: str, *more: str) -> str:
+    async def _volume_warnings(self, task: Assignment, container_id: str) -> str:
         """Warnings for the user about a task's volumes, joined into one line."""
         remarks = [await volume_mismatch_warning(self._engine, task.spec.container.mounts)]
         if task.volumes:
             remarks += core_volumes.hidden_data_warnings(
                 await self._engine.inspect(container_id), task.volumes
             )
-        return "; ".join(filter(None, (*remarks, *more)))
+        return "; ".join(filter(None, remarks))
 
     def _record_incarnation(self, handle: TaskHandle) -> None:
         """Record under which run of the engine a task's container is about to start.
@@ -252,9 +252,8 @@ class TaskExecutor:
         files = await self._payloads.prepare(handle.task, self._templates.for_task)
         if needs_work(handle.task.spec.container):
             task = await self._templates.expand(handle.task)
-            if unapplied := await self._mounts.before_start(task, files, handle.container_ref):
-                remark = await self._volume_warnings(task, handle.container_ref, *unapplied)
-                handle.observe(remark=remark)
+            unapplied = await self._mounts.before_start(task, files, handle.container_ref)
+            handle.observe(unapplied="; ".join(unapplied))
         await self._viewer_sockets.provide(handle.task)
         if len(handle.task.attachments) > 1 or not (await self._engine.dialect()).makes_bridges:
             connected = convert.networks_of(await self._engine.inspect(handle.container_ref))

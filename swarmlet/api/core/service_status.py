@@ -102,8 +102,8 @@ def _remarks(
         # Older clients do not know that state, and would take the service for deployed.
         yield Remark("", "it is stopped until somebody starts it")
     for task in status.remarks:
-        if task.status.err:
-            yield Remark(_host(task, view), task.status.err)
+        for warning in filter(None, (task.status.err, task.status.unapplied)):
+            yield Remark(_host(task, view), warning)
         if writer := task.status.other_writer:
             text = (
                 f"the task started beside container {writer}, which is not part of the cluster "

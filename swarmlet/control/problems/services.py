@@ -87,6 +87,7 @@ def service_problems(
         *_service_rollbacks(view, service, health, now),
         *_waiting_work(view, service, now),
         *_other_volumes(view, service, health),
+        *_unapplied_files(service, health),
         *_lost_image(view, service),
     ]
 
@@ -467,6 +468,14 @@ def _other_volumes(
         if node and task.status.err and not volumes.groups_of(view, task):
             reason = f"on {node.display_name}, {task.status.err}"
             yield service_problem(ProblemKind.VOLUME_DIFFERS, service, reason, task.running_at)
+            return
+
+
+def _unapplied_files(service: Service, health: ServiceHealth) -> Iterator[ClusterProblem]:
+    """It may last for months. As a volume's problem, it would hide the day when backups fail."""
+    for task in health.remarks:
+        if reason := task.status.unapplied:
+            yield service_problem(ProblemKind.FILES_UNAPPLIED, service, reason, task.running_at)
             return
 
 

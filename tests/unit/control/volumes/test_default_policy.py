@@ -3,11 +3,13 @@
 import msgspec
 import pytest
 from msgspec.structs import replace
+from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import default_policy, notes, protection, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
 from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa, TaskState
 from swarmlet.model.paths import NETWORK_VERSION
+from swarmlet.model.problems import ProblemKind
 from swarmlet.model.reboots import PROGRESS, Reboot
 from swarmlet.model.specs import Availability, ClusterSpec, Placement, ReplicatedJob, ServiceMode
 from swarmlet.model.volumes.default_policy import SETTING
@@ -16,7 +18,7 @@ from swarmlet.state import commands, formats, volumes
 
 from tests.fakes.placement import START_FIRST
 from tests.fakes.volumes import VolumeWorld, with_volumes
-from tests.fakes.world import a_service
+from tests.fakes.world import a_service, result_of
 from tests.unit.control.volumes.cluster import wait
 
 NODES = ("n1", "n2", "n3")
@@ -251,6 +253,14 @@ def test_the_policy_that_as_compose_writes_out_moves_nothing_for_a_reboot(labels
     begin_reboot(world, home)
     assert (world.group().primary != home) is moves
     assert len(nodes_of(world, "db")) == moves
+
+
+def test_a_sent_file_that_is_not_applied_is_no_problem_of_the_volume():
+    world, _ = with_database()
+    (task,) = world.wanted("db")
+    world.report(task.id, TaskState.RUNNING, unapplied="your version of /a is not applied")
+    (problem,) = result_of(find_problems(world.store, world.now))
+    assert (problem.kind, problem.object) == (ProblemKind.FILES_UNAPPLIED, "name-db")
 
 
 def test_a_move_that_fails_leaves_the_task_running_on_the_drained_node():
