@@ -81,25 +81,28 @@ def _rows(app: App, project: ComposeProject, members: dict[str, ApiService]) -> 
     for name, attempts in replicas.items():
         # The runs of a job are sorted by their nodes.
         attempts.sort(key=lambda task: (task.desired_state not in ENDED, task.created_at))
-        task, *earlier = reversed(attempts)
-        service = members[task.service_id]
-        state = _state(task, earlier)
-        health = _health(task, unhealthy) if state == "running" else ""
-        ports = (services.format_ports(service), services.format_routes(service))
-        image = task.spec.container.image
-        yield {
-            "ID": task.status.container_status.container_id,
-            "Name": name,
-            "Image": image if app.no_trunc else short_image(image),
-            "Project": project.name,
-            "Service": project.short_name(service.spec.name),
-            "Node": names.node(task.node_id),
-            "State": state,
-            "Health": health,
-            "ExitCode": str(task.status.container_status.exit_code or 0),
-            "Status": _status(task, state, health),
-            "Ports": "" if state == "exited" else ", ".join(filter(None, ports)),
-        }
+        newest, *earlier = reversed(attempts)
+        # An old version serves on while its successor starts, or finds no node.
+        serving = [t for t in earlier if t.status.state in RUNNING and t.desired_state not in ENDED]
+        for task in (*serving, newest):
+            service = members[task.service_id]
+            state = _state(task, earlier)
+            health = _health(task, unhealthy) if state == "running" else ""
+            ports = (services.format_ports(service), services.format_routes(service))
+            image = task.spec.container.image
+            yield {
+                "ID": task.status.container_status.container_id,
+                "Name": name,
+                "Image": image if app.no_trunc else short_image(image),
+                "Project": project.name,
+                "Service": project.short_name(service.spec.name),
+                "Node": names.node(task.node_id),
+                "State": state,
+                "Health": health,
+                "ExitCode": str(task.status.container_status.exit_code or 0),
+                "Status": _status(task, state, health),
+                "Ports": "" if state == "exited" else ", ".join(filter(None, ports)),
+            }
 
 
 def _state(task: ApiTask, earlier: Sequence[ApiTask]) -> str:

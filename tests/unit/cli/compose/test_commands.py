@@ -394,6 +394,8 @@ def test_ps_shows_the_present_container_of_each_replica(compose, shop):
     assert "(unhealthy)" in compose("ps").out
     assert compose("ps --services --filter status=exited").out == "db\n"
     assert compose("ps -q tools").out == ""
+    tasks.append(task("web", 1, "pending", number=2) | {"CreatedAt": "2999-01-01T00:00:00Z"})
+    assert compose("ps -q").out == "c1\n"
 
 
 def test_logs_put_both_streams_on_stdout(compose, shop):
