@@ -4,6 +4,7 @@ from contextlib import suppress
 
 from swarmlet.cli.common.services import set_stopped
 from swarmlet.cli.errors import CliError
+from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.stacks import commands, networks, secrets
 from swarmlet.cli.stacks.idempotent import remove_if_present
 from swarmlet.cli.swarm_import import ending
@@ -29,7 +30,8 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
         if not self._names:
             return
         # A service that was deployed since may write to the data too.
-        self._names |= commands.editable_services(self._app, sides.name).keys()
+        services = commands.editable_services(self._app, sides.name)
+        self._names |= services.keys()
         sides.connect_engine(writes=True)
         sides.connect_cluster()
         self._require_containers()
@@ -40,6 +42,12 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
             reason = f"the cluster has written to {in_place[0]} itself; leave out --old-data"
         if reason:
             raise CliError(f"the project {sides.name} has no old data to go back to", why=reason)
+        for name, image in () if self._old_data else record.first_images.items():
+            if name in services and image_of(services[name].spec_json) != image:
+                self._app.warn(
+                    f"service {name} has got another image since the import; its container has the "
+                    "old one, which may fail on the newer data, or damage it"
+                )
 
     def _require_containers(self) -> None:
         """Raise CliError unless the containers can start, with the data that is copied back."""

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from swarmlet.cli.images.upload import ImageUpload
 from swarmlet.cli.service import registry
+from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.swarm_import import images
@@ -16,6 +17,7 @@ from swarmlet.cli.swarm_import.core.project_plan import ProjectPlan
 from swarmlet.cli.swarm_import.project_sides import ProjectSides
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
+from swarmlet.model.paths import name_some
 
 
 class _UsedImage(NamedTuple):
@@ -75,6 +77,23 @@ class ProjectImages:
             elif registry.full_name(used.name) not in self._built:
                 text = "no registry gives this very image, so the cluster stores a copy"
                 yield differs(subject, f"{text}; to pull a newer one, run swarmlet image rm {tag}")
+            if others := self._other_users(tag):
+                text = (
+                    f"the next deployment of {name_some(others)} gets it too, even if it is older"
+                )
+                yield differs(
+                    subject, f"{text}; to prevent that, give it another name in the files"
+                )
+
+    def _other_users(self, tag: str) -> list[str]:
+        """The services of other stacks for which a new tag in the store replaces a registry's."""
+        cluster = self._survey.cluster
+        return [
+            name
+            for name, service in cluster.services.items()
+            if name not in self._used and tag not in cluster.image_tags
+            if registry.same_name(tag, image_of(service["Spec"]).partition("@")[0])
+        ]
 
     def _would_replace(self, tag: str, used: _UsedImage) -> bool:
         survey = self._survey

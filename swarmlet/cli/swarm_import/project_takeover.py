@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.service import registry
+from swarmlet.cli.service.edit import image_of
 from swarmlet.cli.service.wait import StillStarting, print_results
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
@@ -289,6 +290,8 @@ class ProjectTakeover:
             )  # the deployment's own is about a stack that stays
             raise
         services = editable_services(app, name)
+        for service_name, service in services.items():
+            self._record.first_images.setdefault(service_name, image_of(service.spec_json))
         awaited = [
             services[self._full_name(service)].details.id
             for service, containers in self.plan.services.items()

@@ -109,6 +109,8 @@ class ImportRecord(msgspec.Struct, kw_only=True):
     containers: dict[str, ContainerBefore] = {}
     #: The services that the way back has stopped in the cluster, and starts again if it fails.
     halted: set[str] = set()
+    #: The image with which each service of a project began in the cluster.
+    first_images: dict[str, str] = {}
 
 
 class ClusterState(NamedTuple):

@@ -76,7 +76,10 @@ def sides(monkeypatch):
 
     def listed(*_):
         return {
-            name: SimpleNamespace(details=Mock(id=name, stopped=stopped, **{"spec.labels": {}}))
+            name: SimpleNamespace(
+                details=Mock(id=name, stopped=stopped, **{"spec.labels": {}}),
+                spec_json={"TaskTemplate": {"ContainerSpec": {"Image": "db:2"}}},
+            )
             for name, stopped in sides.stack.items()
         }
 
@@ -149,6 +152,16 @@ def test_the_containers_start_with_the_chosen_data_once_the_stack_is_gone(
     undo(sides, old_data=old_data)
     assert seen == {(expected, 0)}
     assert not sides.store.record.containers
+
+
+@pytest.mark.parametrize(
+    ("image", "old_data", "warns"),
+    [("db:1", False, True), ("db:1", True, False), ("db:2", False, False)],
+)
+def test_an_undo_warns_that_an_old_image_gets_upgraded_data(sides, rows, image, old_data, warns):
+    sides.store.record.first_images = {"shop_db": image}
+    undo(sides, old_data=old_data)
+    assert ("shop_db has got another image" in str(sides.app.warn.mock_calls)) is warns
 
 
 def test_a_failed_last_copy_starts_only_the_services_that_ran(sides, rows, monkeypatch):
