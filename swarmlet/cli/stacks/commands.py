@@ -174,10 +174,10 @@ def remove_volumes(app: App, stack: str, limit: float | None, *, only: str = "")
     """Remove a stack's volumes, or ``only`` one, on all nodes. Raises PartialFailure."""
     client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
     path = f"/swarmlet/stacks/{quote_segment(stack)}/volumes"
-    again = f"swarmlet stack rm --yes --volumes {stack}"
+    again = f"repeat: swarmlet stack rm --yes --volumes {stack}"
     if only:
         path += f"/{quote_segment(only)}"
-        again = "the command"
+        again = "repeat the command"
     deadline = app.monotonic() + (VOLUME_REMOVAL_TIMEOUT if limit is None else limit)
     while True:
         failed = []
@@ -194,8 +194,9 @@ def remove_volumes(app: App, stack: str, limit: float | None, *, only: str = "")
     if failed:
         first = failed[0]
         subject = f"volume {first.name} on {first.node}" if first.name else first.node
+        nodes = count_of(len({outcome.node for outcome in failed}), "node")
         raise PartialFailure(
-            f"volumes of {stack} may be left on {len({outcome.node for outcome in failed})} nodes",
+            f"volumes of {stack} may be left on {nodes}",
             why=f"{subject}: {first.error}",
-            advice=f"solve that, then repeat: {again}",
+            advice=f"solve that, then {again}",
         )
