@@ -66,6 +66,8 @@ class SlotReport(msgspec.Struct, frozen=True, rename="pascal"):
     lacks_room: bool | None = None
     #: The errors of health and readiness checks that ``message`` includes; None up to swarmlet 0.4.
     check_errors: tuple[str, ...] | None = None
+    #: The engine has refused to start the task's container, as for a command that does not exist.
+    never_started: bool = False
 
 
 class ReleaseReport(msgspec.Struct, frozen=True, rename="pascal"):

@@ -12,7 +12,7 @@ from swarmlet.control.service_notes import service_notes
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import causes
 from swarmlet.model.json_types import JsonObject
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.objects import Service, Task, TaskCause
 from swarmlet.model.service_health import (
     Note,
     ReleaseReport,
@@ -147,6 +147,7 @@ def _reason(reason: SlotProblem, view: StoreView, lacking: tuple[str, ...] = ())
         lacking,
         causes.lacks_room(task.status),
         _check_errors(reason),
+        never_started=task.status.cause is TaskCause.NOT_STARTED,
     )
 
 

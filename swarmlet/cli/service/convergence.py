@@ -275,7 +275,7 @@ def parse_progress(service: ApiService) -> ServiceProgress:
 
 
 def _problem_of_slot(slot: SlotReport) -> TaskProblem:
-    has_log = slot.task_state in ("failed", "complete")
+    has_log = slot.task_state in ("failed", "complete") and not slot.never_started
     return TaskProblem(
         slot.task,
         slot.node,

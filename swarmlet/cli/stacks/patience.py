@@ -65,6 +65,8 @@ class Patience:
         now = self._app.monotonic()
         if status.has_had_processes:
             self._started_at.setdefault(status.name, now)
+        elif any(reason.never_started for reason in status.health.reasons):
+            self._started_at.pop(status.name, None)  # each attempt counts as starting for a moment
         return now - self._started_at.get(status.name, now) < self._seconds
 
 

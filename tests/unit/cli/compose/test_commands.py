@@ -117,14 +117,26 @@ def test_a_service_that_runs_only_between_its_crashes_has_not_converged(compose,
     assert "shop_web was started, but does not serve yet" in compose("up -d").err
 
 
-@pytest.mark.parametrize(("state", "status"), [("failed", 0), ("rejected", 9)])
-def test_only_wait_fails_for_a_service_that_has_started_and_exited(compose, shop, state, status):
-    end = {"Task": "shop_web.1", "TaskID": "t1", "TaskState": state, "Cause": "failed"}
+@pytest.mark.parametrize(
+    ("how", "status"), [({}, 0), ({"TaskState": "rejected"}, 9), ({"NeverStarted": True}, 9)]
+)
+def test_only_wait_fails_for_a_service_that_has_started_and_exited(compose, shop, how, status):
+    end = {"Task": "shop_web.1", "TaskID": "t1", "TaskState": "failed", "Cause": "failed"} | how
     end |= {"Node": "wrk-1", "Message": "it went wrong", "Times": 1}
     shop.health["web"] = {"State": "failed", "Converged": False, "RunningTasks": 0}
     shop.health["web"] |= {"Reasons": [end], "Verdict": {"Failure": "its task has failed"}}
     assert "it went wrong" in compose("up -d", status).err
     compose("up --wait", 9)
+
+
+def test_a_container_that_the_engine_refuses_again_and_again_has_not_started(compose, shop):
+    compose("up -d")
+    refusal = {"Task": "shop_web.1", "TaskID": "t1", "TaskState": "failed", "Cause": "failing"}
+    refusal |= {"Node": "wrk-1", "Message": "no such file", "Times": 3, "NeverStarted": True}
+    refused = {"State": "starting", "Converged": False, "RunningTasks": 0, "Reasons": [refusal]}
+    states = cycle([refused, refused, refused | {"OtherTasks": {"starting": 1}}])
+    shop.health = mock.Mock(get=lambda name, default: next(states) if name == "web" else default)
+    assert "no such file" in compose("up -d --wait-timeout 60", 9).err
 
 
 def test_ctrl_c_in_the_foreground_stops_the_services_in_order(compose, shop, monkeypatch):
