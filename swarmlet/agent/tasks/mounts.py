@@ -315,7 +315,7 @@ def _conflict_warning(task: Assignment, mount: Mount, paths: Sequence[str]) -> s
         way_out = f"swarmlet cp FILE {task.service_name}:{paths[0]}"
     return (
         f"your version of {name_some(paths)} is not applied, since a program has changed or "
-        f"deleted the one in volume {mount.source}; to use yours: {way_out}, and restart"
+        f"deleted the one in volume {mount.source}; to overwrite that: {way_out}, and restart"
     )
 
 

@@ -87,6 +87,13 @@ def test_the_longest_name_of_a_project_leaves_room_for_its_paths(compose):
     compose(f"-p {'x' * MAX_STACK_NAME} up --dry-run")
 
 
+def test_a_record_of_paths_that_is_hidden_from_a_viewer_is_not_taken_for_none(compose, shop):
+    compose("up -d")
+    for file in shop._files.values():
+        file["Spec"]["Data"] = ""
+    assert "does not tell which paths are data" in compose("up --dry-run", 1).err
+
+
 def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
     (shop.folder / "compose.yml").write_text("""
         services:
