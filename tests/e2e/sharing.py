@@ -17,7 +17,7 @@ SHARING = (
     ("failures", "ca_rotation"),
     (
         *("stack", "pinning", "compose_commands", "sidecars", "dead_backends"),
-        *("files", "mounts", "compose_files", "compose_compared"),
+        *("mounts", "compose_files", "compose_compared", "files"),
     ),
     ("events", "logs", "exec", "usage", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
