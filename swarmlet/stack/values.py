@@ -41,7 +41,8 @@ def name_in_stack(namespace: str, name: str) -> str:
     if len(full_name) > MAX_NAME_LENGTH:
         raise ValueError(
             f"{quote_input(full_name)} has {len(full_name)} characters; at most "
-            f"{MAX_NAME_LENGTH} are allowed"
+            f"{MAX_NAME_LENGTH} are allowed; shorten the name of the service, or that of the "
+            "stack, as with swarmlet compose -p NAME"
         )
     return full_name
 

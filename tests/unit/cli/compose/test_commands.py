@@ -94,6 +94,12 @@ def test_a_record_of_paths_that_is_hidden_from_a_viewer_is_not_taken_for_none(co
     assert "does not tell which paths are data" in compose("up --dry-run", 1).err
 
 
+def test_a_long_name_of_a_service_leads_to_a_shorter_one_of_the_project(compose, shop):
+    (shop.folder / "compose.yml").write_text(f"services: {{{'x' * 59}: {{image: 'db:17'}}}}")
+    assert "swarmlet compose -p NAME" in compose("up -d", 8).err
+    compose("-p s up --dry-run")
+
+
 def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
     (shop.folder / "compose.yml").write_text("""
         services:
