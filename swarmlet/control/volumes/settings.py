@@ -305,7 +305,8 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     if not repository:
         raise InvalidInput(
             f"{group.title} has no place for backups",
-            advice=f"name one, or set the service label {labels.REPOSITORY.name}",
+            advice="name one with --to (to read a backup: --from), "
+            f"or set the service label {labels.REPOSITORY.name}",
         )
     if not secret and not labels.is_archive(repository):
         raise InvalidInput(
