@@ -93,6 +93,8 @@ def down(app: App, /, names: tuple[str, ...], **how: Json) -> None:
         commands.remove_volumes(app, project.name, None, only=volume)
     for volume in sorted(_listed_volumes(app) & {*volumes}) if volumes else ():
         app.warn(f"volume {volume} stays, since {project.name} did not create it")
+    if how["volumes"]:
+        _name_kept_folders(app, [project.deployed[name].spec_json for name in leaving])
     if staying and not names:
         app.note(f"still deployed: {', '.join(staying)}; add --profile, or --remove-orphans")
 
@@ -194,6 +196,13 @@ def _is_removable(mount: Mount, stack: str) -> bool:
     options = mount.volume_options
     is_external = options is None or options.labels.get(STACK_LABEL) != stack
     return not (is_external or is_path_volume(mount.source) or is_anchor(mount.source))
+
+
+def _name_kept_folders(app: App, specs: Iterable[Json]) -> None:
+    """Under Compose, ``rm -r data`` ends a reset. Here, the next ``up`` would find the old data."""
+    if kept := sorted({mount.source for mount in _mounts(specs) if is_path_volume(mount.source)}):
+        command = " ".join(["swarmlet volume rm", *kept])
+        app.note(f"the data of mounted folders stays in the cluster; to remove it: {command}")
 
 
 def _listed_volumes(app: App) -> set[str]:

@@ -157,8 +157,11 @@ def deploy_stack(
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}
     compose_projects.require_harmless(app, in_file, current, imported=options.imported)
-    moves = plan_routes(app, name, in_file, current, prune=prune)
-    ports = moves.with_holders(port_holders(app, in_file, current, prune=prune))
+    # Else a restart would be refused for a port or a route of the file that it does not apply.
+    kept = {key for key, treatment in options.treatments.items() if treatment.keeps_settings}
+    to_be = {key: current.get(key, spec) if key in kept else spec for key, spec in in_file.items()}
+    moves = plan_routes(app, name, to_be, current, prune=prune)
+    ports = moves.with_holders(port_holders(app, to_be, current, prune=prune))
     former_writers = renames.former_writers(in_file, current, prune=prune)
     specs = drop_forbidden_privileges(app, _prepare_specs(app, loaded, name, dry=options.dry))
     specs = access.with_confined_fields(specs, confined)

@@ -26,6 +26,11 @@ class Treatment(Enum):
     #: It is left alone. A new one stays stopped.
     IDLE = auto()
 
+    @property
+    def keeps_settings(self) -> bool:
+        """Whether an existing service keeps its settings, whatever the file says."""
+        return self not in {Treatment.UPDATE, Treatment.REPLACE}
+
 
 def treated_services(
     services: Mapping[str, DesiredService], treatments: Mapping[str, Treatment]
@@ -41,7 +46,7 @@ def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredSer
         is_idle=treatment is Treatment.IDLE,
         is_start_wanted=True,
     )
-    if service.existing is None or treatment in {Treatment.UPDATE, Treatment.REPLACE}:
+    if service.existing is None or not treatment.keeps_settings:
         return service
     spec = copy.deepcopy(service.existing.spec_json)
     if treatment in {Treatment.RELOAD, Treatment.RESTART}:

@@ -40,7 +40,7 @@ class Shop:
         self.health: dict[str, Json] = {}
         self._files: dict[str, Json] = {}
         api.on("GET /version", {"Components": [{"Name": "swarmlet", "Version": __version__}]})
-        api.on("GET /services", lambda _: [self._shown(name) for name in self.services])
+        api.on("GET /services", lambda _: self.listed())
         api.on("POST /services/create", self._create)
         api.on("GET /swarmlet/volumes", {"Volumes": []})
         api.on(f"DELETE /networks/{swarm.network('shop_default')['Id']}", (204, None))
@@ -53,6 +53,9 @@ class Shop:
     def move_tag(self, tag: str, digit: str, **more: Json) -> None:
         digest = {"Descriptor": {"digest": f"sha256:{digit * 64}"}}
         self.api.on(f"GET /distribution/{tag}/json", digest | more)
+
+    def listed(self) -> list[Json]:
+        return [self._shown(name) for name in self.services]
 
     def container(self, name: str) -> Json:
         return self.services[name]["Spec"]["TaskTemplate"]["ContainerSpec"]

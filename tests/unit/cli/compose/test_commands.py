@@ -339,6 +339,23 @@ def test_a_new_start_takes_changed_files_but_no_other_edit(compose, shop, monkey
     assert shop.container("web")["Env"] == ["COLOUR=red"]
 
 
+@pytest.mark.parametrize("line", ["restart", "start", "up -d --no-recreate"])
+def test_a_taken_port_in_the_file_stops_only_a_command_that_applies_it(compose, shop, line):
+    file = shop.folder / "compose.yml"
+    text = "services: {web: {image: 'app:latest', restart: always, ports: ['%d:80']}}"
+    file.write_text(text % 8081)
+    compose("up -d")
+    compose("stop")
+    other = swarm.service("other")
+    port = {"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080}
+    other["Spec"]["EndpointSpec"] = other["Endpoint"] = {"Ports": [port]}
+    shop.api.on("GET /services", lambda request: shop.listed() + [other] * (not request.filters))
+    file.write_text(text % 8080)
+    compose(line)
+    assert shop.services["web"]["Spec"]["EndpointSpec"]["Ports"][0]["PublishedPort"] == 8081
+    assert "is taken by other" in compose("up -d", 8).err
+
+
 @pytest.mark.usefixtures("running")
 def test_restart_takes_the_dependents_along_that_ask_for_it(compose, shop):
     compose("up -d tools")
@@ -368,6 +385,11 @@ def test_rm_removes_only_what_has_ended(compose, shop):
     assert list(shop.services) == ["db"]
     compose("rm -fs db")
     assert shop.services == {}
+
+
+@pytest.mark.usefixtures("running")
+def test_down_v_says_how_to_remove_the_data_of_mounted_folders(compose):
+    assert "swarmlet volume rm shop_library-" in compose("down -v --yes").err
 
 
 @pytest.mark.usefixtures("running")
