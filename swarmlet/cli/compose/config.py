@@ -18,7 +18,6 @@ from swarmlet.cli.stacks.config import load_stack, read_project, report_stack_er
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.stack.builds import name_unbuilt
-from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.nodes import node_at, with_key, without_keys
 from swarmlet.stack.compose.outline import profiles_of, with_dependencies
 from swarmlet.stack.dump import dump_stack
@@ -71,7 +70,7 @@ def config(app: App, /, names: tuple[str, ...], listed: str | None, **how: Json)
     if names:
         services = node_at(root, "services")
         chosen = with_dependencies(project.outline, project.named)
-        others = (name for name in services.fields if without_dots(name) not in chosen)
+        others = (name for name in services.fields if project.fit_name(name) not in chosen)
         root = with_key(root, ["services"], without_keys(services, *others))
     if listed:
         for name in _names(project, root, listed):

@@ -14,9 +14,9 @@ from swarmlet.cli.errors import NoSuchObject, UsageError
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.stack.compose import discovery
 from swarmlet.stack.compose.discovery import STDIN, FoundProject, ProjectOptions, Surroundings
-from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.outline import Outline, enabled_services, outline_of, profiles_of
+from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.interpolation import substitute
 from swarmlet.stack.load import display_name, load_file, read_file
 from swarmlet.stack.problems import Diagnostics, StackError, did_you_mean
@@ -45,7 +45,7 @@ class ComposeProject:
             with config.report_stack_errors(app, after="nothing was done"):
                 raise
         self.name = self.found.name
-        self.named = list(dict.fromkeys(map(without_dots, named)))
+        self.named = list(dict.fromkeys(map(self.fit_name, named)))
         self._deployed: dict[str, EditableService] | None = None
         for file in self.found.passed_over:
             app.warn(f"{display_name(file)} is not read: another file's name is preferred")
@@ -60,8 +60,12 @@ class ComposeProject:
                 advice="swarmlet compose config --services lists them",
             )
 
+    def fit_name(self, service: str) -> str:
+        """The short name that a service of the files has in the stack."""
+        return fit_service_name(self.name, service)
+
     def full_name(self, service: str) -> str:
-        return f"{self.name}_{without_dots(service)}"
+        return f"{self.name}_{self.fit_name(service)}"
 
     def short_name(self, service: str) -> str:
         return service.removeprefix(f"{self.name}_")
@@ -154,7 +158,9 @@ def find(context: click.Context) -> FoundProject:
 
 def read_outline(found: FoundProject) -> Outline:
     """Raises StackError if a file cannot be read."""
-    return outline_of(load_tree(found.files, found.folder, found.variables)) if found.files else {}
+    if not found.files:
+        return {}
+    return outline_of(load_tree(found.files, found.folder, found.variables), found.name)
 
 
 def _working_folder() -> str:

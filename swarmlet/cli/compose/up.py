@@ -18,7 +18,6 @@ from swarmlet.cli.stacks.selection import with_replicas
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import parse_count
-from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.outline import with_dependencies
 
 _RUN_IT: Final = "swarmlet compose run SERVICE ends with that service, and has its exit status"
@@ -84,7 +83,7 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
     selected = chosen if how["no_deps"] else with_dependencies(project.outline, chosen)
     selected = [name for name in selected if name in project.enabled]
     for flag, given in (("--scale", replicas), ("--attach", how["attach"])):
-        if unknown := [name for name in given if without_dots(name) not in selected]:
+        if unknown := [name for name in given if project.fit_name(name) not in selected]:
             raise BadValue(f"{flag}: {unknown[0]} is not among the services of this command")
     sources = project.sources()._replace(send=how["send"], no_send=how["no_send"])
     loaded = deploying.load_services(app, project, selected, sources)
@@ -130,7 +129,7 @@ def _attend(
     app: App, project: ComposeProject, shown: Sequence[str], deploy: Callable[[], None], how: Json
 ) -> None:
     wanted = how["attach"] or [name for name in shown if project.outline[name].is_attached]
-    unwanted = set(map(without_dots, how["no_attach"]))
-    attached = [name for name in map(without_dots, wanted) if name not in unwanted]
+    unwanted = set(map(project.fit_name, how["no_attach"]))
+    attached = [name for name in map(project.fit_name, wanted) if name not in unwanted]
     log = LogOptions(timestamps=how["timestamps"], raw=how["no_log_prefix"], merges_streams=True)
     foreground.attend(app, project, deploy, attached, log)

@@ -15,7 +15,6 @@ from swarmlet.cli.service import registry
 from swarmlet.cli.stacks import packing, secrets
 from swarmlet.client.api import encode_filters
 from swarmlet.model.naming import AS_COMPOSE_LABEL
-from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.facts import ComposeFacts
 from swarmlet.stack.compose.file_secrets import declared_files
 from swarmlet.stack.compose.mount_items import paths_in
@@ -27,6 +26,7 @@ from swarmlet.stack.compose.paths import (
     PathRecord,
     mounted_paths,
 )
+from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.project import Project, absolute_path
 
 
@@ -96,7 +96,9 @@ def with_volumes_of_tags(app: App, facts: ComposeFacts, project: Project) -> Com
     images = {name: node_at(service, "image").text for name, service in services.items()}
     declared = registry.declared_volumes(app, {image: {} for image in images.values() if image})
     known = {
-        without_dots(name): declared[image] for name, image in images.items() if image in declared
+        fit_service_name(facts.stack, name): declared[image]
+        for name, image in images.items()
+        if image in declared
     }
     return replace(facts, image_volumes=known)
 

@@ -32,7 +32,7 @@ from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.dial import DEFAULT_SOCKET, SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
-from swarmlet.stack.compose.dotted_names import without_dots
+from swarmlet.stack.compose.renaming import fit_service_name
 
 #: The least seconds for each wait on the way back from a failure. If a short ``--timeout`` broke it
 #: off, the services would run nowhere.
@@ -363,7 +363,7 @@ def _import_project(sides: ProjectSides, how: Json) -> None:
     choices = ImportChoices(
         nodes=how["nodes"],
         volumes=how["volumes"],
-        skipped=frozenset(map(without_dots, how["skip"])),
+        skipped=frozenset(fit_service_name(sides.name, name) for name in how["skip"]),
         files=how["files"],
         env_files=how["env_files"],
         uses_files=how["use_files"],

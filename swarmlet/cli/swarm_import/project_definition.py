@@ -30,10 +30,10 @@ from swarmlet.model.naming import STACK_LABEL, familiar_image_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.system_paths import is_within
 from swarmlet.stack.builds import name_unbuilt
-from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.mount_items import mounts_of, path_of
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.paths import LocalPath, mounted_paths, volume_key
+from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.compose.rewrite import require_well_formed
 from swarmlet.stack.interpolation import PROJECT_NAME
 from swarmlet.stack.project import Project, load_project, string_list
@@ -142,7 +142,8 @@ class DefinitionReader:
         chosen: list[str] = []
         for name, service in node_at(project.as_written or project.root, "services").fields.items():
             own = string_list(service.fields.get("profiles"))
-            if without_dots(name) in self._by_service and own and set(own).isdisjoint(chosen):
+            has_container = fit_service_name(self._sides.name, name) in self._by_service
+            if has_container and own and set(own).isdisjoint(chosen):
                 chosen.append(own[0])
         return chosen
 

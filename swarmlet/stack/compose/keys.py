@@ -52,7 +52,10 @@ HARMLESS: Final = (
 )
 
 _SELINUX_OPTIONS: Final = ("z", "Z")
-_DEFAULT_SECURITY: Final = re.compile("no-new-privileges[:=]false|seccomp[:=]builtin")
+#: Docker applies no SELinux labels by default. Kept, the last would need ``--allow-privileged``.
+_DEFAULT_SECURITY: Final = re.compile(
+    "no-new-privileges[:=]false|seccomp[:=]builtin|label[:=]disable"
+)
 
 
 def _without_mount_hints(service: YamlNode) -> YamlNode:

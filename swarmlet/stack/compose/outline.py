@@ -7,8 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError
 from typing import NamedTuple
 
-from swarmlet.stack.compose.dotted_names import without_dots
 from swarmlet.stack.compose.nodes import node_at
+from swarmlet.stack.compose.renaming import fit_service_name
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
@@ -30,12 +30,15 @@ class ServiceOutline(NamedTuple):
 Outline = Mapping[str, ServiceOutline]
 
 
-def outline_of(root: YamlNode) -> Outline:
+def outline_of(root: YamlNode, stack: str) -> Outline:
     services = node_at(root, "services").fields
-    return {without_dots(name): _service(node, services) for name, node in services.items()}
+    return {
+        fit_service_name(stack, name): _service(node, services, stack)
+        for name, node in services.items()
+    }
 
 
-def _service(node: YamlNode, declared: Collection[str]) -> ServiceOutline:
+def _service(node: YamlNode, declared: Collection[str], stack: str) -> ServiceOutline:
     depends_on = names_to_mapping(node_at(node, "depends_on")).fields
     needs = set(depends_on)
     for key in ("links", "volumes_from"):
@@ -47,8 +50,8 @@ def _service(node: YamlNode, declared: Collection[str]) -> ServiceOutline:
     )
     return ServiceOutline(
         profiles=frozenset(string_list(node.fields.get("profiles"))),
-        needs=frozenset(map(without_dots, needs.intersection(declared))),
-        restarts_with=frozenset(map(without_dots, restarting)),
+        needs=frozenset(fit_service_name(stack, name) for name in needs.intersection(declared)),
+        restarts_with=frozenset(fit_service_name(stack, name) for name in restarting),
         pull_policy=node_at(node, "pull_policy").text,
         has_build="build" in node.fields,
         is_attached=node_at(node, "attach").text != "false",

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Final
 
 from swarmlet.stack.compose import (
-    dotted_names,
     engine_socket,
     file_secrets,
     host_folders,
@@ -14,6 +13,7 @@ from swarmlet.stack.compose import (
     memory,
     names,
     networks,
+    renaming,
     restarts,
     unnamed_volumes,
     volume_policy,
@@ -29,8 +29,8 @@ RewriteStep = Callable[[YamlNode, Rewriting], YamlNode]
 #: Each step gets the tree that the one before it returned.
 STEPS: Final[tuple[RewriteStep, ...]] = (
     # One line for each concern.
-    dotted_names.rename_services,
-    dotted_names.rename_networks,
+    renaming.rename_services,
+    renaming.rename_networks,
     keys.translate_keys,
     networks.translate_modes,
     networks.translate_networks,

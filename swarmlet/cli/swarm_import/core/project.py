@@ -9,7 +9,7 @@ from swarmlet.cli.swarm_import.core.facts import ContainerBefore
 from swarmlet.model import compose_projects
 from swarmlet.model.compose_projects import IMPORTED_SUFFIX, PROJECT_LABEL
 from swarmlet.model.json_types import Json
-from swarmlet.stack.compose.dotted_names import without_dots
+from swarmlet.stack.compose.renaming import fit_service_name
 
 #: In place of a node's ID, for the machine on which the project runs.
 SOURCE: Final = "source"
@@ -59,7 +59,7 @@ class ProjectContainer(NamedTuple):
     @property
     def service(self) -> str:
         """The name that its service has in the stack."""
-        return without_dots(self.label("service"))
+        return fit_service_name(self.label("project"), self.label("service"))
 
     @property
     def number(self) -> int:
@@ -82,7 +82,8 @@ class ProjectContainer(NamedTuple):
     def needs(self) -> dict[str, str]:
         """The condition of each service that it depends on."""
         entries = (entry.split(":") for entry in self.label("depends_on").split(",") if entry)
-        return {without_dots(name): rest[0] if rest else "" for name, *rest in entries}
+        stack = self.label("project")
+        return {fit_service_name(stack, name): rest[0] if rest else "" for name, *rest in entries}
 
     def label(self, name: str) -> str:
         return str(self.config["Labels"].get(_LABEL + name, ""))

@@ -111,6 +111,16 @@ def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
     assert shop.events == ["create a-db", "create a-web", "stop a-db"]
 
 
+def test_a_service_with_too_long_a_name_is_named_as_in_its_file(compose, shop):
+    name = "worker-" * 8 + "one"
+    (shop.folder / "compose.yml").write_text(f"services: {{{name}: {{image: 'db:17'}}}}")
+    compose(f"up -d {name}")
+    compose(f"stop {name}")
+    [created, stopped] = (event.split()[1] for event in shop.events)
+    assert created == stopped
+    assert len(f"shop_{created}") == 63
+
+
 def test_without_wait_a_service_must_start_but_need_not_become_healthy(compose, shop):
     unhealthy = {"State": "starting", "Converged": False, "RunningTasks": 0, "UpdatedTasks": 0}
     shop.health["web"] = unhealthy | {"OtherTasks": {"starting": 1}}

@@ -1,4 +1,4 @@
-"""Compose allows dots in the names of services and networks."""
+"""Compose allows dots in the names of services and networks, and names of any length."""
 
 from tests.unit.stack.compose.rewritten import refusals, rewritten
 
@@ -26,3 +26,20 @@ def test_two_services_cannot_get_one_name(tmp_path):
     assert refusals(tmp_path, text) == [
         "3: services.a.b: a-b and a.b would both be called a-b; rename one"
     ]
+
+
+def test_a_service_whose_full_name_is_too_long_is_shortened_and_keeps_its_name_as_an_alias(
+    tmp_path,
+):
+    fitting, first, second = "w" * 58, "w" * 58 + "a", "w" * 58 + "b"
+    text = f"""
+services:
+  {fitting}: {{image: x, depends_on: [{first}]}}
+  {first}: {{image: x, volumes: [/data]}}
+  {second}: {{image: x}}
+"""
+    result = rewritten(tmp_path, text)
+    short = "w" * 51 + "-d72e12"
+    [network] = result.spec(short)["TaskTemplate"]["Networks"]
+    assert first in network["Aliases"]
+    assert [waits.service for waits in result.stack.after[f"shop_{fitting}"]] == [f"shop_{short}"]
