@@ -178,9 +178,11 @@ class App:
 
     def local_times(self, text: str) -> str:
         """A daemon's sentence with its times in the reader's zone, unless a program reads it."""
-        if self.style != "table" or isinstance(text, console.TrustedText):
+        if self.style != "table":
             return text
-        return in_local_zone(text)
+        local = in_local_zone(text)
+        # A new string would lose the mark of a text with our own colours.
+        return text if local == text else local
 
     def note(self, text: str) -> None:
         """Print progress or a hint to stderr, unless ``--quiet`` is set."""
