@@ -94,9 +94,9 @@ def test_a_record_of_paths_that_is_hidden_from_a_viewer_is_not_taken_for_none(co
     assert "does not tell which paths are data" in compose("up --dry-run", 1).err
 
 
-def test_a_long_name_of_a_service_leads_to_a_shorter_one_of_the_project(compose, shop):
-    (shop.folder / "compose.yml").write_text(f"services: {{{'x' * 59}: {{image: 'db:17'}}}}")
-    assert "swarmlet compose -p NAME" in compose("up -d", 8).err
+def test_a_project_whose_name_leaves_no_room_for_a_service_is_refused(compose, shop):
+    (shop.folder / "compose.yml").write_text("services: {database: {image: 'db:17'}}")
+    assert "swarmlet compose -p NAME" in compose(f"-p {'x' * 55} up -d", 8).err
     compose("-p s up --dry-run")
 
 
