@@ -283,17 +283,13 @@ def _survey_serving_tasks(
     for batch in task_batches(steady):
         updated += template.count(batch)
         since = max(since, *map(attrgetter("running_at"), batch))
-        warnings += [task for task in batch if task.status.other_writer or task.status.unapplied]
+        warnings += [task for task in batch if task.status.findings]
         yield None
     for tasks in slots:
         if running := [task for task in tasks if task.serves]:
             updated += any(map(template.is_up_to_date, running))
             since = max(since, *map(attrgetter("running_at"), running))
-            warnings += [
-                task
-                for task in running
-                if task.status.err or task.status.other_writer or task.status.unapplied
-            ]
+            warnings += [task for task in running if task.status.err or task.status.findings]
         yield None
     return updated, since, warnings
 

@@ -118,6 +118,15 @@ class TaskCause(enum.StrEnum):
     FAILED = "failed"
 
 
+class StartFindings(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """What a node noticed in a task's volumes when it started the task."""
+
+    #: A plain container that could write to them.
+    other_writer: str = ""
+    #: The node's warning about sent files that it did not place, since a program had changed them.
+    unapplied: str = ""
+
+
 class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The last observed status of a task. ``err`` is the error message for users.
 
@@ -145,14 +154,19 @@ class TaskStatus(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     lacks_room: bool = False
     #: For a pending task: the ID of the service whose budget keeps it from preempting a task.
     spared_service: str = ""
-    #: A plain container that could write to the task's volumes when the task started.
-    other_writer: str = ""
-    #: The node's warning about sent files that it did not place, since a program had changed them.
-    unapplied: str = ""
+    findings: StartFindings | None = None
     #: For an ended task: somebody has stopped or removed its container through the engine.
     stopped_by_hand: bool = False
     #: It runs, but gets no clients until it opens a port at which another replica listens.
     stands_by: bool = False
+
+    @property
+    def other_writer(self) -> str:
+        return self.findings.other_writer if self.findings else ""
+
+    @property
+    def unapplied(self) -> str:
+        return self.findings.unapplied if self.findings else ""
 
     @property
     def reason(self) -> str:

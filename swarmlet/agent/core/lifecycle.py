@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from swarmlet.agent.core.serving import Serving
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.defaults import restart_policy
-from swarmlet.model.objects import TaskCause, TaskState, TaskStatus
+from swarmlet.model.objects import StartFindings, TaskCause, TaskState, TaskStatus
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.serving import is_optional
 from swarmlet.rpc.core.messages import Assignment
@@ -352,11 +352,15 @@ def _report(  # noqa: PLR0913 - the fields of a status
         err=err,
         cause=cause,
         container=container_status,
-        other_writer=observed.other_writer,
-        unapplied=observed.unapplied,
+        findings=_findings(observed),
         failed_check="" if state is TaskState.SHUTDOWN else observed.failed_check,
     )
     return LifecycleStep(action, status)
+
+
+def _findings(observed: ObservedTask) -> StartFindings | None:
+    findings = StartFindings(other_writer=observed.other_writer, unapplied=observed.unapplied)
+    return None if findings == StartFindings() else findings
 
 
 def _report_check(observed: ObservedTask, action: TaskAction) -> LifecycleStep:

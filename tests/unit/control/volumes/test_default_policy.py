@@ -7,7 +7,7 @@ from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.volumes import default_policy, notes, protection, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
-from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa, TaskState
+from swarmlet.model.objects import Cluster, JoinTokens, NodeState, RootCa, StartFindings, TaskState
 from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.reboots import PROGRESS, Reboot
@@ -258,7 +258,8 @@ def test_the_policy_that_as_compose_writes_out_moves_nothing_for_a_reboot(labels
 def test_a_sent_file_that_is_not_applied_is_no_problem_of_the_volume():
     world, _ = with_database()
     (task,) = world.wanted("db")
-    world.report(task.id, TaskState.RUNNING, unapplied="your version of /a is not applied")
+    findings = StartFindings(unapplied="your version of /a is not applied")
+    world.report(task.id, TaskState.RUNNING, findings=findings)
     (problem,) = result_of(find_problems(world.store, world.now))
     assert (problem.kind, problem.object) == (ProblemKind.FILES_UNAPPLIED, "name-db")
 
