@@ -208,7 +208,12 @@ def _run_for_swarm(stack: ExitStack, sides: ImportSides, how: Json) -> None:
     _require_resumable(sides, how)
     resume_nodes(sides)  # a killed run may have left some paused, and they accept no task
     with _explaining(sides.app, partial(_state, sides)):
-        (_undo if how["undo"] else _finish if how["finish"] else _import)(sides, how)
+        if how["undo"]:
+            _undo(sides, how)
+        elif how["finish"]:
+            _finish(sides, how)
+        else:
+            _import(sides, how)
 
 
 def _require_resumable(sides: MachineSides, how: Json) -> None:
