@@ -52,7 +52,7 @@ def ids_for(entry: ArchiveEntry, owner: Owner | None) -> tuple[int, int]:
 
 
 class FilePlacement(NamedTuple):
-    """An archive for a path of a volume. ``placer`` names the replica that brings it."""
+    """Files to unpack into a folder of a volume, for the replica that ``placer`` names."""
 
     entries: Sequence[ArchiveEntry]
     subpath: str

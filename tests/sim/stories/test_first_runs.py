@@ -1,4 +1,4 @@
-"""Stories of services that are restarted only after their first run."""
+"""Stories of Compose services without ``restart``: only their first failure is final."""
 
 import trio
 from swarmlet.model.basic_labels import RESTART_LATER

@@ -61,7 +61,7 @@ def test_up_changes_only_what_is_asked(compose, shop, line, events):
 
 
 @pytest.mark.usefixtures("running")
-def test_an_edit_waits_with_no_recreate_or_dry_run(compose, shop, monkeypatch):
+def test_no_recreate_and_dry_run_do_not_apply_a_changed_variable(compose, shop, monkeypatch):
     monkeypatch.setenv("COLOUR", "blue")
     compose("up -d --no-recreate")
     assert "shop_web  would be updated" in compose("up --dry-run").out

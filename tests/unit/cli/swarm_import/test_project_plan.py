@@ -111,7 +111,9 @@ HAS_DATA = {"volumes": {"data": DATA}}
         ),
     ],
 )
-def test_a_container_that_differs_from_the_files_is_refused_without_values(wanted, actual, key):
+def test_a_container_that_differs_from_the_files_is_refused_and_no_value_is_shown(
+    wanted, actual, key
+):
     db = spec(**wanted)
     text = refusals(plan(db, container(**actual)))
     assert f"differs from the files in: {key};" in text

@@ -120,7 +120,7 @@ def test_the_option_for_profiles_replaces_the_variable():
         (["local.yml"], "local.yml"),
     ],
 )
-def test_the_file_for_the_cluster_goes_with_the_first_file_and_comes_last(files, last):
+def test_the_swarmlet_file_is_named_after_the_first_file_and_merged_last(files, last):
     disk = in_shop("docker-compose.yml", "compose.override.yml")
     disk |= in_shop("compose.swarmlet.yml", "production.swarmlet.yml")
     assert find(disk, ProjectOptions(files=files)).files[-1] == f"/srv/shop/{last}"
