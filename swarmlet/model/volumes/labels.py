@@ -27,11 +27,19 @@ VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
 #: The templates that give a slot the same name on every node and for every task.
 STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
 
+#: For plain restic, this names a file with a private CA. A secret holds the certificates instead.
+CA_KEY: Final = "RESTIC_CACERT"
+
 _SECRET_KEYS: Final = (
     "RESTIC_PASSWORD",
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_DEFAULT_REGION",
+    CA_KEY,
+)
+
+_CERTIFICATE: Final = re.compile(
+    rb"(?:\xef\xbb\xbf)?-----BEGIN CERTIFICATE-----\s+([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----"
 )
 
 _NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})
@@ -72,22 +80,62 @@ def parse_repository(text: str) -> str:
 
 
 def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
-    """Parse a secret's ``NAME=VALUE`` lines as restic's environment. Errors quote no value."""
-    values: dict[str, str] = {}
-    for number, line in enumerate(data.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
-        name, _, value = line.decode(errors="surrogateescape").partition("=")
-        if name in _SECRET_KEYS and "\0" not in value:
-            values[name] = value
-        elif line.strip() and not line.startswith(b"#"):
-            names = ", ".join(_SECRET_KEYS)
-            raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
+    """Parse a secret's ``NAME=VALUE`` lines as restic's environment. Errors quote no value.
+
+    PEM certificates may stand between the lines. They become the value of CA_KEY.
+    """
+    values = _secret_lines(data)
     required = ["RESTIC_PASSWORD"]
     if repository.startswith("s3:"):
         required += ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
     for name in required:
         if not values.get(name):
             raise ValueError(f"the secret needs a line {name}=…")
+    # A node opens no file that a secret names: a deployer could name any, and a new node lacks it.
+    if missing_ca_file(data):
+        raise ValueError(
+            f"nodes do not read the file that {CA_KEY} names; put its certificates into the "
+            "secret: cat backup.env ca.pem | swarmlet secret create NAME -"
+        )
+    values.pop(CA_KEY, None)
+    if bodies := _CERTIFICATE.findall(data):
+        values[CA_KEY] = "".join(map(_as_pem, bodies))
     return values
+
+
+def format_backup_secret(values: Mapping[str, str]) -> bytes:
+    """The secret that :func:`parse_backup_secret` reads as these values."""
+    lines = [f"{name}={value}\n" for name, value in values.items() if name != CA_KEY]
+    return "".join([*lines, values.get(CA_KEY, "")]).encode(errors="surrogateescape")
+
+
+def missing_ca_file(data: bytes) -> str:
+    """The file of a private CA that a secret names, unless it has certificates itself."""
+    return "" if _CERTIFICATE.search(data) else _secret_lines(data).get(CA_KEY, "")
+
+
+def _secret_lines(data: bytes) -> dict[str, str]:
+    # The line breaks of certificates stay, so that an error has the right line's number.
+    text = _CERTIFICATE.sub(lambda block: b"\n" * block[0].count(b"\n"), data)
+    values: dict[str, str] = {}
+    for number, line in enumerate(text.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
+        name, _, value = line.decode(errors="surrogateescape").partition("=")
+        if name in _SECRET_KEYS and "\0" not in value:
+            values[name] = value
+        elif line.startswith(b"-----BEGIN"):
+            raise ValueError(
+                f"line {number} of the secret begins no complete certificate; a private CA needs "
+                "only its blocks from BEGIN CERTIFICATE to END CERTIFICATE, and no key"
+            )
+        elif line.strip() and not line.startswith(b"#"):
+            names = ", ".join(_SECRET_KEYS)
+            raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
+    return values
+
+
+def _as_pem(body: bytes) -> str:
+    lines = ["-----BEGIN CERTIFICATE-----", *body.decode().split(), "-----END CERTIFICATE-----"]
+    return "".join(f"{line}\n" for line in lines)
 
 
 def is_archive(repository: str) -> bool:

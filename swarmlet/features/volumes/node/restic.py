@@ -9,8 +9,8 @@ import datetime as dt
 import os
 import re
 import signal
-from collections.abc import Collection, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Generator, Iterable, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -20,7 +20,7 @@ import trio
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
-from swarmlet.model.volumes.labels import parse_backup_secret
+from swarmlet.model.volumes.labels import CA_KEY, parse_backup_secret
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -34,6 +34,9 @@ IDLE_TIMEOUT: Final = 300.0
 #: The error text of all versions for a missing repository. Only 0.17 and later have an exit status
 #: for it, and they retry for 15 minutes if a bucket is missing.
 _NO_REPOSITORY: Final = re.compile("unable to open config file|bucket does not exist")
+
+#: Go's reason for refusing a server's certificate.
+_UNTRUSTED: Final = re.compile(r"x509: .*?(?= Is there a repository| Stat\(| Fatal:|$)")
 
 #: Seconds for a cancelled restic to remove its lock.
 _UNLOCK_TIME: Final = 5.0
@@ -113,6 +116,7 @@ class Repository:
             credentials = parse_backup_secret(secret, location)
         except ValueError as exc:
             raise FailedPrecondition(str(exc)) from None
+        self._certificates = credentials.pop(CA_KEY, "")
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
         # restic reads --time as local time, in which one hour of the year comes twice.
         self._env = {**os.environ, **credentials, **settings, "TZ": "UTC"}
@@ -123,7 +127,28 @@ class Repository:
     async def _run(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         if options.get("process_group") is None:  # else paused tasks would wait for its end
             options["deliver_cancel"] = _interrupt
-        return await files.run("restic", *argv, env=self._env, silence=silence, **options)
+        try:
+            with self._process_options() as shared:
+                return await files.run("restic", *argv, silence=silence, **shared, **options)
+        except files.ProgramFailed as exc:
+            # restic reports this as a missing repository, and a user would be told to begin anew.
+            if refusal := _UNTRUSTED.search(exc.stderr):
+                raise FailedPrecondition(_describe_untrusted(refusal[0])) from exc
+            raise
+
+    @contextmanager
+    def _process_options(self) -> Generator[dict[str, Any]]:
+        """The options of ``files.run`` that give restic its place, its keys and a private CA."""
+        if not self._certificates:
+            yield {"env": self._env}
+            return
+        # A file in memory, because a full disk must not prevent a backup.
+        with os.fdopen(os.memfd_create("ca"), "w") as file:
+            file.write(self._certificates)
+            file.flush()
+            # Unlike with --cacert, the CAs in the system's folder still count.
+            env = {**self._env, "SSL_CERT_FILE": f"/proc/self/fd/{file.fileno()}"}
+            yield {"env": env, "pass_fds": [file.fileno()]}
 
     # --- the repository -------------------------------------------------------------------------
 
@@ -274,7 +299,8 @@ class Repository:
             '>(exec dd of="$3" bs=64K iflag=fullblock conv=sparse,excl status=none)'
         )
         argv = ("bash", "--norc", "-c", script, "restic", backup.id, file.path, str(target))
-        await files.run(*argv, env=self._env, silence=IDLE_TIMEOUT)
+        with self._process_options() as shared:
+            await files.run(*argv, silence=IDLE_TIMEOUT, **shared)
         if (await target.stat()).st_size != file.size:
             raise FailedPrecondition(f"{file.path} could not be written in full")
         await trio.to_thread.run_sync(_set_attributes, Path(target), file)
@@ -289,6 +315,13 @@ async def _interrupt(process: trio.Process) -> None:
     process.send_signal(signal.SIGINT)
     await trio.sleep(_UNLOCK_TIME)
     process.kill()
+
+
+def _describe_untrusted(reason: str) -> str:
+    message = f"the S3 server's certificate is not trusted ({reason})"
+    if "unknown authority" in reason:
+        message += "; if it has a private CA, add the CA's certificate (PEM) to the backup's secret"
+    return message
 
 
 def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
