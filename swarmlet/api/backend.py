@@ -71,13 +71,17 @@ class InitRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RestoreRequest(msgspec.Struct, frozen=True, kw_only=True, rename=docker_name):
-    """The body of ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster."""
+    """The body of ``POST /swarmlet/restore``; ``force`` ignores a still running old cluster.
+
+    A ``rehearsal`` runs beside the old cluster, and reaches nothing outside.
+    """
 
     state: bytes
     listen_addr: str = ""
     advertise_addr: str = ""
     data_addr: str = msgspec.field(default="", name="DataPathAddr")
     force: bool = False
+    rehearsal: bool = False
 
 
 class FormerNode(msgspec.Struct, frozen=True, rename="pascal"):

@@ -132,6 +132,10 @@ class App:
         """Fetch the ``Swarm`` section of ``/info``: the node's state and role in its cluster."""
         return self.client.get("/info").get("Swarm") or {}
 
+    def is_rehearsal(self) -> bool:
+        """Ask whether the cluster is a rehearsal. Only a manager knows."""
+        return bool(self.swarm_info().get("Cluster", {}).get("Rehearsal"))
+
     def update_cluster(self, swarm: Json, **query: str) -> None:
         """Write back the ``Spec`` of a cluster that was read from ``/swarm``."""
         version = str(swarm["Version"]["Index"])

@@ -14,6 +14,7 @@ from swarmlet.cli.common.services import list_services
 from swarmlet.cli.common.volume_default import risk_note
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.errors import NoQuorum, Unavailable
+from swarmlet.model import rehearsal
 from swarmlet.model.paths import name_first
 
 #: The most stopped services that are named.
@@ -33,6 +34,8 @@ def status(app: App) -> None:
     """
     is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)
+    if not (app.quiet or is_older) and app.is_rehearsal():
+        app.note(rehearsal.NOTICE)
     _print(app, report)
     if app.style == "table" and not (app.quiet or is_older or report.doubt):
         # No problem: it was no different before the upgrade, and a monitor must not alarm.

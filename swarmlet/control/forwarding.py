@@ -291,7 +291,10 @@ def find_record(view: StoreView, ident: str) -> ForwardingRecord | None:
         peer = peer_record(node, cluster_encryption(view))
         return _with_proxy_settings(view, node, peer) if peer else None
     overlay = view.network(ident)
-    return network_record(overlay) if overlay else None
+    if overlay is None:
+        return None
+    record = network_record(overlay)
+    return replace(record, internal=True) if view.is_rehearsal else record
 
 
 def _routes_for_nodes(view: StoreView, service_id: str) -> Iterator[RouteRecord]:

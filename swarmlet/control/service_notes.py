@@ -10,6 +10,7 @@ from swarmlet.control import (
     fallback,
     host_shutdown,
     planned_work,
+    rehearsal,
     runtimes,
     serving,
     stalls,
@@ -64,6 +65,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "stall": stalls.notes,
     "clients": allowed_clients.notes,
     "policy": network_policies.notes,
+    "closed": rehearsal.notes,
 }
 
 

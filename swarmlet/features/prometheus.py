@@ -11,6 +11,7 @@ from swarmlet.features import http_client
 from swarmlet.model.prometheus import PrometheusServer, QueryFailed
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.state.store import StoreView
 
 #: Timeout in seconds for a whole query, and the size limit of its response in bytes.
 QUERY_TIMEOUT: Final = 5.0
@@ -25,6 +26,12 @@ _HINT: Final = "PromQL info:"
 _UNREADABLE: Final = "the answer of Prometheus cannot be read"
 
 _T = TypeVar("_T")
+
+
+def require_allowed(view: StoreView) -> None:
+    """Raise QueryFailed in a rehearsal, where the server may be that of the real cluster."""
+    if view.is_rehearsal:
+        raise QueryFailed("a rehearsal sends no queries to Prometheus")
 
 
 async def query(server: PrometheusServer, expression: str) -> float:

@@ -204,6 +204,12 @@ class MembershipServer:
                 "this machine cannot do",
                 advice="upgrade swarmlet on this machine, and join again",
             )
+        if request.reads < formats.V0_5 and self._replica.view.is_rehearsal:
+            raise FailedPrecondition(
+                "the cluster is a rehearsal, and the release of swarmlet on this machine cannot "
+                "keep its tasks from reaching outside",
+                advice="upgrade swarmlet on this machine, and join again",
+            )
         ca.load_request(request.csr)  # validated first, so that a bad request leaves no node behind
         if len(self._replica.view.nodes()) >= LAST_NUMBER:
             raise _cluster_full()

@@ -18,6 +18,14 @@ def parse_name(text: str) -> str:
     return text
 
 
+def name_on_board(cluster: Cluster) -> str:
+    """The name above the dashboard and the web page, and in each of their questions."""
+    name = cluster.spec.name or UNNAMED
+    if not cluster.is_rehearsal:
+        return name
+    return "REHEARSAL" if name == UNNAMED else f"REHEARSAL of {name}"
+
+
 def name_in_messages(cluster: Cluster, chosen: str = "") -> str:
     """The name in notifications: the one chosen for a receiver, else the cluster's, else its ID."""
     by_id = f"swarmlet {cluster.id[:SHORT_ID]}"

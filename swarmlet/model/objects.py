@@ -983,6 +983,9 @@ class Cluster(StoreObject, frozen=True, kw_only=True, gc=False):
     #: The default volume policy while no label of the spec sets one. Clusters that a release before
     #: 0.5 has created keep "none", also when they are restored from a backup.
     volume_policy: str = "none"
+    #: Whether it was restored to run beside the real cluster, and must reach nothing outside. Only
+    #: a restore sets this, and nothing ends it.
+    is_rehearsal: bool = False
 
     @property
     def issuer(self) -> RootCa:

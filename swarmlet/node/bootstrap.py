@@ -136,7 +136,13 @@ def former_nodes(store: Store) -> tuple[FormerNode, ...]:
 
 
 def restore_cluster(
-    store: Store, advertise_addr: str, *, hostname: str, now: WallClock, rng: Rng
+    store: Store,
+    advertise_addr: str,
+    *,
+    hostname: str,
+    now: WallClock,
+    rng: Rng,
+    is_rehearsal: bool = False,
 ) -> ClusterBootstrap:
     """Turn a backup's state into a cluster with one manager; modifies ``store``.
 
@@ -145,6 +151,8 @@ def restore_cluster(
     assert store.cluster is not None
     timestamp, node_id = now(), ids.new_id(rng)
     cluster = replace(store.cluster, id=ids.new_id(rng))
+    if is_rehearsal:
+        cluster = _as_rehearsal(cluster, rng)
     labels = next((n.spec.labels for n in store.nodes() if n.hostname == hostname), {})
     spec = NodeSpec(role=Role.MANAGER, availability=Availability.ACTIVE, labels=labels)
     node = _first_manager(node_id, spec, advertise_addr, timestamp)
@@ -157,6 +165,21 @@ def restore_cluster(
     assert not any(outcomes), outcomes
     identity = _identity(cluster, node_id, now=now)
     return ClusterBootstrap(identity, state=snapshot.snapshot_store(store)(), index=store.index)
+
+
+def _as_rehearsal(cluster: Cluster, rng: Rng) -> Cluster:
+    """A rehearsal of a cluster. No join token and no client's certificate opens both.
+
+    They share the CA, so a machine or a deployment with a wrong address would not notice.
+    """
+    # The clients keep their rights. No certificate has such a serial number.
+    clients = (replace(c, serial=ids.new_id(rng), earlier=()) for c in cluster.api_clients)
+    return replace(
+        cluster,
+        is_rehearsal=True,
+        tokens=tokens.new_pair(ca.digest(cluster.root_ca.cert), rng),
+        api_clients=tuple(clients),
+    )
 
 
 def _first_manager(node_id: str, spec: NodeSpec, addr: str, since: Instant) -> Node:

@@ -134,7 +134,9 @@ class MembershipOperations:
             store = manager_modules.bootstrap.read_backup(request.state)
             assert store.cluster is not None, "read refuses a state without one"
             await self._require_host_ready(data_port=store.cluster.data_port)
-            if not request.force:
+            # A backup of a rehearsal says nothing of the real cluster, which may well run.
+            is_rehearsal = request.rehearsal or store.is_rehearsal
+            if not (request.force or is_rehearsal):
                 await manager_modules.bootstrap.require_cluster_lost(store)
             file = self._addresses(request)
             former_nodes = manager_modules.bootstrap.former_nodes(store)
@@ -144,6 +146,7 @@ class MembershipOperations:
                 hostname=socket.gethostname(),
                 now=self._clock,
                 rng=self._rng,
+                is_rehearsal=is_rehearsal,
             )
             return RestoreResult(await self._start_cluster(founded, file), former_nodes)
 

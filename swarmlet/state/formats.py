@@ -72,6 +72,7 @@ V0_4: Final = 8
 #: A service can be stopped, and its history says which changes were made by hand.
 #: An attached container may be a one-off of a service.
 #: A published port may have addresses of its own.
+#: A restored cluster may be a rehearsal.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -81,7 +82,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     AttachedContainer: {"one_off": V0_5},
     Author: {"process": V0_3},
-    Cluster: {"volume_policy": V0_5},
+    Cluster: {"volume_policy": V0_5, "is_rehearsal": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     Deployment: {"failed_service": V0_5, "plain_message": V0_5},
     JobStatus: {"is_stopped": V0_3},

@@ -235,6 +235,11 @@ class StoreView:
         """The labels that hold the cluster's settings; none before the cluster is created."""
         return self.cluster.spec.labels if self.cluster else {}
 
+    @property
+    def is_rehearsal(self) -> bool:
+        """Whether the real cluster runs elsewhere, so that this one must reach nothing outside."""
+        return self.cluster is not None and self.cluster.is_rehearsal
+
     def last_edit_index(self, ident: str) -> int:
         """The index at which a user last changed the cluster or a node; 0 if it does not exist.
 

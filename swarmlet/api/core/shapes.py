@@ -570,6 +570,7 @@ def cluster_to_json(cluster: Cluster) -> JsonObject:
         "DefaultAddrPool": cluster.address_pools or None,
         "SubnetSize": cluster.subnet_size,
         "DataPathPort": cluster.data_port,
+        **({"Rehearsal": True} if cluster.is_rehearsal else {}),
     }
 
 

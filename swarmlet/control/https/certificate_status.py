@@ -102,6 +102,8 @@ def _describe_progress(view: StoreView, row: HostCertificate) -> str:
     issuers = view.certificate_issuers.get(THE_ISSUERS)
     if not is_acme(row.source):
         return "the leader has not made it yet"
+    if view.is_rehearsal:
+        return "a rehearsal orders no certificates"
     if issuers is not None and issuers.directory == row.source and issuers.pause_reason:
         return f"all orders wait until {format_time(issuers.paused_until)}: {issuers.pause_reason}"
     if row.order is not None:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from swarmlet.control.volumes.settings import services_of
+from swarmlet.model import rehearsal
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
@@ -94,6 +95,8 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
 def _backup_request(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, backup: BackupSpec
 ) -> rpc.BackUpVolumes:
+    if view.is_rehearsal:  # the restored state may hold a backup that was under way
+        raise rehearsal.refusal("saves no backups")
     containers = (
         task.container_id
         for task in tasks_of(view, *op.names)

@@ -798,7 +798,7 @@ class _Planner:
     def _due_backup(self) -> VolumeOperation | None:
         group = self._group
         schedule = labels.SCHEDULE.read(self._labels)
-        if schedule is None:
+        if schedule is None or self._view.is_rehearsal:
             return None
         if self._is_requested(Kind.RESTORE):
             return None  # the damaged data would become the latest backup, and be restored

@@ -438,7 +438,7 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
             if reason := needs_decision(view, group, copy, now):
                 yield _cannot_take_over(view, copy, _Obstacle(reason))
     schedule = labels.SCHEDULE.read(group_labels)
-    if schedule is None or not group.scheduled_at:
+    if schedule is None or not group.scheduled_at or view.is_rehearsal:
         return
     due = schedule.next_after(group.scheduled_at)
     # A backup takes time. Without a grace, each one would raise an alarm while it runs.

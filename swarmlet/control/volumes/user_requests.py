@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import grouping, operations, planner, protection, settings
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model import rehearsal
 from swarmlet.model.objects import Node, TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import (
@@ -202,6 +203,8 @@ def back_up(
     The data may be damaged, so this backup must not displace the day's good one. A ``keep`` by
     days, weeks or months is left to the schedule; without one, it spares the previous backup.
     """
+    if view.is_rehearsal:
+        raise rehearsal.refusal("saves no backups")
     _require_idle(group)
     _require_data(view, group)
     if labels.SCHEDULE.read(group_labels(view, group)):

@@ -226,6 +226,7 @@ class Autoscaler(LeaderTask):
             return None
         await self._queries.wait()
         try:
+            prometheus.require_allowed(self._replica.view)
             value = await prometheus.query(*policy.query)
         except QueryFailed as exc:
             return MetricReading(error=exc.message)
@@ -311,6 +312,7 @@ class Autoscaler(LeaderTask):
         if policy and policy.query:
             step = PAST_STEP // SECOND
             try:
+                prometheus.require_allowed(self._replica.view)
                 values = await prometheus.query_range(
                     *policy.query, start=start // SECOND, end=end // SECOND, step=step
                 )

@@ -37,6 +37,7 @@ from swarmlet.features.https.statistics import RouteStatistics
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.manager.event_log import EventPage
+from swarmlet.model.cluster_name import name_on_board
 from swarmlet.model.dashboard import (
     LIVE_STEP,
     Board,
@@ -206,7 +207,7 @@ class _BoardStream:
         head = Board(
             at=self._backend.now(),
             whole=full,
-            cluster=require_cluster(self._backend).spec.name or "default",
+            cluster=name_on_board(require_cluster(self._backend)),
             doubt=doubt.message if doubt else "",
             role=self._call.caller.role,
             raft=None if raft == previous_raft else raft,

@@ -52,6 +52,8 @@ class NotificationLeader(LeaderTask):
             self._changed.set()
 
     async def run(self) -> None:
+        if self._leader.replica.view.is_rehearsal:
+            return  # each message would fail, and its receiver would be listed as a problem
         while True:
             if self._leader.replica.view.receivers:
                 await self._notify()

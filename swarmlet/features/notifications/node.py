@@ -8,6 +8,7 @@ import trio
 from swarmlet.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.notifications import sender
+from swarmlet.model import rehearsal
 from swarmlet.model.notifications.records import DeliveryResult, Notification
 from swarmlet.rpc.nodes import NodeMethod
 from swarmlet.state import commands
@@ -34,6 +35,8 @@ class ReceiverTester(NodePart):
         view = manager.replica.view
         if (receiver := view.receivers.get(name)) is None:
             raise NotFound(f"there is no receiver {name}")
+        if view.is_rehearsal:
+            raise rehearsal.refusal("sends no messages")
         result = await sender.send_message(view, receiver, Notification(at=self._context.now()))
         if (error := "" if result.ok else result.answer) != receiver.error:
             with suppress(SwarmletError):

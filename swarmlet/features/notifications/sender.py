@@ -13,6 +13,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features import http_client
 from swarmlet.features.notifications.forms import ReceiverRequest, build_request
 from swarmlet.manager.leader_task import LeaderContext
+from swarmlet.model import rehearsal
 from swarmlet.model.cluster_name import name_in_messages
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import (
@@ -46,6 +47,8 @@ HEARTBEAT_RETRY: Final = 10.0
 async def send_message(
     view: StoreView, receiver: NotificationReceiver, message: Notification
 ) -> DeliveryResult:
+    if view.is_rehearsal:  # its heartbeat would hide the death of the real cluster
+        return DeliveryResult(ok=False, answer=rehearsal.refusal("sends no messages").message)
     if view.cluster:
         name = name_in_messages(view.cluster, receiver.cluster_name)
         receiver = replace(receiver, cluster_name=name)

@@ -71,7 +71,7 @@ class ReleaseMonitor(LeaderTask):
         analysis = release_analysis.ReleaseAnalysis(self._traffic.of_task, self._traffic.requests)
         while service := self._service(key):
             query = analysis.due_query(self._replica.view, service, trio.current_time())
-            result = await _query(service, query) if query else None
+            result = await _query(self._replica.view, service, query) if query else None
             if service := self._service(key):
                 command = analysis.observe(self._replica.view, service, trio.current_time(), result)
                 if command is not None:
@@ -89,12 +89,13 @@ def _key(view: StoreView, service: Service | None) -> _ReleaseKey | None:
     return service.id, service.release.canary_version
 
 
-async def _query(service: Service, query: str) -> float | str:
+async def _query(view: StoreView, service: Service, query: str) -> float | str:
     """The result of a Prometheus query, or its error message."""
     server = PROMETHEUS.read(service.spec.labels)
     if server is None:
         return f"the label {PROMETHEUS.name} names no server"
     try:
+        prometheus.require_allowed(view)
         return await prometheus.query(server, query)
     except SwarmletError as exc:
         return exc.message

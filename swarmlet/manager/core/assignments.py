@@ -6,6 +6,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from swarmlet.control import rehearsal
 from swarmlet.control.filters import would_run_wrongly
 from swarmlet.control.images.logins import is_same_registry
 from swarmlet.control.images.store import image_source
@@ -85,13 +86,14 @@ def build_assignment(view: StoreView, task: Task) -> Assignment:
     stack = stack_of(service.spec) if service else ""
     grants = grants_of(view, stack if spec.container.mounts else "")
     is_confined = task.service_name in grants.confined
+    spec = _with_defaults(view, replace(spec, networks=_NO_NETWORK) if task.main_task else spec)
     return Assignment(
         task_id=task.id,
         service_id=task.service_id,
         service_name=task.service_name,
         slot=task.slot,
         node_id=task.node_id,
-        spec=_with_defaults(view, replace(spec, networks=_NO_NETWORK) if task.main_task else spec),
+        spec=rehearsal.contained(view, spec),
         main_task=task.main_task,
         desired=_desired_state(view, task),
         state=task.status.state,
@@ -152,7 +154,7 @@ def service_assignment(view: StoreView, service: Service, slot: int, node_id: st
         service_name=service.spec.name,
         slot=slot,
         node_id=node_id,
-        spec=spec,
+        spec=rehearsal.contained(view, spec),
         desired=TaskState.RUNNING,
         state=TaskState.ASSIGNED,
         registry_auth=service.registry_auth,

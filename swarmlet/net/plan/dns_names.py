@@ -159,12 +159,14 @@ class DnsIndex:
         return _CLOSED if client.closed else _FOREIGN
 
     def _build_client(self, networks: Iterable[str], nameservers: tuple[str, ...]) -> DnsClient:
-        zone_ids = tuple(n for n in networks if n in self._zones)
+        known = [n for n in networks if n in self._networks]
+        zone_ids = tuple(n for n in known if n in self._zones)
+        # The ingress network gives no access to the outside, so it counts only if it is alone.
+        deciding = zone_ids or known
         return DnsClient(
             zone_ids,
             nameservers,
-            # The ingress network gives no access to the outside, so it does not count.
-            closed=bool(zone_ids) and all(self._networks[n].internal for n in zone_ids),
+            closed=bool(deciding) and all(self._networks[n].internal for n in deciding),
         )
 
     def _find(self, client: DnsClient, name: str) -> "_Entry | None":

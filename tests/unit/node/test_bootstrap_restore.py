@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition, InvalidInput
-from swarmlet.model.objects import Cluster, Node, TaskState
+from swarmlet.model.objects import ApiClient, Cluster, Node, TaskState
 from swarmlet.model.specs import ClusterSpec, Role
 from swarmlet.node import bootstrap, join
 from swarmlet.runtime.clock import SECOND, Instant
@@ -48,10 +48,15 @@ def saved(world: World) -> Store:
     return bootstrap.read_backup(snapshot.snapshot_store(world.store)())
 
 
-def restored(world: World, hostname: str = "new") -> tuple[World, Node]:
+def restored(world: World, hostname: str = "new", **options) -> tuple[World, Node]:
     """Back up a cluster and restore it; return the new cluster and its only node."""
     founded = bootstrap.restore_cluster(
-        saved(world), "10.0.0.9:2377", hostname=hostname, now=lambda: LATER, rng=Random(2)
+        saved(world),
+        "10.0.0.9:2377",
+        hostname=hostname,
+        now=lambda: LATER,
+        rng=Random(2),
+        **options,
     )
     again = World()
     again.store, again.now, again._ids = snapshot.restore_store(founded.state), LATER, world._ids
@@ -120,3 +125,23 @@ async def test_restore_is_refused_while_a_manager_of_the_original_cluster_answer
     ):
         await bootstrap.require_cluster_lost(saved(world))
     alive.assert_awaited_once_with(["10.0.0.1:2377"], ROOT.cert)
+
+
+def test_only_a_restore_that_asks_for_it_is_a_rehearsal(world):
+    assert not restored(world)[0].store.is_rehearsal
+    assert restored(world, is_rehearsal=True)[0].store.is_rehearsal
+
+
+def test_no_join_token_and_no_client_of_the_real_cluster_opens_its_rehearsal(world):
+    """A machine or a deployment with a wrong address would not notice: the CA is the same."""
+    client = ApiClient(
+        name="ci", serial="1f", created_at=START, expires_at=LATER, roots=("r",), stacks=("shop",)
+    )
+    cluster = replace(CLUSTER, api_clients=(client,))
+    world.ok(PutCluster(cluster=cluster, expect=world.store.cluster.version))
+    rehearsal = restored(world, is_rehearsal=True)[0].store.cluster
+    assert rehearsal.tokens.worker != CLUSTER.tokens.worker
+    assert rehearsal.tokens.manager != CLUSTER.tokens.manager
+    [kept] = rehearsal.api_clients
+    assert kept.serial != client.serial
+    assert replace(kept, serial=client.serial) == client

@@ -60,6 +60,8 @@ class CertificateLeader(LeaderTask):
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             for part in (self._signer, self._orderer, self.courier):
+                if part is self._orderer and self._rows.view.is_rehearsal:
+                    continue  # it would use up the CA's limits, and change records in DNS
                 part.changed.set()
                 nursery.start_soon(part.run)
 
