@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from swarmlet.errors import About, Damaged, OutOfSequence
+from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem, Silence
@@ -513,6 +514,25 @@ class DeleteWebSessions(Command, frozen=True, kw_only=True):
     """End those of the sessions that exist. Since format 7."""
 
     ids: tuple[str, ...]
+
+
+class SetClusterBackups(Command, frozen=True, kw_only=True):
+    """Turn the cluster's backups on with these settings, or off with None. Since format 9."""
+
+    settings: ClusterBackups | None
+
+
+class RequestClusterBackup(Command, frozen=True, kw_only=True):
+    """Ask the leader for one more backup of the state, by the next number. Since format 9."""
+
+    number: int
+
+
+class NoteClusterBackup(Command, frozen=True, kw_only=True):
+    """Record a backup of the state, unless its repository was given up. Since format 9."""
+
+    repository_id: str
+    progress: BackupProgress
 
 
 if TYPE_CHECKING:

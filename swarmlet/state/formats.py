@@ -73,6 +73,7 @@ V0_4: Final = 8
 #: An attached container may be a one-off of a service.
 #: A published port may have addresses of its own.
 #: A restored cluster may be a rehearsal.
+#: A cluster can back up its state, and gives volumes a place for their backups.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5

@@ -38,6 +38,7 @@ from swarmlet.state import (
     allocator,
     budgets,
     claims,
+    cluster_backups,
     commands,
     confined_specs,
     formats,
@@ -67,7 +68,17 @@ _N = TypeVar("_N", Secret, Config)
 _O = TypeVar("_O", Task, AttachedContainer)
 
 #: The features that have commands. Their modules register the functions that apply them.
-FEATURES: Final = (access, certificates, images, notifications, schedules, stacks, volumes, web)
+FEATURES: Final = (
+    access,
+    certificates,
+    cluster_backups,
+    images,
+    notifications,
+    schedules,
+    stacks,
+    volumes,
+    web,
+)
 
 #: If a removed service has more tasks than this, the reaper removes them. Part of format 6.
 REMOVED_AT_ONCE: Final = 500

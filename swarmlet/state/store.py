@@ -12,6 +12,7 @@ from collections.abc import Set as AbstractSet
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from swarmlet.model.access.grants import StackGrants
+from swarmlet.model.cluster_backups.settings import ROW, BackupProgress, ClusterBackups
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.https.routes import RouteRecord
@@ -175,6 +176,9 @@ class StoreView:
         self.exclusive_ports = KeyedTable(tuple[int, ...], since=formats.V0_5, watched=False)
         #: When a user stopped each service (:mod:`.stopping`). A write changes the service too.
         self.stopped = KeyedTable(Instant, since=formats.V0_5, watched=False)
+        #: The settings of the cluster's own backups, and how far these are. Each has one row.
+        self.backup_settings = KeyedTable(ClusterBackups, since=formats.V0_5)
+        self.backup_progress = KeyedTable(BackupProgress, since=formats.V0_5)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -224,6 +228,11 @@ class StoreView:
         self._tasks_by_main: dict[str, dict[str, Task]] = {}
         #: By the short identifier of the container.
         self._tasks_by_container: dict[str, dict[str, Task]] = {}
+
+    @property
+    def cluster_backups(self) -> ClusterBackups | None:
+        """The settings of the cluster's own backups; None while these are off."""
+        return self.backup_settings.get(ROW)
 
     @property
     def epochs(self) -> tuple[Epoch, ...]:

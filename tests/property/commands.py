@@ -5,6 +5,7 @@ from typing import TypeVar
 import msgspec
 from hypothesis import strategies as st
 from swarmlet.model.access.roles import ClientRole
+from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
@@ -80,6 +81,7 @@ from swarmlet.state.commands import (
     ImageChange,
     NewTask,
     NodeChange,
+    NoteClusterBackup,
     NoteVolumeData,
     PutCertificate,
     PutCertificateIssuers,
@@ -98,7 +100,9 @@ from swarmlet.state.commands import (
     ReportContainers,
     ReportProblems,
     ReportTasks,
+    RequestClusterBackup,
     ScaleService,
+    SetClusterBackups,
     SetDeploymentState,
     SetStopped,
     SetUpdateStatus,
@@ -452,6 +456,18 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             receiver=st.sampled_from(
                 [NotificationReceiver(name=n, url=n, form=ReceiverForm.JSON) for n in "ab"]
             ),
+        ),
+        st.builds(
+            SetClusterBackups,
+            settings=st.sampled_from(
+                [None, *(ClusterBackups(place="/b", cluster_repository_id=i) for i in "ab")]
+            ),
+        ),
+        st.builds(RequestClusterBackup, number=st.integers(0, 2)),
+        st.builds(
+            NoteClusterBackup,
+            repository_id=st.sampled_from("ab"),
+            progress=st.builds(BackupProgress, answered=expects),
         ),
         st.builds(DeleteReceiver, name=st.sampled_from("ab")),
         st.builds(

@@ -55,6 +55,7 @@ SHARED: Final = (
 HIDDEN: Final = (
     *("_epochs", "_containers", "_containers_by_node", "_nodes_by_key", "_cronjob_tools"),
     *("receivers", "silences", "outbox", "web_sessions", "claims", "tables"),
+    "backup_progress",
 )
 
 
@@ -160,6 +161,9 @@ class ScopedView(StoreView):
             "certificates": self._certificate,
             "certificate_issuers": lambda _, issuers: replace(
                 issuers, root=replace(issuers.root, key=""), account_key=""
+            ),
+            "backup_settings": lambda _, settings: replace(
+                settings, secret=b"", volumes_secret=b""
             ),
             "reported_problems": self._reported_problem,
             "volume_uses": lambda name, uses: (

@@ -61,8 +61,15 @@ class _Config(msgspec.Struct):
     id: str
 
 
-class _Summary(msgspec.Struct):
+class SnapshotSummary(msgspec.Struct):
+    """The last line of ``restic backup``."""
+
     snapshot_id: str
+    total_files_processed: int = 0
+
+    @classmethod
+    def of(cls, output: bytes) -> "SnapshotSummary":
+        return msgspec.json.decode(output.strip().rpartition(b"\n")[2], type=cls)
 
 
 class _Statistics(msgspec.Struct):
@@ -167,10 +174,14 @@ class Repository:
         await self._run("unlock")  # only the locks of dead processes
         return msgspec.json.decode(config, type=_Config).id
 
-    async def backups(self) -> list[Backup]:
-        """The complete backups of all volumes, the oldest first."""
+    async def _list_snapshots(self) -> list[_Snapshot]:
         output = await self._run("snapshots", "--json", "--no-lock", silence=FIRST_TIMEOUT)
         self._snapshots = msgspec.json.decode(output, type=list[_Snapshot] | None) or []
+        return self._snapshots
+
+    async def backups(self) -> list[Backup]:
+        """The complete backups of all volumes, the oldest first."""
+        await self._list_snapshots()
         confirmed = {ident for s in self._snapshots for ident in s.values("confirms")}
         complete = [
             _to_backup(snapshot, tuple(names))
@@ -207,8 +218,7 @@ class Repository:
             cwd=next(iter(folders)).parents[1],
             **options,
         )
-        summary = output.strip().rpartition(b"\n")[2]
-        return msgspec.json.decode(summary, type=_Summary).snapshot_id
+        return SnapshotSummary.of(output).snapshot_id
 
     async def confirm(
         self, ident: str, names: Iterable[str], read: tuple[int, int] | None

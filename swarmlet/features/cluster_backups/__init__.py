@@ -1,0 +1,1 @@
+"""Backs up the state of the cluster and its images, and gives volumes a place for backups."""

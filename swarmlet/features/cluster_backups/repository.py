@@ -1,0 +1,145 @@
+"""The restic repository with a cluster's states and images. Reading takes no lock."""
+
+from collections.abc import Collection, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import trio
+
+from swarmlet.engine.core.convert import parse_instant
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.restic import (
+    INCOMPLETE,
+    Repository,
+    SnapshotSummary,
+    time_options,
+)
+from swarmlet.model.cluster_backups import layout
+from swarmlet.model.cluster_backups.layout import BackupManifest
+from swarmlet.model.cluster_backups.settings import PASSWORD
+from swarmlet.model.volumes.labels import parse_backup_secret
+from swarmlet.runtime import clock, durable
+from swarmlet.runtime.clock import Instant
+from swarmlet.security import backups
+
+#: The name of the host in all snapshots, since any manager may write them.
+_HOST: Final = "--host=swarmlet"
+
+
+class SavedState(NamedTuple):
+    """A snapshot of a cluster's state."""
+
+    id: str
+    taken_at: Instant
+    cluster_id: str
+    #: The snapshots of its images, by :func:`layout.image_key`.
+    images: Mapping[str, str]
+
+
+class ClusterRepository(Repository):
+    """``PLACE/cluster``. Methods raise SwarmletError or OSError."""
+
+    def __init__(self, place: str, secret: bytes, cache: Path) -> None:
+        super().__init__(layout.cluster_repository(place), secret, cache)
+        self._password = parse_backup_secret(secret, place)[PASSWORD]
+
+    # --- reading --------------------------------------------------------------------------------
+
+    async def states(self) -> list[SavedState]:
+        """The saved states of all clusters, the oldest first."""
+        snapshots = await self._list_snapshots()
+        present = {snapshot.id for snapshot in snapshots}
+        states = []
+        for snapshot in snapshots:
+            needs = (value.partition(":") for value in snapshot.values(layout.NEEDS_TAG))
+            # Somebody may have removed an image's snapshot with restic itself.
+            images = {key: ident for key, _, ident in needs if ident in present}
+            for cluster_id in snapshot.values(layout.CLUSTER_TAG):
+                date = parse_instant(snapshot.time)
+                states.append(SavedState(snapshot.id, date, cluster_id, images))
+        return sorted(states, key=lambda state: state.taken_at)
+
+    async def read_manifest(self, ident: str) -> BackupManifest:
+        return layout.decode_manifest(await self._read(ident, layout.MANIFEST_FILE))
+
+    async def read_state(self, ident: str) -> bytes:
+        """The decrypted state of a snapshot, as ``POST /swarmlet/restore`` takes it."""
+        sealed = await self._read(ident, layout.STATE_FILE)
+        return await files.in_own_thread(lambda: backups.open_state(sealed, self._password))
+
+    async def _read(self, ident: str, name: str) -> bytes:
+        return await self._run("dump", "--no-lock", ident, f"/{name}")
+
+    async def restore_image(self, ident: str, folder: Path, *, skip: Collection[str] = ()) -> None:
+        """Write an image's blobs into a folder, each named by its digest, except those to skip."""
+        excluded = (f"--exclude=/{digest}" for digest in skip)
+        async with files.keeping_reserve(folder):
+            await self._run("restore", "--no-lock", *excluded, ident, f"--target={folder}")
+
+    # --- writing --------------------------------------------------------------------------------
+
+    async def save_image(self, image_id: str, folder: Path, digests: Collection[str]) -> str:
+        """Save an image's blobs, and return the snapshot's ID. It counts once a state needs it."""
+        return await self._save(folder, digests, f"--tag={layout.IMAGE_TAG}:{image_id}")
+
+    async def save_state(
+        self,
+        state: bytes,
+        manifest: BackupManifest,
+        images: Mapping[str, str],
+        *,
+        work: Path,
+        after: Instant,
+    ) -> str:
+        """Save a state as the latest, read it back, and return the snapshot's ID.
+
+        ``images`` is as in SavedState. ``work`` is an empty folder, and ``after`` the date of the
+        latest state so far.
+        """
+        sealed = await files.in_own_thread(
+            lambda: backups.seal(state, self._password, taken_at=manifest.taken)
+        )
+        contents = {
+            layout.STATE_FILE: sealed,
+            layout.MANIFEST_FILE: layout.encode_manifest(manifest),
+        }
+        for name, data in contents.items():
+            await trio.Path(work, name).touch(durable.OWNER_ONLY)
+            await trio.Path(work, name).write_bytes(data)
+        ident = await self._save(
+            work,
+            contents,
+            f"--tag={layout.CLUSTER_TAG}:{manifest.cluster_id}",
+            *(f"--tag={layout.NEEDS_TAG}:{key}:{snapshot}" for key, snapshot in images.items()),
+            *time_options(after, clock.wall_clock()),
+        )
+        if await self._read(ident, layout.STATE_FILE) != sealed:
+            await self._run("forget", ident)  # else a restore would take it for the latest
+            raise FailedPrecondition("the repository returns another state than it was given")
+        return ident
+
+    async def _save(self, folder: Path, names: Collection[str], *options: str) -> str:
+        """Make a snapshot of some files of a folder, and return its full ID."""
+        # Without a parent, so that restic trusts no file's times.
+        argv = ("backup", "--json", "--quiet", "--force", _HOST, *options, *names)
+        output = await self._run(*argv, cwd=folder, allowed=[INCOMPLETE])
+        summary = SnapshotSummary.of(output)
+        # restic saves a snapshot without the files that it could not find or read.
+        if summary.total_files_processed != len(names):
+            await self._run("forget", summary.snapshot_id)
+            raise FailedPrecondition(f"restic could not read all files in {folder}")
+        for snapshot in await self._list_snapshots():
+            if snapshot.id.startswith(summary.snapshot_id):
+                return snapshot.id
+        raise FailedPrecondition(
+            f"the repository does not list the new snapshot {summary.snapshot_id[:8]}"
+        )
+
+    async def forget_states(self, expired: Collection[str]) -> None:
+        """Remove states, and the images that no other state needs. Frees their space."""
+        kept = (state for state in await self.states() if state.id not in expired)
+        needed = {ident for state in kept for ident in state.images.values()}
+        images = {s.id for s in self._snapshots if s.values(layout.IMAGE_TAG)}
+        if expired:
+            await self._run("forget", "--prune", *expired, *(images - needed))

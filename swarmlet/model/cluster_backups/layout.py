@@ -1,0 +1,119 @@
+"""What lies in the place of a cluster's backups (docs/design/backups.md). Released names stay.
+
+The place has two restic repositories. ``volumes`` is like that of any volume. ``cluster`` has a
+snapshot for each backup of the state, with the two files below, and one for each image, with its
+blobs as files that are named by their digests.
+"""
+
+import hashlib
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from swarmlet.errors import InvalidInput
+from swarmlet.model.volumes.labels import is_archive, parse_repository
+
+FORMAT: Final = 1
+
+#: The state, as ``system backup`` writes it. Its passphrase is the repository's password.
+STATE_FILE: Final = "state.swarm"
+MANIFEST_FILE: Final = "manifest.json"
+
+#: The kinds of tags, which have the form ``KIND:VALUE``. A state has ``cluster:ID``, and
+#: ``needs:KEY:SNAPSHOT`` for each of its images. An image has ``image:NAME@DIGEST``.
+CLUSTER_TAG: Final = "cluster"
+NEEDS_TAG: Final = "needs"
+IMAGE_TAG: Final = "image"
+
+
+def parse_place(text: str) -> str:
+    """Validate the place of a cluster's backups, and return it without a last slash."""
+    place = parse_repository(text).rstrip("/")
+    if place in {"", "s3:"} or is_archive(place):
+        raise ValueError("a folder or s3:https://HOST/BUCKET is wanted")
+    return place
+
+
+def cluster_repository(place: str) -> str:
+    """The repository of the state and the images. Only the admin's password opens it."""
+    return f"{place}/cluster"
+
+
+def volumes_repository(place: str) -> str:
+    """The repository of the volumes. The admin's password opens it, and so does that of nodes."""
+    return f"{place}/volumes"
+
+
+def image_key(digests: Iterable[str]) -> str:
+    """Identifies an image's files. Its ID would not: a copy can gain another platform's layers."""
+    return hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()[:32]
+
+
+class ManifestNode(msgspec.Struct, frozen=True, kw_only=True):
+    hostname: str
+    role: str
+    address: str = ""
+    labels: dict[str, str] = {}
+
+
+class ManifestVolume(msgspec.Struct, frozen=True, kw_only=True):
+    """A managed volume. Its repository may have later backups than the manifest knows."""
+
+    name: str
+    node: str = ""
+    services: tuple[str, ...] = ()
+    #: Where it is backed up; "" if nowhere.
+    repository: str = ""
+    #: The time of its latest backup, in RFC 3339; "" if it has none.
+    backed_up: str = ""
+
+
+class ManifestImage(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored image that services use. ``id`` is ``repository@digest``."""
+
+    id: str
+    size: int
+    #: It is the copy of a registry's image.
+    cached: bool = False
+    #: restic's snapshot with its blobs; "" if it could not be saved.
+    snapshot: str = ""
+
+
+class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
+    """What a saved state holds, for people and for a restore that has yet to open it."""
+
+    format: int = FORMAT
+    cluster_id: str
+    cluster_name: str = ""
+    #: The release that wrote it, and the time of the state in RFC 3339.
+    version: str
+    taken: str
+    nodes: tuple[ManifestNode, ...] = ()
+    #: The names of the services by their stack; "" stands for services outside of stacks.
+    stacks: dict[str, tuple[str, ...]] = {}
+    secrets: int = 0
+    volumes: tuple[ManifestVolume, ...] = ()
+    images: tuple[ManifestImage, ...] = ()
+
+
+def encode_manifest(manifest: BackupManifest) -> bytes:
+    return msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
+
+
+def decode_manifest(data: bytes) -> BackupManifest:
+    """Raises InvalidInput if this version cannot read the manifest."""
+    try:
+        manifest = msgspec.json.decode(data, type=BackupManifest)
+    except msgspec.DecodeError as exc:
+        raise InvalidInput(
+            f"{MANIFEST_FILE} of this backup cannot be read: {exc}",
+            advice="use the newest release of swarmlet, or an earlier backup",
+        ) from exc
+    if manifest.format > FORMAT:
+        raise InvalidInput(
+            f"this backup has format {manifest.format}, but this version reads only up to "
+            f"format {FORMAT}",
+            advice=f"use swarmlet {manifest.version}, which wrote it, or a later one",
+        )
+    return manifest

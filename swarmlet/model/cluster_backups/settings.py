@@ -1,0 +1,85 @@
+"""What the cluster stores about its own backups."""
+
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.cluster_backups import layout
+from swarmlet.model.volumes import labels
+from swarmlet.runtime.clock import Instant
+
+DEFAULT_SCHEDULE: Final = "0 3 * * *"
+DEFAULT_KEEP: Final = "7d,4w,12m"
+
+PASSWORD: Final = "RESTIC_PASSWORD"  # noqa: S105 - a variable's name
+
+#: The key of the one row in the tables of settings and of progress.
+ROW: Final = "cluster"
+
+
+class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """The place and the times of the cluster's backups. The secrets have the form of backup.env."""
+
+    place: str
+    schedule: str = DEFAULT_SCHEDULE
+    keep: str = DEFAULT_KEEP
+    #: With the admin's password. It opens everything, so it never leaves the managers.
+    secret: bytes = b""
+    #: With the password that opens only the volumes. A node gets it along with an operation.
+    volumes_secret: bytes = b""
+    #: restic's IDs of the repositories. An unmounted folder must not pass for them.
+    cluster_repository_id: str = ""
+    volumes_repository_id: str = ""
+
+    @property
+    def cluster_repository(self) -> str:
+        return layout.cluster_repository(self.place)
+
+    @property
+    def volumes_repository(self) -> str:
+        return layout.volumes_repository(self.place)
+
+    @property
+    def password(self) -> str:
+        return labels.parse_backup_secret(self.secret, self.place)[PASSWORD]
+
+    def reached_at(self, place: str, secret: bytes) -> "ClusterBackups":
+        """The settings for the same repositories at another place, or with other keys.
+
+        ``secret`` has the admin's password. Raises ValueError if it lacks something.
+        """
+        own = labels.parse_backup_secret(self.volumes_secret, self.place)[PASSWORD]
+        volumes_secret = with_password(secret, place, own)
+        return replace(self, place=place, secret=secret, volumes_secret=volumes_secret)
+
+    def __repr__(self) -> str:
+        return f"ClusterBackups({self.place})"
+
+
+def with_password(secret: bytes, place: str, password: str) -> bytes:
+    """A backup's secret with its keys and its CA, and this password. Raises ValueError."""
+    # Of two lines with one name, the last counts.
+    line = f"\n{PASSWORD}={password}\n".encode(errors="surrogateescape")
+    return labels.format_backup_secret(labels.parse_backup_secret(secret + line, place))
+
+
+class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """How far the backups of the state are. A new leader goes on from here."""
+
+    #: The time of the state that was saved last, and restic's snapshot of it; 0 and "" at first.
+    saved_at: Instant = Instant(0)
+    backup_id: str = ""
+    #: A digest of what must be saved soon after it changes, as that state had it.
+    contents: str = ""
+    #: The next scheduled backup is the first one after this time.
+    scheduled_at: Instant = Instant(0)
+    #: The number of the last request of a user, and of the last one that was tried.
+    requested: int = 0
+    answered: int = 0
+    #: Why the last backup failed or lacks an image, when, and how often in a row.
+    error: str = ""
+    failed_at: Instant = Instant(0)
+    failures: int = 0
+    #: What is wrong with the place although the last backup has succeeded.
+    warning: str = ""

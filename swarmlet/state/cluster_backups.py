@@ -1,0 +1,66 @@
+"""Applies the commands about the backups of the whole cluster."""
+
+from msgspec.structs import replace
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.cluster_backups.settings import ROW, BackupProgress
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import (
+    STALE,
+    NoteClusterBackup,
+    Outcome,
+    Refusal,
+    RequestClusterBackup,
+    SetClusterBackups,
+)
+from swarmlet.state.store import Store, StoreView, applies
+
+
+def progress_of(view: StoreView) -> BackupProgress:
+    """How far the backups of the state are; all zero while they are off."""
+    return view.backup_progress.get(ROW, BackupProgress())
+
+
+@applies
+def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_5:
+        return STALE
+    old = store.cluster_backups
+    new = command.settings
+    if new is None:
+        if old is not None:
+            store.delete(store.backup_settings, ROW)
+            store.delete(store.backup_progress, ROW)
+        return None
+    store.put(store.backup_settings, ROW, new)
+    progress = progress_of(store)
+    if old is None or old.cluster_repository_id != new.cluster_repository_id:
+        # A backup in another repository must not count as one in this.
+        progress = BackupProgress(requested=progress.requested, answered=progress.answered)
+    # The old settings may have caused the failures, and a new schedule is not overdue at once.
+    progress = replace(progress, scheduled_at=now, error="", failures=0)
+    store.put(store.backup_progress, ROW, progress)
+    return None
+
+
+@applies
+def _request_backup(store: Store, command: RequestClusterBackup, _now: Instant) -> Outcome:
+    if store.cluster_backups is None:
+        return Refusal(FailedPrecondition.code, "the cluster's backups are off")
+    progress = progress_of(store)
+    if command.number != progress.requested + 1:
+        return STALE
+    store.put(store.backup_progress, ROW, replace(progress, requested=command.number))
+    return None
+
+
+@applies
+def _note_backup(store: Store, command: NoteClusterBackup, _now: Instant) -> Outcome:
+    settings = store.cluster_backups
+    if settings is None or settings.cluster_repository_id != command.repository_id:
+        return STALE
+    # A request that came during the backup has yet to be answered.
+    progress = replace(command.progress, requested=progress_of(store).requested)
+    store.put(store.backup_progress, ROW, progress)
+    return None

@@ -1,0 +1,68 @@
+"""The repository of states and images, with real restic."""
+
+import shutil
+import tempfile
+from pathlib import Path
+
+import pytest
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.features.cluster_backups.repository import ClusterRepository
+from swarmlet.model.cluster_backups import layout
+from swarmlet.runtime import clock
+
+from tests.fakes.restic import create_repository
+
+pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+
+MANIFEST = layout.BackupManifest(cluster_id="c1", version="0.5.0", taken="2026-03-01T03:00:00Z")
+
+
+@pytest.fixture
+def repository(tmp_path):
+    create_repository(tmp_path / "place/cluster", "words")
+    (tmp_path / "blobs").mkdir()
+    for name in ("sha256:a", "sha256:b"):
+        (tmp_path / "blobs" / name).write_text(name)
+    return ClusterRepository(str(tmp_path / "place"), b"RESTIC_PASSWORD=words", tmp_path / "cache")
+
+
+async def save(repository, state, images=None, after=0):
+    with tempfile.TemporaryDirectory() as work:
+        return await repository.save_state(
+            state, MANIFEST, images or {}, work=Path(work), after=after
+        )
+
+
+async def test_a_state_comes_back_with_its_manifest_and_its_image(repository, tmp_path):
+    image = await repository.save_image("app@x", tmp_path / "blobs", ["sha256:a", "sha256:b"])
+    ident = await save(repository, b"state", {"key": image})
+    (saved,) = await repository.states()
+    assert (saved.id, saved.cluster_id, saved.images) == (ident, "c1", {"key": image})
+    assert await repository.read_manifest(ident) == MANIFEST
+    assert await repository.read_state(ident) == b"state"
+    (tmp_path / "out").mkdir()
+    await repository.restore_image(image, tmp_path / "out", skip=["sha256:a"])
+    assert {p.name: p.read_text() for p in (tmp_path / "out").iterdir()} == {"sha256:b": "sha256:b"}
+
+
+async def test_an_image_that_lacks_a_blob_is_not_saved(repository, tmp_path):
+    with pytest.raises(FailedPrecondition, match="could not read all files"):
+        await repository.save_image("app@x", tmp_path / "blobs", ["sha256:a", "sha256:gone"])
+
+
+async def test_an_image_goes_with_the_last_state_that_needs_it(repository, tmp_path):
+    old = await repository.save_image("app@1", tmp_path / "blobs", ["sha256:a"])
+    both = await repository.save_image("app@2", tmp_path / "blobs", ["sha256:b"])
+    first = await save(repository, b"1", {"old": old, "both": both})
+    # A clock that was wrong must not make an earlier state the latest.
+    second = await save(repository, b"2", {"both": both}, after=clock.wall_clock() + 10**14)
+    third = await save(repository, b"3", after=(await repository.states())[-1].taken_at)
+    await repository.forget_states([first])
+    assert [state.id for state in await repository.states()] == [second, third]
+    assert {s.id for s in await repository._list_snapshots()} == {both, second, third}
+
+
+def test_a_manifest_of_a_later_format_is_refused():
+    data = b'{"format": 2, "cluster_id": "c", "version": "9.0", "taken": ""}'
+    with pytest.raises(InvalidInput, match="format 2"):
+        layout.decode_manifest(data)
