@@ -16,12 +16,13 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.commands import BackupCommands
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import BackupRecord
-from swarmlet.model.volumes.requests import COMMAND_TIMEOUT, BackUpVolumes, VolumeReply
+from swarmlet.model.volumes.requests import BackUpVolumes, VolumeReply
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import SECOND, Instant, format_time
@@ -53,6 +54,7 @@ class VolumeBackups:
         self._storage = storage
         self._pauser = pauser
         self._quiescer = quiescer
+        self._commands = BackupCommands(engine, storage, pauser)
 
     async def back_up(self, request: BackUpVolumes) -> VolumeReply:
         """Back up volumes, first running the service's pre-backup command if a task is running."""
@@ -70,19 +72,11 @@ class VolumeBackups:
                 hidden.update(hidden_data_warnings(details, request.names))
         return replace(reply, warnings=(*reply.warnings, *sorted(hidden)))
 
-    async def _run_command(self, request: BackUpVolumes) -> None:
+    async def _run_command(self, request: BackUpVolumes) -> tuple[str, ...]:
+        """Run the command that comes before the backup, if any. Returns warnings."""
         if not (request.backup.command and request.container):
-            return
-        # Docker closes even a detached command's output, 4 s after its end. A background process
-        # that printed to it would die of SIGPIPE.
-        argv = ("sh", "-c", f"exec >/dev/null 2>&1\n{request.backup.command}")
-        async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
-            ident = await self._engine.execute(request.container, argv)
-        status = await self._engine.wait_exit_code(ident, COMMAND_TIMEOUT)
-        if status != 0:
-            end = f"ended with status {status}" if status else "did not end within an hour"
-            way = "to see its output, run it with swarmlet exec"
-            raise FailedPrecondition(f"the command before the backup {end}; {way}")
+            return ()
+        return await self._commands.run(request.backup.command, request.container, request.names)
 
     # --- tar --------------------------------------------------------------------------------------
 
@@ -90,7 +84,7 @@ class VolumeBackups:
         path = trio.Path(request.backup.repository)
         if await path.exists():
             raise FailedPrecondition(f"{path} exists already")
-        await self._run_command(request)
+        warnings = await self._run_command(request)
         partial = path.with_name(path.name + durable.TEMPORARY)
         await partial.unlink(missing_ok=True)
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
@@ -116,7 +110,7 @@ class VolumeBackups:
         finally:
             with trio.CancelScope(shield=True):
                 await partial.unlink(missing_ok=True)
-        return VolumeReply(message=f"backed up to {path}")
+        return VolumeReply(message=f"backed up to {path}", warnings=warnings)
 
     # --- restic -----------------------------------------------------------------------------------
 
@@ -127,11 +121,10 @@ class VolumeBackups:
         # Before the command and the pause, so that a wrong password or place disturbs no task.
         repository_id = await _open_as_before(repository, request)
         earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
-        await self._run_command(request)
+        warnings = list(await self._run_command(request))
         saved = await self._save(request, repository, earlier)
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
-        warnings: list[str] = []
         last = _last_record(request, repository_id)
         if last:
             since = last.since

@@ -1,6 +1,8 @@
 """Starts a service on a restored backup, isolated from production, and checks that it works."""
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -15,6 +17,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
+from swarmlet.features.volumes.node.commands import PIPE_CLOSED, strict_shell
 from swarmlet.model.secret_files import files_of, mount_at
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
@@ -103,11 +106,18 @@ class VerificationRunner:
             )
             passed.append("its health check")
         if command:  # without a health check, only the command tells when the service is up
-            argv = ("sh", "-c", command)
             retry_for = 0 if check else START_TIME
+            shell = await strict_shell(command, partial(self._status_of, container_id))
+            argv = (*shell.argv, "-c", command)
             await self._require(container_id, "the command", argv, retry_for, COMMAND_TIMEOUT)
-            passed.append("the command")
+            passed.append("; ".join(("the command", *shell.warnings)))
         return f"the service passed {' and '.join(passed)}"
+
+    async def _status_of(self, container_id: str, argv: Sequence[str]) -> int | None:
+        with suppress(EngineError, NotFound):  # the command fails too, and says why
+            exec_id = await self._engine.execute(container_id, argv)
+            return await self._engine.wait_exit_code(exec_id, START_TIME)
+        return None
 
     async def _require(
         self,
@@ -130,6 +140,10 @@ class VerificationRunner:
                 outcome = f"could not be run: {exc.message}"
             if status == 0:
                 return
+            if status == PIPE_CLOSED and "pipefail" in argv:
+                # ``zcat dump.gz | grep -q orders`` has found its answer, and is no failure.
+                argv = ("sh", "-e", "-c", argv[-1])
+                continue
             _require_running(convert.parse_container(await self._engine.inspect(container_id)))
             if trio.current_time() >= deadline:
                 outcome = f"ended with status {status}" if status else outcome

@@ -1,0 +1,210 @@
+"""The commands of backups and verifications, in the real shells that images have."""
+
+import shutil
+import subprocess
+from contextlib import asynccontextmanager
+from itertools import count
+from unittest import mock
+
+import pytest
+import trio
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node import commands, files, verification
+from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.records import BackupSpec
+
+from tests.unit.features.volumes.test_server import FolderEngine, server_of
+
+#: The programs of each image, besides ``cat``, ``head``, ``sleep`` and ``yes``.
+IMAGES = {
+    "alpine": {"sh": "busybox"},
+    "debian": {"sh": "dash", "bash": "bash"},
+    "only dash": {"sh": "dash"},
+}
+
+#: It notes its start and its end, and runs until the file ``go`` exists.
+SLOW_DUMP = "echo begin >>log; until [ -e go ]; do sleep 0.02; done; echo end >>log"
+
+
+class ShellEngine(FolderEngine):
+    """A fake engine with two containers on the volume, whose commands are real processes."""
+
+    def __init__(self, root, image):
+        super().__init__(root)
+        self.users = [{"Id": name, "State": "running"} for name in ("c", "other")]
+        self.execs = {}
+        self.waits = 0
+        (root / "bin").mkdir()
+        programs = {name: name for name in ("cat", "head", "sleep", "yes")} | IMAGES[image]
+        for name, program in programs.items():
+            (root / "bin" / name).symlink_to(shutil.which(program) or pytest.skip(program))
+
+    async def execute(self, container, argv):
+        start = {"cwd": self.folder(), "env": {"PATH": str(self.root / "bin")}}
+        process = await trio.lowlevel.open_process(argv, stderr=subprocess.DEVNULL, **start)
+        self.execs[ident := str(len(self.execs))] = (container, process)
+        return ident
+
+    create_exec = execute
+
+    @asynccontextmanager
+    async def start_attached(self, _ident):
+        sending, receiving = trio.open_memory_channel(0)
+        with receiving:
+            sending.close()
+            yield receiving
+
+    async def inspect(self, container):
+        idents = [ident for ident, (owner, _) in self.execs.items() if owner == container]
+        return {"ExecIDs": idents or None}
+
+    async def inspect_exec(self, ident):
+        _, process = self.execs[ident]
+        config = {"entrypoint": process.args[0], "arguments": list(process.args[1:])}
+        return {"Running": process.poll() is None, "ProcessConfig": config}
+
+    async def wait_exit_code(self, ident, seconds):
+        self.waits += 1
+        with trio.move_on_after(seconds):
+            return await self.execs[ident][1].wait()
+        return None
+
+
+class Node:
+    def __init__(self, root, image):
+        self.engine = ShellEngine(root / "node", image)
+        self.server = server_of(self.engine)
+        self.root = root
+        self._attempts = count(1)
+
+    async def back_up(self, command, container="c"):
+        attempt = next(self._attempts)
+        spec = BackupSpec(repository=f"{self.root}/{attempt}.tar", pause=False, command=command)
+        fields = {"secret": b"", "container": container, "max_pause": 60, "backup": spec}
+        return await self.server.handle(
+            rpc.BackUpVolumes(names=("data",), attempt=attempt, **fields)
+        )
+
+    async def verify(self, command):
+        runner = verification.VerificationRunner(self.engine, None, None)
+        with mock.patch.object(verification.convert, "parse_container") as parse:
+            parse.return_value.check = None
+            return await runner._check("c", command)
+
+    async def until_waits(self, number):
+        while self.engine.waits < number:  # noqa: ASYNC110
+            await trio.sleep(0.01)
+
+    def log(self):
+        return (self.engine.folder() / "log").read_text().split()
+
+    def let_dumps_end(self):
+        (self.engine.folder() / "go").touch()
+
+
+@pytest.fixture
+async def node(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
+    monkeypatch.setattr(verification, "START_TIME", 5.0)
+    node = Node(tmp_path, getattr(request, "param", "debian"))
+    await node.engine.create_volume("data", {})
+    yield node
+    node.let_dumps_end()
+    for _, process in node.engine.execs.values():
+        await process.wait()
+
+
+usual_images = pytest.mark.parametrize("node", ["alpine", "debian"], indirect=True)
+
+
+@usual_images
+@pytest.mark.parametrize(
+    "command",
+    [
+        "no_dump | cat >dump",
+        "no_dump >dump; echo done",
+        "no_dump >one\necho >two\n",
+        "{ no_dump; echo rest; } | cat >dump",
+        "for db in a b; do [ $db = b ] >$db; done",
+        "rows=$(no_dump); echo $rows | cat >dump",
+        "no_dump | cat >new && echo renamed",
+        "yes | head -n 1 >dump",
+    ],
+)
+async def test_a_command_that_fails_in_any_part_fails_the_backup(node, command):
+    with pytest.raises(FailedPrecondition, match="the command before the backup ended with status"):
+        await node.back_up(command)
+    assert not list(node.root.glob("*.tar"))
+
+
+@usual_images
+async def test_a_part_may_fail_if_the_command_says_so(node):
+    reply = await node.back_up("no_cleanup || true; echo rows | cat >log")
+    assert (node.log(), reply.warnings) == (["rows"], ())
+
+
+@usual_images
+async def test_a_trap_undoes_the_first_step_of_a_command_that_fails(node):
+    with pytest.raises(FailedPrecondition, match="status 127"):
+        await node.back_up("trap 'echo unlock >>log' EXIT; echo lock >log; no_dump | cat")
+    assert node.log() == ["lock", "unlock"]
+
+
+async def test_a_command_that_was_written_for_dash_prints_the_same_in_bash(node):
+    await node.back_up(r"echo -n 'a\tb' | cat >log")
+    assert (node.engine.folder() / "log").read_text() == "a\tb"
+
+
+@pytest.mark.parametrize("node", ["only dash"], indirect=True)
+async def test_a_pipe_that_no_shell_of_the_image_can_check_gets_a_warning(node):
+    assert (await node.back_up("true || false")).warnings == ()
+    assert "before a pipe" in (await node.back_up("no_dump | cat")).warnings[0]
+    assert "before a pipe" in await node.verify("no_query | cat")
+
+
+@pytest.mark.parametrize("after", ["a new leader", "a new daemon", "another replica"])
+async def test_a_dump_waits_for_the_one_that_an_abandoned_backup_has_left_running(node, after):
+    async with trio.open_nursery() as abandoned:
+        abandoned.start_soon(node.back_up, SLOW_DUMP)
+        await node.until_waits(1)
+        abandoned.cancel_scope.cancel()
+    if after == "a new daemon":
+        node.server = server_of(node.engine)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.back_up, SLOW_DUMP, "other" if after == "another replica" else "c")
+        await node.until_waits(2)
+        assert len(node.engine.execs) == 1
+        node.let_dumps_end()
+    assert node.log() == ["begin", "end", "begin", "end"]
+
+
+async def test_a_dump_that_hangs_fails_later_backups_at_once_until_it_has_ended(node, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(commands, "COMMAND_TIMEOUT", 0.0)
+        with pytest.raises(FailedPrecondition, match="did not end within an hour"):
+            await node.back_up(SLOW_DUMP)
+    with pytest.raises(FailedPrecondition, match="an earlier backup still runs"):
+        await node.back_up(SLOW_DUMP)
+    assert (len(node.engine.execs), node.engine.waits) == (1, 1)
+    node.let_dumps_end()
+    await node.engine.wait_exit_code("0", 60)
+    await node.back_up(SLOW_DUMP)
+
+
+async def test_a_users_own_exec_does_not_hold_up_a_backup(node):
+    await node.engine.execute("c", ("sh", "-c", SLOW_DUMP))
+    await node.back_up("true")
+
+
+@usual_images
+@pytest.mark.parametrize("command", ["no_dump | cat", "no_query; true", "yes | head -n 0; false"])
+async def test_a_verification_fails_if_any_part_of_its_command_does(node, command, monkeypatch):
+    monkeypatch.setattr(verification, "START_TIME", 0.0)
+    monkeypatch.setattr(node.engine, "wait_exit_code", lambda i, _: node.engine.execs[i][1].wait())
+    with pytest.raises(FailedPrecondition, match="the command ended with status"):
+        await node.verify(command)
+
+
+@usual_images
+async def test_a_verification_may_stop_reading_a_pipe_when_it_has_its_answer(node):
+    assert await node.verify("yes | head -n 0") == "the service passed the command"
