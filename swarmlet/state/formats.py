@@ -149,7 +149,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         V0_3,
     )
     | dict.fromkeys(("found_on", "awaited_since", "loss"), V0_4)
-    | dict.fromkeys(("by_default", "apart"), V0_5),
+    | dict.fromkeys(("by_default", "apart", "refusal"), V0_5),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

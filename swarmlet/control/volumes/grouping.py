@@ -416,7 +416,7 @@ def split(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
     unused = [name for name in group.names if name not in mounted]
     if not unused or mounted.isdisjoint(group.names):
         return None
-    rest = replace(part_of(group, unused), owners=(), results=())
+    rest = replace(part_of(group, unused), owners=(), results=(), refusal=None)
     return ReplaceVolumeGroups(
         expect={group.id: group.version},
         groups=(part_of(group, mounted), rest),

@@ -156,7 +156,7 @@ def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Inst
         return
     for group in _groups_of(view, service):
         instants = [copy.data_at for copy in group.copies]
-        for result in group.results:
+        for result in group.outcomes:
             instants += (result.at, result.data_at)
         if group.awaited_since:
             instants.append(Instant(group.awaited_since + protection.takeover_wait(view, group)))
@@ -186,7 +186,8 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     yield from _waiting_lines(view, group)
     yield from _copy_lines(view, group)
     done = (result for result in group.results if result.message and not result.failures)
-    yield from (f"{result.message} ({format_time(result.at)})" for result in done)
+    for result in filter(None, (*done, group.refusal)):
+        yield f"{result.message} ({format_time(result.at)})"
     yield from map(str, protection.problems(view, group))
     schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
     if schedule and group.scheduled_at:

@@ -9,7 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control.volumes.protection import has_all_writes
-from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover
+from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover, usual_backup_spec
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volumes.labels import is_archive
@@ -20,6 +20,7 @@ from swarmlet.model.volumes.records import (
     VolumeCopy,
     VolumeGroup,
     VolumeOperation,
+    repository_key,
 )
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
@@ -187,6 +188,8 @@ def _conclude_failure(
         # Only a success clears this. Another error says nothing about the primary's data.
         group = replace(group, outdated=True)
     reason = reply.error
+    if reply.refused:
+        return refuse(view, group, op, reason, now)
     if op.phase is Phase.TRIAL:
         reason = f"{_backup_title(op)} was restored, but {reason}"
         # A user may check more than the schedule does. Without this mark, the next scheduled
@@ -433,10 +436,57 @@ def fail(
     output: str = "",
 ) -> ReplaceVolumeGroups:
     """Record a volume operation's failure. One in the install phase is kept for a retry."""
-    last = group.result(op.kind)
+    if op.phase is Phase.PREPARE and not _tests_protection(view, group, op):
+        return refuse(view, group, op, reason, now)
+    return _record_failure(view, group, op, reason, now, output)
+
+
+def _tests_protection(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
+    """Whether a failure in an operation's first phase shows that the volumes are less safe."""
+    if op.kind is Kind.RESTORE:
+        return False  # nothing was replaced yet
+    if op.backup is None:
+        return True
+    # With another place, secret or command, a user's typing error may be the only cause.
+    usual = usual_backup_spec(view, group)
+    if usual is None or op.backup.secret_id != usual.secret_id:
+        return False
+    if repository_key(op.backup.repository) != repository_key(usual.repository):
+        return False
+    if op.kind is Kind.VERIFY:
+        return not op.backup.backup_id or group.is_latest(op.backup.backup_id)
+    return op.backup.command == usual.command
+
+
+def refuse(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reason: str, now: Instant
+) -> ReplaceVolumeGroups:
+    """End a user's request that has changed nothing, without an alarm. Any other one fails."""
+    # A move stays queued. And without a node, a failed restore is why the service is still down.
+    is_over = op.request_id and op.kind is not Kind.MOVE and not is_lost(view, group.primary)
+    if not is_over or view.format < formats.V0_5:
+        return _record_failure(view, group, op, reason, now)
+    message = _failure_message(view, op, reason)
+    ended = _with_result(group, op, message, now, failures=1)
+    return write(replace(ended, results=group.results, refusal=ended.result(op.kind)), message)
+
+
+def _failure_message(view: StoreView, op: VolumeOperation, reason: str) -> str:
     where = "to" if op.kind in {Kind.MOVE, Kind.COPY, Kind.FAILOVER} else "on"
     node = f" {where} node {node_name(view, op.target)}" if op.target else ""
-    message = f"{op.kind}{node} failed: {reason}"
+    return f"{op.kind}{node} failed: {reason}"
+
+
+def _record_failure(
+    view: StoreView,
+    group: VolumeGroup,
+    op: VolumeOperation,
+    reason: str,
+    now: Instant,
+    output: str = "",
+) -> ReplaceVolumeGroups:
+    last = group.result(op.kind)
+    message = _failure_message(view, op, reason)
     failures = 1 + (last.failures if last else 0)
     group = _with_result(group, op, message, now, failures=failures, output=output)
     if op.phase is Phase.INSTALL:
@@ -480,5 +530,7 @@ def _with_result(
     if last and not last.failures and not message:
         # A success without news keeps the result before it, which may name data that was set aside.
         result = last
+    if op.request_id:
+        group = replace(group, refusal=None)
     others = (r for r in group.results if r.kind is not op.kind)
     return replace(without_operation(group, op), requested=requested, results=(*others, result))

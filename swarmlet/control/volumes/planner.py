@@ -272,6 +272,8 @@ class _Planner:
             stale=tuple(stale for stale in group.stale if view.node(stale.node_id)),
             results=tuple(r for r in group.results if not self._is_old_failure(r)),
         )
+        if group.refusal and self._has_passed(group.refusal.at, KEEP_FAILURE):
+            kept = replace(kept, refusal=None)
         if group.requested and self._is_pointless(group.requested):
             kept = replace(kept, requested=None)  # while it is queued, other requests are refused
         kept = self._without_surplus_copy(kept)
@@ -468,7 +470,7 @@ class _Planner:
             try:
                 op = self._with_settings(op)
             except SwarmletError as exc:
-                return operations.fail(view, group, op, exc.message, self._now)
+                return operations.refuse(view, group, op, exc.message, self._now)
             event = f"moving to node {node_name(view, op.target)}" if op.kind is Kind.MOVE else ""
             return write(operations.enter(group, op), event)
         return None
@@ -557,6 +559,9 @@ class _Planner:
             return False  # this backup would not create it
         for other in self._view.volumes.ordered():
             last = other.result(Kind.BACKUP)
+            refusal = other.refusal
+            if refusal and refusal.kind is Kind.BACKUP and (last is None or last.at <= refusal.at):
+                last = refusal
             if last is None or not last.failures or _has_backup_in(other, repository):
                 continue
             if op.request_id and other.id == self._group.id:

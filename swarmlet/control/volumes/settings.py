@@ -337,3 +337,11 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
         keep=keep.last if is_number else 0,
         retention=None if is_number else keep,
     )
+
+
+def usual_backup_spec(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
+    """The backup spec from a group's own settings; None if they lack a place or its secret."""
+    try:
+        return backup_spec(view, group, {})
+    except (InvalidInput, NotFound):
+        return None

@@ -46,6 +46,10 @@ class VolumeOutdated(FailedPrecondition):
     """A volume is missing on its node, or older than the cluster recorded (a restored disk)."""
 
 
+class RequestRefused(FailedPrecondition):
+    """A request cannot be carried out as it is, which says nothing about the data."""
+
+
 ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup
 
 #: A manager's request to a node. Errors are part of the reply, where 0.2.0 expects them. Its
@@ -63,11 +67,18 @@ TRANSFER: Final = NodeMethod[TransferStep, VolumeReply](
 def error_reply(exc: Exception) -> VolumeReply:
     """The reply for which :func:`require_success` raises this error again."""
     error, output = (exc.message, exc.why) if isinstance(exc, SwarmletError) else (str(exc), "")
-    return VolumeReply(error=error, output=output, outdated=isinstance(exc, VolumeOutdated))
+    return VolumeReply(
+        error=error,
+        output=output,
+        outdated=isinstance(exc, VolumeOutdated),
+        refused=isinstance(exc, RequestRefused),
+    )
 
 
 def require_success(reply: VolumeReply) -> VolumeReply:
     """Return a reply, or raise its error as FailedPrecondition."""
+    if reply.refused:
+        raise RequestRefused(reply.error)
     if reply.error:
         raise (VolumeOutdated if reply.outdated else FailedPrecondition)(
             reply.error, why=reply.output

@@ -216,6 +216,9 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     by_default: bool = False
     #: The names of the services that mount these volumes, but cannot run on their node.
     apart: tuple[str, ...] = ()
+    #: A user's last request, if it failed and left the volumes as safe as they were. It is not
+    #: among the ``results``, where it would be a problem, and replace the failure of a schedule.
+    refusal: OperationResult | None = None
 
     @property
     def id(self) -> str:
@@ -234,6 +237,11 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     @property
     def operations(self) -> list[VolumeOperation]:
         return [op for op in (self.operation, self.background) if op]
+
+    @property
+    def outcomes(self) -> list[OperationResult]:
+        """The results of operations, and the refusal of a request."""
+        return [result for result in (*self.results, self.refusal) if result]
 
     def backup_record(self, repository: str) -> BackupRecord | None:
         key = repository_key(repository)

@@ -187,6 +187,8 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     error: str = ""
     #: The end of what a command printed, if the error is its failure.
     output: str = ""
+    #: The error is about the request, and says nothing of the volumes or their backups.
+    refused: bool = False
     message: str = ""
     warnings: tuple[str, ...] = ()
     volumes: tuple[NodeVolume, ...] = ()

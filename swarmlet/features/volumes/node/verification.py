@@ -16,7 +16,7 @@ from swarmlet.engine.client import Engine, run_attached
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
-from swarmlet.features.volumes.messages import VerifyBackup
+from swarmlet.features.volumes.messages import RequestRefused, VerifyBackup
 from swarmlet.features.volumes.node.commands import PIPE_CLOSED, strict_shell
 from swarmlet.model.secret_files import files_of, mount_at
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
@@ -95,7 +95,7 @@ class VerificationRunner:
     async def _check(self, container_id: str, command: str) -> str:
         check = convert.parse_container(await self._engine.inspect(container_id)).check
         if check is None and not command:
-            raise FailedPrecondition(
+            raise RequestRefused(
                 f"the service has no health check; give it one, or set {VERIFY_COMMAND.name}"
             )
         passed: list[str] = []

@@ -82,7 +82,7 @@ async def inspect_request(call: ApiCall) -> ApiResponse:
     group = view.volumes.get(name)
     if group is None:
         raise no_such_volume(name)
-    result = next((r for r in group.results if r.request_id == ident), None)
+    result = next((r for r in group.outcomes if r.request_id == ident), None)
     if op := _open_request(group, ident):
         state = "running"
         message = notes.operation_line(view, group, op)

@@ -268,7 +268,7 @@ def test_a_restore_under_other_names_is_not_sent_to_a_node_of_an_older_version()
     renaming = replace(restore, backup=replace(restore.backup, sources={"data": "other"}))
     change_group(world, requested=renaming)
     assert runnable(world) == ()
-    assert "older release" in world.group().result(Kind.RESTORE).message
+    assert "older release" in world.group().refusal.message
 
 
 def test_a_move_whose_install_fails_leaves_the_service_on_the_old_primary():
