@@ -26,6 +26,7 @@ import trio
 
 from swarmlet.errors import DiskFailed, FailedPrecondition, Unavailable
 from swarmlet.features.https.proxy.core.config import CONFIG_FILE, JAIL, ProxyHost
+from swarmlet.host.listeners import listening_sockets, socket_owners
 from swarmlet.model.https.routes import PROXY_PORTS
 from swarmlet.net.detached.files import short_socket_path
 from swarmlet.runtime import durable, fallback, packages, protection
@@ -58,6 +59,7 @@ _LOG_BYTES: Final = 1 << 20
 _MALLOC: Final = {"MALLOC_TRIM_THRESHOLD_": str(16 << 20)}
 
 _CONTROL_SOCKETS: Final = ("control-a.sock", "control-b.sock")
+_CONTROL_VARIABLE: Final = "SWARMLET_CONTROL"
 #: The number of this system call, on all architectures.
 _PIDFD_GETFD: Final = 438
 _PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
@@ -65,6 +67,15 @@ _PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
 
 class ProxyFailed(Unavailable):
     """HAProxy did not start, did not answer, or refused a command."""
+
+
+class PortTaken(ProxyFailed):
+    def __init__(self, port: str) -> None:
+        super().__init__(
+            f"another program listens at port {port}",
+            advice=f"stop that program; sudo ss -ltnp 'sport = {port}' names it",
+        )
+        self.port = port
 
 
 class RunningProxy(NamedTuple):
@@ -130,7 +141,12 @@ class HaProxy:
                 folder = await trio.to_thread.run_sync(self._write_anywhere, files, cleanup)
                 path = await trio.to_thread.run_sync(fallback.socket_path, self.directory / control)
                 new_socket = cleanup.enter_context(short_socket_path(path))
-            await self._run(command, folder, new_socket)
+            try:
+                await self._run(command, folder, new_socket)
+            except PortTaken as taken:
+                if old is not None or not await _end_forgotten_proxy(taken.port):
+                    raise
+                await self._run(command, folder, new_socket)
         self.running = await self._identify(control)
         return self.running
 
@@ -144,7 +160,7 @@ class HaProxy:
                     stderr=subprocess.STDOUT,
                     check=False,
                     cwd=folder,
-                    env={"SWARMLET_CONTROL": control, "SWARMLET_LOG": str(self.log), **_MALLOC},
+                    env={_CONTROL_VARIABLE: control, "SWARMLET_LOG": str(self.log), **_MALLOC},
                     pass_fds=(self.log,),
                     start_new_session=True,
                 )
@@ -252,10 +268,37 @@ class HaProxy:
         """End all processes at once, also those that a reload has replaced."""
         self.running = None
         for pid in await trio.to_thread.run_sync(_jailed_processes, self.jail):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
-            with trio.move_on_after(ANSWER_TIMEOUT):
-                await wait_ended(pid)
+            await _kill(pid)
+
+
+async def _kill(pid: int) -> None:
+    with suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGKILL)
+    with trio.move_on_after(ANSWER_TIMEOUT):
+        await wait_ended(pid)
+
+
+async def _end_forgotten_proxy(port: str) -> bool:
+    """End a proxy of swarmlet that listens at a port; return whether there was one.
+
+    Its state folder was renamed or deleted. So it takes no commands, and would answer 503 for ever.
+    """
+
+    def find() -> set[str]:
+        inodes = [sock.inode for sock in listening_sockets("tcp") if str(sock.port) == port]
+        return set(socket_owners(inodes, _pid_if_ours).values()) - {""}
+
+    pids = await trio.to_thread.run_sync(find)
+    for pid in pids:
+        await _kill(int(pid))
+    return bool(pids)
+
+
+def _pid_if_ours(process: Path) -> str:
+    """The ID of a process that a daemon has started as its proxy, else "". Raises OSError."""
+    variables = (process / "environ").read_bytes().split(b"\0")
+    is_ours = any(variable.startswith(f"{_CONTROL_VARIABLE}=".encode()) for variable in variables)
+    return process.name if is_ours else ""
 
 
 async def _read_answer(stream: trio.SocketStream) -> bytes:
@@ -333,9 +376,5 @@ def _jailed_processes(jail: Path) -> list[int]:
 def _start_failure(output: str, status: int) -> ProxyFailed:
     alerts = [line.partition(" : ")[2] for line in output.splitlines() if line.startswith("[ALERT")]
     if taken := next((alert for alert in alerts if "Address already in use" in alert), None):
-        port = taken.rpartition(":")[2].strip("]. ")
-        return ProxyFailed(
-            f"another program listens at port {port}",
-            advice=f"stop that program; sudo ss -ltnp 'sport = {port}' names it",
-        )
+        return PortTaken(taken.rpartition(":")[2].strip("]. "))
     return ProxyFailed(f"HAProxy does not start: {next(iter(alerts), f'exit status {status}')}")

@@ -283,6 +283,21 @@ async def test_taken_port_is_reported_and_used_once_it_is_free(rig):
     assert not rig.controller.status().problem
 
 
+async def test_a_proxy_whose_state_folder_was_renamed_gives_way_to_the_new_one(rig):
+    await rig.add_service("web", rig.route("shop.test"))
+    await rig.settle()
+    rig.stop_daemon()
+    await trio.testing.wait_all_tasks_blocked()
+    forgotten = haproxy.HaProxy(rig.directory.rename(rig.directory.with_name("lost")))
+    try:
+        rig.start_daemon()
+        await rig.add_service("api", rig.route("api.test"))
+        await rig.settle()
+        assert await rig.served_by("api.test") == "api.1"
+    finally:
+        await forgotten.kill()
+
+
 async def test_after_a_failed_reload_the_old_routes_stay_and_still_get_task_updates(
     rig, monkeypatch
 ):
