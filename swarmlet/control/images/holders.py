@@ -55,6 +55,17 @@ def next_holder(
     return best.id if best and (is_short or not best.is_drained) else None
 
 
+def next_to_search(view: StoreView, image: StoredImage, searched: Collection[str]) -> str | None:
+    """The next node to ask for an image whose holders are all gone, as after a restore.
+
+    A machine that has outlived the former cluster may have its files, and would soon delete them.
+    """
+    if any(map(view.node, image.holders)):
+        return None
+    ready = (node.id for node in view.nodes() if node.status.state is NodeState.READY)
+    return min((node_id for node_id in ready if node_id not in searched), default=None)
+
+
 def last_copies(
     view: StoreView,
     node_id: str,

@@ -68,6 +68,8 @@ class ImageLeader:
         self.failed_copies = Setbacks()
         #: By image ID: the holders that must confirm that they still have its files.
         self._unconfirmed: dict[str, set[str]] = {}
+        #: By the ID of an image without holders: the nodes that were asked for its files.
+        self._searched: dict[str, set[str]] = {}
         #: The time of the last request of each node that hands its images over, or leaves.
         self._handing_over: dict[str, float] = {}
         self._leaving: dict[str, float] = {}
@@ -282,6 +284,9 @@ class ImageLeader:
             if has_slot and (target := self._next_holder(image)):
                 self._copying[image.id] = target, trio.CancelScope()
                 nursery.start_soon(self._copy, image.id)
+            elif has_slot and (target := self._next_to_search(image)):
+                self._copying[image.id] = target, trio.CancelScope()
+                nursery.start_soon(self._search, image.id)
             elif self._unconfirmed_holder(image):
                 continue
             elif surplus := image_holders.surplus_holders(view, image, self._leaving_nodes()):
@@ -291,6 +296,19 @@ class ImageLeader:
         return self._unconfirmed_holder(image) or image_holders.next_holder(
             self._catalog.view, image, self._failures.get(image.id, ()), self._leaving_nodes()
         )
+
+    def _next_to_search(self, image: StoredImage) -> str | None:
+        searched = self._searched.get(image.id, ())
+        return image_holders.next_to_search(self._catalog.view, image, searched)
+
+    async def _search(self, image_id: str) -> None:
+        """Make a node the holder of an image if it has all files. To lack them is no failure."""
+        node_id, scope = self._copying[image_id]
+        with scope, suppress(SwarmletError):
+            await self._catalog.nodes.call(node_id, messages.HOLDER, messages.CopyImage(image_id))
+        self._searched.setdefault(image_id, set()).add(node_id)
+        del self._copying[image_id]
+        self._due.set()
 
     async def _copy(self, image_id: str) -> None:
         node_id, scope = self._copying[image_id]

@@ -28,6 +28,7 @@ from swarmlet.state.commands import PutImage
 from tests.fakes.images import image_blobs
 from tests.fakes.world import World, a_node, a_service
 from tests.unit.features.images.test_store import rig
+from tests.waiting import eventually
 
 __all__ = ["rig"]
 
@@ -177,6 +178,18 @@ async def test_the_last_copy_of_an_image_stays_listed_even_if_its_check_fails(ri
     rig.view.images.put(replace(image, holders=("m1", "removed")))
     await rig.nodes["m1"].await_hand_over("removed")
     assert "m1" in rig.view.images.get(image.id).holders
+
+
+async def test_an_image_without_holders_is_found_on_the_node_that_has_its_files(rig):
+    """After a restore, a surviving machine has another ID."""
+    await rig.push(LAYER)
+    for blob in (rig.store("m1") / "blobs").iterdir():
+        blob.rename(rig.store("w2") / "blobs" / blob.name)
+    image = rig.view.images.find("app", "1")
+    rig.view.images.put(replace(image, holders=("lost",)))
+    await rig.nodes["m1"].await_hand_over("lost")  # wakes the leader
+    await eventually(lambda: rig.view.images.get(image.id).holders == ("w2",))
+    assert not any(rig.leader.tasks[0].faults().values())
 
 
 async def test_a_drained_node_keeps_its_images(rig):
