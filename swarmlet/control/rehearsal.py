@@ -23,6 +23,9 @@ _NO_NETWORK: Final = (NetworkAttachment(target="none"),)
 #: The log drivers that write to the node's disk. A journal may be forwarded.
 _LOCAL_LOG_DRIVERS: Final = frozenset({"json-file", "k8s-file", "local", "none"})
 
+#: The types of a local volume whose files are in a folder or in the memory of the machine.
+_LOCAL_TYPES: Final = frozenset({"", "none", "bind", "tmpfs"})
+
 #: With these, a container can enter the host's network.
 _HOST_LABELS: Final = frozenset({host_access.PRIVILEGED.name, host_access.NAMESPACES.name})
 
@@ -59,9 +62,11 @@ def _without_host(container: ContainerSpec) -> ContainerSpec:
 
 
 def _may_be_remote(mount: Mount) -> bool:
-    """Whether a volume has a driver or options, as one on NFS has."""
+    """Whether a volume has a driver or a file system that may lead to a server, as NFS does."""
     driver = mount.volume_options.driver_config if mount.volume_options else None
-    return driver is not None and (driver.name not in {"", "local"} or bool(driver.options))
+    if driver is None:
+        return False
+    return driver.name not in {"", "local"} or driver.options.get("type", "") not in _LOCAL_TYPES
 
 
 def _has_host_sockets(mount: Mount) -> bool:

@@ -27,8 +27,9 @@ from swarmlet.state.commands import (
     PutNode,
     ReplaceVolumeGroups,
 )
-from swarmlet.state.formats import V0_2
+from swarmlet.state.formats import NEWEST, V0_2, V0_4
 
+from tests.fakes.rehearsal import rehearse
 from tests.unit.manager.rig import NOW, Rig
 
 MANAGER = RemoteNode("m1", Role.MANAGER, "c1", "127.0.0.1")
@@ -249,3 +250,14 @@ async def test_a_demotion_is_dropped_if_the_node_was_promoted_again(rig, autojum
     rig.consensus.silent.add("m1")
     await rig.members.roles.complete_demotion("m2")
     assert (rig.the_node("m2").role, rig.members.roles.voters()) == (Role.MANAGER, ["m1", "m2"])
+
+
+async def test_a_rehearsal_refuses_a_machine_of_an_older_release(rig):
+    await rig.proposer.adopt_format(NEWEST)
+    await rig.proposer.propose(rehearse(rig.replica.view))
+    token = rig.replica.view.cluster.tokens.worker
+    request = calls.JoinClusterRequest(
+        token=token, csr=b"", addr="", availability=Availability.ACTIVE, reads=V0_4
+    )
+    with pytest.raises(FailedPrecondition, match="is a rehearsal"):
+        await rig.members.handle_join_call(request, STRANGER)

@@ -14,10 +14,11 @@ from swarmlet.control.releases import status as release
 from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.table import ListScope
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.releases.leader import ReleaseMonitor
+from swarmlet.features.releases.leader import ReleaseMonitor, _query
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model import service_labels
 from swarmlet.model.objects import NodeState, TaskState, UpdateState
+from swarmlet.model.prometheus import PROMETHEUS
 from swarmlet.model.releases import MAX_ERRORS, PROMOTE, QUERY, QUERY_MAX, STEPS
 from swarmlet.model.specs import (
     Availability,
@@ -34,6 +35,7 @@ from swarmlet.state.store import ChangeSet
 from swarmlet.tui.core.screen.details import detail_lines
 
 from tests.fakes.nodes import leader_context
+from tests.fakes.rehearsal import rehearse
 from tests.fakes.releasing import NEW, OLD, Releasing
 from tests.fakes.scaling import scale_labels
 from tests.fakes.world import a_job, a_node, a_secret, a_service, result_of
@@ -452,3 +454,10 @@ def test_a_step_needs_no_clients_if_their_errors_are_not_judged():
     world.traffic[OLD] = TaskTraffic(open=1)
     world.tick(10)
     assert world.finish().state is UpdateState.COMPLETED
+
+
+async def test_a_release_in_a_rehearsal_does_not_ask_the_real_clusters_prometheus():
+    world = Releasing(labels=QUERY_LABELS)
+    world.ok(rehearse(world.store))
+    labels = {PROMETHEUS.name: "http://127.0.0.1:9"}
+    assert "rehearsal" in await _query(world.store, a_service(labels=labels), "up")

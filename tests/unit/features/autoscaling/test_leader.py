@@ -1,6 +1,7 @@
 """The leader's autoscaler, with load reported by agents and by Prometheus."""
 
 from contextlib import asynccontextmanager
+from unittest import mock
 
 import trio
 import trio.testing
@@ -27,6 +28,7 @@ from swarmlet.state.commands import (
 
 from tests.fakes.nodes import leader_context
 from tests.fakes.placement import policy
+from tests.fakes.rehearsal import rehearse
 from tests.fakes.scaling import autoscaled
 from tests.fakes.world import a_network, a_service
 from tests.unit.manager.rig import NOW, Rig, now
@@ -218,3 +220,15 @@ async def test_a_dry_run_uses_the_connections_counted_while_autoscaling_is_pause
         await trio.sleep(10)
         [step] = (await scene.autoscaler.report("s1", trial)).steps
         assert (step.replicas, scene.service.spec.replicas) == (3, 1)
+
+
+async def test_a_rehearsal_does_not_ask_the_real_clusters_prometheus(autojump_clock, monkeypatch):
+    monkeypatch.setattr(prometheus, "query", mock.AsyncMock(return_value=1.0))
+    async with leading(1, query="up", interval="1s") as scene:
+        await scene.proposer.propose(rehearse(scene.replica.view))
+        monkeypatch.setattr(prometheus, "_get", asked := mock.AsyncMock())
+        monkeypatch.setattr(prometheus, "query", asked)
+        await trio.sleep(30)
+        await scene.autoscaler.report("s1", scene.service.spec)
+        assert "rehearsal" in scene.service.scaling.problem
+    asked.assert_not_called()

@@ -14,6 +14,7 @@ from swarmlet.manager.loops import feed_changes
 from swarmlet.model.notifications.records import (
     MAX_SILENCE,
     DeliveryResult,
+    Notification,
     NotificationReceiver,
     Silence,
     SilenceScope,
@@ -21,6 +22,7 @@ from swarmlet.model.notifications.records import (
 from swarmlet.state.commands import FORMAT, AddReceiver, DeleteReceiver, PutSilence
 
 from tests.fakes.nodes import feature_context, leader_context
+from tests.fakes.rehearsal import rehearse
 from tests.unit.features.notifications.test_forms import entry
 from tests.unit.manager.rig import NOW, Rig
 
@@ -132,3 +134,19 @@ async def test_nothing_is_checked_without_a_receiver(leader, autojump_clock):
     checks = leader.finder.refresh.call_count
     await trio.sleep(100)
     assert leader.finder.refresh.call_count == checks > 0
+
+
+async def test_a_rehearsal_sends_no_message_and_no_heartbeat(nursery, monkeypatch, autojump_clock):
+    """Its heartbeat would hide the death of the real cluster."""
+    leader = Leadership()
+    monkeypatch.setattr(sender, "send_request", leader.send_request)
+    await leader.proposer.adopt_format(FORMAT)
+    await leader.proposer.propose(rehearse(leader.replica.view))
+    await leader.add("beat", "heartbeat")
+    await leader.add("hook")
+    nursery.start_soon(leader.notifications.run)
+    await leader.report("a", "b")
+    receiver = leader.replica.view.receivers["hook"]
+    assert not receiver.error
+    result = await sender.send_message(leader.replica.view, receiver, Notification(at=NOW))
+    assert (result.ok, leader.requests) == (False, {})

@@ -6,6 +6,7 @@ import pytest
 from dns.rdatatype import AAAA
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from swarmlet.model.forwarding import ForwardingRecord, Reachability
 from swarmlet.net.plan.dns_names import (
     ANY,
@@ -399,3 +400,12 @@ def test_tasks_dot_service_resolves_to_no_task_of_another_service(records):
                 if p.network_id == attachment.network_id
             }
             assert set(names.lookup(client, f"tasks.{record.name}", A).addresses) == serving
+
+
+@pytest.mark.parametrize("internal", [False, True])
+def test_a_task_in_only_the_ingress_network_resolves_outside_names_unless_that_is_internal(
+    internal,
+):
+    ingress = replace(network("ingress", "10.0.0.0/24"), ingress=True, internal=internal)
+    names = DnsIndex(tables(ingress, task("web.1.aa", "ingress=10.0.0.5")))
+    assert client_at(names, "10.0.0.5").closed == internal

@@ -16,6 +16,7 @@ from swarmlet.model.https.certificates import DAY, HOUR
 from swarmlet.runtime.clock import SECOND, format_time
 
 from tests.fakes.acme import DIRECTORY
+from tests.fakes.rehearsal import rehearse
 from tests.waiting import eventually
 
 HOST = "shop.example.com"
@@ -501,3 +502,15 @@ async def test_proxies_answer_the_challenges_of_a_name_only_during_its_orders(ac
         await trio.sleep(pause)
         assert (len(acme.ca.orders), acme.ca.issued()) == (count, {HOST: count})
         assert not is_answered(HOST)
+
+
+async def test_a_rehearsal_never_calls_the_ca_and_serves_a_certificate_of_its_own(
+    acme, autojump_clock
+):
+    await acme.proposer.propose(rehearse(acme.view))
+    acme.elect()
+    await acme.route(HOST)
+    await trio.sleep(HOURS)
+    assert acme.served(HOST).source == "internal"
+    assert acme.is_delivered(HOST)
+    assert "a rehearsal orders no certificates" in acme.status(HOST).message
