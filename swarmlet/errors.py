@@ -11,11 +11,17 @@ _E = TypeVar("_E", bound=Exception)
 #: What to do about a manager that lost entries of its log. A copy of its files is no help: the
 #: other managers rely on what it acknowledged and on how it voted, and an older log has neither.
 JOIN_ANEW: Final = (
-    "stop swarmletd, remove its state directory (do not restore a copy of it), and join again: "
-    "swarmlet node add --replace NODE USER@HOST; if there is no other manager, restore a backup "
-    "with swarmlet system restore"
+    "do not restore a copy of the state directory, but join again: swarmlet node add --replace "
+    "NODE USER@HOST; if there is no other manager: swarmlet setup --restore PLACE USER@HOST..."
 )
 RESTORE_FILE: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
+
+#: What to do on a worker that has outlived its managers.
+IF_MANAGERS_LOST: Final = (
+    "if all managers are lost for good, this brings the cluster back and keeps the data on its "
+    "remaining machines: swarmlet setup --restore PLACE USER@HOST...; with a file of swarmlet "
+    "system backup, this does too: swarmlet system restore FILE"
+)
 
 UNLOCK: Final = (
     "run swarmlet unlock on your computer, or sudo swarmlet unlock on that manager, with your copy "

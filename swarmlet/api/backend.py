@@ -93,10 +93,14 @@ class FormerNode(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class RestoreResult(msgspec.Struct, frozen=True):
-    """The result of a restore: the new cluster's only node, and the nodes in the backup."""
+    """The result of a restore: the new cluster's only node, and the nodes in the backup.
+
+    ``volumes`` are those that the machine had in the backup, if it has survived from that cluster.
+    """
 
     node_id: str
     former: tuple[FormerNode, ...]
+    volumes: tuple[str, ...] = ()
 
 
 class JoinRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -121,6 +125,9 @@ class Lifecycle(Protocol):
     async def join(self, request: JoinRequest) -> None: ...
 
     async def leave(self, *, force: bool) -> None: ...
+
+    async def leave_lost(self, cluster_id: str) -> None:
+        """Leave a cluster whose managers are lost, and keep the images for the restored one."""
 
     async def unlock(self, unlock_key: str) -> None:
         """Unlock a locked manager. A wrong key is refused after a delay."""

@@ -223,7 +223,8 @@ def _connection_hint(address: DaemonAddress) -> str:
         case SshAddress():
             return (
                 f"check that this works without a prompt: ssh {address.destination} swarmlet "
-                "version; if only swarmlet fails there, swarmlet upgrade repairs it"
+                "version; if only swarmlet fails there, swarmlet upgrade repairs it; if all "
+                "managers are lost for good, see swarmlet setup --restore"
             )
         case _:
             # Any other socket belongs to a playground, or to a daemon that was started by hand.

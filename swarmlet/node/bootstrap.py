@@ -114,10 +114,13 @@ def read_backup(state: bytes) -> Store:
     return store
 
 
-async def require_cluster_lost(store: Store) -> None:
-    """Raise FailedPrecondition if a manager of the backup's cluster still answers."""
+async def require_cluster_lost(store: Store, *, besides: str = "") -> None:
+    """Raise FailedPrecondition if a manager of the backup's cluster still answers.
+
+    ``besides`` is this node's ID there: a manager that has lost its state answers too.
+    """
     assert store.cluster is not None
-    managers = [node.manager_addr for node in store.nodes() if node.manager_addr]
+    managers = [addr for node_id, addr in store.manager_addrs().items() if node_id != besides]
     alive = await join.find_alive(managers, store.cluster.root_ca.cert)
     if alive:
         raise FailedPrecondition(
@@ -133,6 +136,12 @@ def former_nodes(store: Store) -> tuple[FormerNode, ...]:
     """The nodes in a backup, so that operators can join and label them again."""
     nodes = sorted(store.nodes(), key=lambda node: (node.role is not Role.MANAGER, node.hostname))
     return tuple(FormerNode(node.hostname, node.role, node.spec.labels) for node in nodes)
+
+
+def volumes_on(store: Store, node_id: str) -> tuple[str, ...]:
+    """A volume of each group that a node had in a backup; none without an ID."""
+    groups = (group for group in store.volumes.ordered() if not (group.shared or group.incomplete))
+    return tuple(group.id for group in groups if node_id and group.primary == node_id)
 
 
 def restore_cluster(

@@ -93,21 +93,28 @@ async def is_removed(identity: Identity, managers: Sequence[Peer], last_leader: 
     return False
 
 
-async def find_alive(managers: Sequence[str], authority: str) -> str:
-    """The first address at which a manager of this CA or its successor answers, or ""."""
+async def find_alive(
+    addrs: Sequence[str], authority: str, *, cluster_id: str = "", name: str = ca.MANAGER_NAME
+) -> str:
+    """The first address at which a node of this CA or its successor answers, or "".
+
+    Its certificate must have ``name``, which is a role or a node's ID, and any ``cluster_id``.
+    """
     alive_addr = ""
 
     async def ask(addr: str) -> None:
         nonlocal alive_addr
         with suppress(ConnectionLost):
             context = joining_context(authority)
-            stream = await dial(addr, context, name=ca.MANAGER_NAME, accept_expired=True)
+            stream = await dial(
+                addr, context, name=name, cluster_id=cluster_id, accept_expired=True
+            )
             alive_addr = addr
             nursery.cancel_scope.cancel()
             await trio.aclose_forcefully(stream)
 
     async with trio.open_nursery() as nursery:
-        for addr in managers:
+        for addr in addrs:
             nursery.start_soon(ask, addr)
     return alive_addr
 

@@ -50,6 +50,7 @@ from swarmlet.node.manager_role import (
 from swarmlet.node.membership import Membership
 from swarmlet.node.membership_state import MembershipState
 from swarmlet.node.state_dir import NodeFile, StateDir
+from swarmlet.node.survivor import require_survivor
 from swarmlet.rpc.core.messages import GoodbyeReason, Peer
 from swarmlet.runtime.clock import Rng, WallClock
 from swarmlet.runtime.polling import poll_until
@@ -127,19 +128,30 @@ class MembershipOperations:
             return await self._start_cluster(founded, file)
 
     async def restore(self, request: RestoreRequest) -> RestoreResult:
-        """Restore a lost cluster from a backup. Raises InvalidInput or FailedPrecondition."""
+        """Restore a lost cluster from a backup, also on a worker that has outlived its managers.
+
+        Raises InvalidInput, FailedPrecondition or AlreadyInSwarm.
+        """
         async with self._lock:
-            self._require_no_cluster()
+            survivor = self._membership_state.membership
+            # A rehearsal must not take a machine from the real cluster, even if it seems lost.
+            if survivor is None or request.rehearsal:
+                self._require_no_cluster()
             await load_manager()
             store = manager_modules.bootstrap.read_backup(request.state)
             assert store.cluster is not None, "read refuses a state without one"
-            await self._require_host_ready(data_port=store.cluster.data_port)
+            former_id = survivor.identity.node_id if survivor else ""
+            if survivor:
+                await require_survivor(survivor, store.cluster.id)
+            # A survivor's own tunnels may hold the port.
+            await self._require_host_ready(data_port=0 if survivor else store.cluster.data_port)
             # A backup of a rehearsal says nothing of the real cluster, which may well run.
             is_rehearsal = request.rehearsal or store.is_rehearsal
             if not (request.force or is_rehearsal):
-                await manager_modules.bootstrap.require_cluster_lost(store)
-            file = self._addresses(request)
+                await manager_modules.bootstrap.require_cluster_lost(store, besides=former_id)
+            file = self._addresses(_as_before(request, survivor) if survivor else request)
             former_nodes = manager_modules.bootstrap.former_nodes(store)
+            own_volumes = manager_modules.bootstrap.volumes_on(store, former_id)
             founded = manager_modules.bootstrap.restore_cluster(
                 store,
                 file.advertise_addr,
@@ -148,7 +160,25 @@ class MembershipOperations:
                 rng=self._rng,
                 is_rehearsal=is_rehearsal,
             )
-            return RestoreResult(await self._start_cluster(founded, file), former_nodes)
+            if survivor:  # last, so that its tasks go on serving after each refusal
+                await self._give_up(survivor)
+            node_id = await self._start_cluster(founded, file)
+            return RestoreResult(node_id, former_nodes, own_volumes)
+
+    async def leave_lost(self, cluster_id: str) -> None:
+        """Leave a cluster whose managers are lost, and keep the images for the restored one."""
+        async with self._lock:
+            survivor = self._membership_state.member()
+            await require_survivor(survivor, cluster_id)
+            await self._give_up(survivor)
+
+    async def _give_up(self, survivor: Membership) -> None:
+        self._state.require_writable()
+        # A client that hangs up must not leave a member without its tasks and networks.
+        with trio.CancelScope(shield=True):
+            await survivor.agent.tear_down(notify_managers=False)
+            await self._membership_state.end()
+        log.info("left-cluster", lost=True)
 
     async def _start_cluster(self, founded: ClusterBootstrap, file: NodeFile) -> str:
         """Start this node as the first manager of a cluster. A failure leaves no files behind."""
@@ -267,14 +297,14 @@ class MembershipOperations:
                 for part in membership.features.parts:
                     await part.before_leave(force=force)
             await leave_cluster(membership, notify_managers=not self._membership_state.error)
-            await self._membership_state.end()
+            await self._membership_state.end(keeps_data=False)
             log.info("left-cluster")
 
     async def _leave_locked(self, identity: Identity, *, force: bool) -> None:
         if not force:
             raise SwarmLocked(messages.LEAVING_LOCKED)
         await self._membership_state.build_membership(identity).agent.abandon()
-        await self._membership_state.end()
+        await self._membership_state.end(keeps_data=False)
         log.info("left-cluster", locked=True)
 
     async def unlock(self, unlock_key: str) -> None:
@@ -334,6 +364,18 @@ class MembershipOperations:
     def _save(self, identity: Identity, file: NodeFile) -> None:
         self._state.save_node(file)
         self._state.identity.save(identity)
+
+
+def _as_before(request: RestoreRequest, survivor: Membership) -> RestoreRequest:
+    """Fill in the addresses that a survivor had. The defaults may be public, or a Swarm's port."""
+    former = survivor.file
+    is_default = request.listen_addr in ("", ANYWHERE)
+    return replace(
+        request,
+        listen_addr=former.listen_addr if is_default else request.listen_addr,
+        advertise_addr=request.advertise_addr or survivor.agent.advertised_ip(),
+        data_addr=request.data_addr or former.data_addr,
+    )
 
 
 async def _require_wireguard() -> None:

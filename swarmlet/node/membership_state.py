@@ -11,7 +11,14 @@ import trio
 from swarmlet.agent.session import NodeRemoved
 from swarmlet.agent.tasks.secrets import PayloadStore
 from swarmlet.api.core import messages
-from swarmlet.errors import AFTER_ROLLBACK, NotASwarmManager, SwarmLocked, Unavailable, first_error
+from swarmlet.errors import (
+    AFTER_ROLLBACK,
+    IF_MANAGERS_LOST,
+    NotASwarmManager,
+    SwarmLocked,
+    Unavailable,
+    first_error,
+)
 from swarmlet.node.daemon_ports import DaemonPortKeeper, PortSettings
 from swarmlet.node.membership import Membership
 from swarmlet.node.state_dir import StateDir
@@ -107,12 +114,14 @@ class MembershipState:
             self._ports.configure(PortSettings())
             ended.set()
 
-    async def end(self) -> None:
+    async def end(self, *, keeps_data: bool = True) -> None:
         """Stop the membership and delete the cluster's files from the state directory."""
         self._scope.cancel()
         await self._ended.wait()
         self.membership = self.locked = None
         self.error = ""
+        if not keeps_data:
+            self._state.wipe_data()
         self._state.wipe()
 
     def member(self) -> Membership:
@@ -133,14 +142,20 @@ class MembershipState:
         if halted := self.membership.role_manager.halted:
             raise NotASwarmManager(f"this manager has stopped: {halted}", advice=AFTER_ROLLBACK)
         if self.membership.role_manager.manager is None:
-            raise NotASwarmManager(
-                messages.WORKER_ONLY,
-                advice=self.error
-                or "run the command on a manager, or run swarmlet node promote NODE there first",
-            )
+            advice = self.error or _advice_for_worker(self.membership)
+            raise NotASwarmManager(messages.WORKER_ONLY, advice=advice)
         return self.membership.role_manager.manager
 
     def require_unlocked(self) -> None:
         """Raise SwarmLocked if this manager waits for its unlock key."""
         if self.locked is not None:
             raise SwarmLocked(messages.LOCKED)
+
+
+def _advice_for_worker(membership: Membership) -> str:
+    if addrs := membership.seeks_leader_at():
+        return (
+            f"this worker reaches no leader at {', '.join(addrs)}: start the managers, and run "
+            f"the command on one of them; {IF_MANAGERS_LOST}"
+        )
+    return "run the command on a manager, or run swarmlet node promote NODE there first"

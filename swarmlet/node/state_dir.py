@@ -5,7 +5,7 @@
     identity/     key, certificate, CA                (security.identity)
     raft.key      keys of raft/ and of identity/      (security.keyring)
     raft/         log and snapshots, sealed           (consensus)
-    set-aside/    logs that this node once had as a manager, with their keys
+    set-aside/    logs that this node once had as a manager, with their keys; damaged files
     tasks/        assignments, and the last leader    (agent)
     forwarding/   saved kernel settings, DNS names    (net)
     images/       blobs of the image store            (images)
@@ -18,6 +18,7 @@
 """
 
 import errno
+import itertools
 import os
 import shutil
 from collections.abc import Sequence
@@ -82,6 +83,7 @@ class StateDir:
         self.raft = root / "raft"
         self._former_raft = root / f"raft{durable.TEMPORARY}"
         self.set_aside = root / "set-aside"
+        self.damaged = self.set_aside / "damaged"
         self._manager_pem = self.identity.directory / "manager.pem"
         self.tasks = root / "tasks"
         self.last_leader = self.tasks / "leader.json"
@@ -135,8 +137,7 @@ class StateDir:
             f"{self.root} has files of a cluster member ({', '.join(leftovers)}), but not its "
             f"identity: {self.identity.node} is missing",
             advice="restore the missing files from a copy of this directory; or, if there are "
-            f"other managers, stop swarmletd, move {self.root} away, and join again: swarmlet "
-            "node add --replace NODE USER@HOST",
+            "other managers, join again: swarmlet node add --replace NODE USER@HOST",
         )
 
     def _leftovers(self) -> list[str]:
@@ -214,6 +215,31 @@ class StateDir:
         self._wipe_raft()
         return folder
 
+    def set_member_aside(self) -> None:
+        """Move a member's damaged files to :attr:`damaged`, so that a daemon starts in no cluster.
+
+        The images stay, and so do the files by which the next daemon finds the node's proxy and DNS
+        server. It can be repeated after a crash. Raises DiskFailed.
+        """
+        with durable.write_errors(self.damaged):
+            if (self.damaged / self.identity.directory.name).exists():  # of an earlier damage
+                self.damaged.rename(self._next_damaged())
+            for parent in (self.set_aside, self.damaged):
+                durable.make_directory(parent)
+            if self.raft.is_dir() and any(self.raft.iterdir()):
+                self._move_raft(self.damaged / self.raft.name)
+                self._wipe_raft()
+            # The fencing tokens in volumes.json would refuse the leader of a restored cluster.
+            paths = (self.keyring.path, self._node, self.tasks, self.volumes)
+            for path in filter(Path.exists, (*paths, self.identity.directory)):
+                path.rename(self.damaged / path.name)
+            durable.sync_directory(self.damaged)
+            durable.sync_directory(self.root)
+
+    def _next_damaged(self) -> Path:
+        names = (f"{self.damaged.name}-{number}" for number in itertools.count(1))
+        return next(path for path in map(self.damaged.with_name, names) if not path.exists())
+
     def _copy_keys(self, folder: Path) -> None:
         pem = self._manager_pem if self._manager_pem.exists() else self.identity.node
         node = replace(
@@ -259,19 +285,25 @@ class StateDir:
         shutil.rmtree(self._former_raft, ignore_errors=True)
         shutil.rmtree(self.raft, ignore_errors=True)
 
+    def wipe_data(self) -> None:
+        """Delete the images and the earlier logs, which may exist nowhere else."""
+        shutil.rmtree(self.set_aside, ignore_errors=True)
+        shutil.rmtree(self.images, ignore_errors=True)
+        self.pulled_images.unlink(missing_ok=True)
+
     def wipe(self) -> None:
-        """Delete all cluster files. If interrupted, :meth:`prepare` finishes at the next start."""
+        """Delete the member's files. If interrupted, :meth:`prepare` finishes at the next start.
+
+        What :meth:`wipe_data` deletes stays, so a survivor keeps it if its restore or join fails.
+        """
         if not self._unfinished_marker.exists():
             self.mark_incomplete()
         self._wipe_raft()
-        shutil.rmtree(self.set_aside, ignore_errors=True)
         self.keyring.remove()
         shutil.rmtree(self.identity.directory, ignore_errors=True)
         shutil.rmtree(self.tasks, ignore_errors=True)
         shutil.rmtree(self.forwarding, ignore_errors=True)
         self.volumes.unlink(missing_ok=True)
-        shutil.rmtree(self.images, ignore_errors=True)
-        self.pulled_images.unlink(missing_ok=True)
         shutil.rmtree(self.logs, ignore_errors=True)
         shutil.rmtree(self.peaks, ignore_errors=True)
         shutil.rmtree(self.proxy, ignore_errors=True)

@@ -457,6 +457,9 @@ class FakeBackend:
             refuse_manager(list(self.manager_health().values()))
         self._local = LocalState(state="inactive")
 
+    async def leave_lost(self, _cluster_id: str) -> None:
+        await self.leave(force=False)
+
     async def unlock(self, unlock_key: str) -> None:
         if self._local.state != "locked":
             self.view()

@@ -130,8 +130,14 @@ async def join_swarm(call: ApiCall) -> ApiResponse:
 
 
 async def leave_swarm(call: ApiCall) -> ApiResponse:
-    """``POST /swarm/leave``: take this node out of its cluster."""
-    await call.backend.lifecycle.leave(force=call.flag("force"))
+    """``POST /swarm/leave``: take this node out of its cluster.
+
+    With ``lost``, the ID of a cluster, it leaves only that one, and only if no manager is left.
+    """
+    if cluster_id := call.query.get("lost"):
+        await call.backend.lifecycle.leave_lost(cluster_id)
+    else:
+        await call.backend.lifecycle.leave(force=call.flag("force"))
     return ApiResponse()
 
 
@@ -227,4 +233,5 @@ async def restore_backup(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/restore``: make this node the only manager of a cluster from a backup."""
     raw = await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
     result = await call.backend.lifecycle.restore(bodies.decode_body(raw, RestoreRequest))
-    return ApiResponse({"NodeID": result.node_id, "Former": result.former})
+    body = {"NodeID": result.node_id, "Former": result.former, "Volumes": result.volumes}
+    return ApiResponse(body)

@@ -251,6 +251,17 @@ class Machine:
             self.check()
         self.report("repaired its command and its service")
 
+    def repair_or_reset(self) -> None:
+        """Repair a node. If its state is damaged, set that aside, so that it is in no cluster."""
+        try:
+            self.repair()
+        except CliError:
+            self.refuse_downgrade()  # a newer release's state is not damaged, only unreadable
+            if not (folder := self.request("set_damaged_state_aside")):
+                raise
+            self.report(f"its state is damaged, and was set aside in {folder}; its volumes stay")
+            self.check()
+
     def refuse(self, problems: Sequence[HostCheckResult], verdict: str, why: str = "") -> None:
         """Raise CliError for the problems that doctor found, if there are any."""
         if problems:

@@ -179,6 +179,8 @@ def add(
         _check_version(app, read)
         run.log_in()
         _check_before_copying(app, run.machines, nodes, replaced, force=force)
+        if replaced:
+            run.may_reset = lambda m: plan.is_replaced_itself(replaced, m.system, m.node, nodes)
         run.inspect()
         old = plan.find_replaced(replaced, run.machines[0].node, nodes) if replaced else None
         run.find_removed(nodes)
@@ -372,6 +374,8 @@ class Enrolment:
         self.new: list[Machine] = []
         self.ports = plan.ClusterPorts()
         self.outcome = "No machine was changed."
+        #: Whether the user has given up a machine's state, if that turns out to be damaged.
+        self.may_reset: Callable[[Machine], bool] = lambda _: False
         self._is_traffic_checked = False
 
     def _on_each(self, machines: Sequence[Machine], step: Callable[[Machine], object]) -> None:
@@ -397,7 +401,10 @@ class Enrolment:
     def _refuse_obstacles(self, machine: Machine) -> None:
         if machine.node.is_broken and not machine.node.version:  # only a daemon knows its cluster
             self.outcome = _INCOMPLETE
-            machine.repair()
+            if self.may_reset(machine):
+                machine.repair_or_reset()
+            else:
+                machine.repair()
         if machine.node.is_member:
             return
         machine.refuse_downgrade()

@@ -19,6 +19,8 @@ from swarmlet.cli.cluster.membership import ADVERTISE, DATA_PATH, FORMING, LISTE
 from swarmlet.cli.common.options import FILE, FORMAT, YES
 from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import BadValue, NotConfirmed
+from swarmlet.client.api import quote_segment
+from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import file_text, one_line
 from swarmlet.security import backups
@@ -57,7 +59,7 @@ def backup(app: App, file: str, secret: str | None) -> None:
 
 @click.command(
     epilog=example(
-        "sudo swarmlet system restore prod.swarm",
+        "swarmlet -H ssh://root@b system restore prod.swarm",
         "sudo swarmlet system restore --advertise-addr 10.0.0.11 prod.swarm",
     )
 )
@@ -76,8 +78,10 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     """Create a cluster from the backup in FILE, with this node as its only manager.
 
     The new cluster has the services, secrets, tokens and CA of the old one. The services start on
-    this node first. Other machines must join again; machines of the old cluster must run
-    leave --force before that.
+    this node first. If it is a worker that has outlived the old managers, it keeps its images and
+    the data in its volumes.
+
+    Other machines must join again. swarmlet setup --restore does all of it for several machines.
     """
     raw = _read(Path(file))
     header = backups.read_header(raw)
@@ -100,10 +104,31 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
     for node in done["Former"]:
         labels = " ".join(f"{name}={value}" for name, value in (node["Labels"] or {}).items())
         app.note(one_line(f"    {node['Hostname']}  {node['Role']}  {labels}".rstrip()))
-    app.note("\nOn each of them that still runs: sudo swarmlet leave --force, then join again.\n")
+    app.note(
+        "\nFor each other one that still runs: swarmlet -H ssh://USER@HOST leave --force, then "
+        "swarmlet node add USER@HOST.\n"
+    )
+    for volume in done.get("Volumes") or ():
+        _keep_volume(app, volume, str(done["NodeID"]))
     print_new_cluster(app, str(done["NodeID"]))
     if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
         app.note(f"\n    {print_unlock_key(app)}")
+
+
+def _keep_volume(app: App, volume: str, node_id: str) -> None:
+    """Let a volume's services go on with the data that this machine has from the old cluster."""
+    client = app.client_with_timeout(timeout=FORMING)
+    path = f"/swarmlet/volumes/{quote_segment(volume)}"
+    try:
+        # It may have moved away since the backup. A copy that is left may be older than a backup.
+        if not any(place["Role"] == "local" for place in client.get(path)["Locations"]):
+            app.warn(f"volume {volume} is no longer on this machine; see swarmlet status")
+            return
+        client.post(f"{path}/move", {"Node": node_id, "Source": node_id})
+    except SwarmletError as error:
+        app.warn(f"volume {volume} is not in use yet: {error.message}; see swarmlet status")
+    else:
+        app.note(f"Volume {volume} keeps the data that it has on this machine.")
 
 
 def save_backup(app: App, path: Path, get_passphrase: Callable[[], str]) -> None:

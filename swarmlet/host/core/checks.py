@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.engine.core.versions import OLDEST_API
-from swarmlet.errors import LET_THROUGH, UNLOCK
+from swarmlet.errors import IF_MANAGERS_LOST, LET_THROUGH, UNLOCK
 from swarmlet.host.core.facts import DiskFacts, HostFacts, PortFacts
 from swarmlet.host.core.network_checks import REOPEN_NETWORKS
 from swarmlet.model import older_texts
@@ -75,7 +75,7 @@ _EXPIRED: Final = "the node gets a new certificate as soon as a manager answers;
 _NO_LEADER: Final = (
     "start more than half of the managers, and let this machine connect to these ports; if the "
     'managers have other addresses now, set managers = "ADDRESS" in /etc/swarmlet/swarmletd.toml '
-    "and restart swarmletd; {}"
+    f"and restart swarmletd; {{}}; {IF_MANAGERS_LOST}"
 )
 
 #: When to warn of the CA's expiry. Nodes ignore the CA's dates, but API clients do not.

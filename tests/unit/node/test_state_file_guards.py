@@ -86,3 +86,17 @@ def test_a_log_on_a_disk_of_its_own_is_set_aside_by_copying(state, monkeypatch):
 def test_an_empty_log_folder_is_not_set_aside(state):
     (state.raft / "log").unlink()
     assert (state.set_raft_aside(), state.logs_set_aside()) == (None, [])
+
+
+def test_a_damaged_member_is_set_aside_whole_and_replaces_no_earlier_one(tmp_path):
+    state = StateDir(tmp_path)
+    names = ("raft/log", "raft.key", "identity/node.pem", "node.json", "tasks/a", "volumes.json")
+    for text in ("first", "second"):
+        for path in map(tmp_path.joinpath, (*names, "images/blob")):
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(text)
+        state.set_member_aside()
+        state.require_no_leftovers()
+    assert {(state.damaged / name).read_text() for name in names} == {"second"}
+    assert {(state.set_aside / "damaged-1" / name).read_text() for name in names} == {"first"}
+    assert (state.images / "blob").exists()

@@ -148,6 +148,16 @@ def find_replaced(
     return found[0]
 
 
+def is_replaced_itself(
+    name: str, system: SystemFacts, facts: NodeFacts, nodes: Sequence[ClusterNode]
+) -> bool:
+    """Whether a machine is the lost node that it is to replace. Its ID may be unreadable."""
+    named = [node for node in nodes if node.hostname == name or node.id.startswith(name)]
+    if facts.node_id:
+        return facts.node_id in {node.id for node in named}
+    return system.hostname in {node.hostname for node in named}
+
+
 def unique_name(node: ClusterNode, nodes: Sequence[ClusterNode]) -> str:
     """Return a node's host name, or its ID if another node has that name too."""
     return node.id if sum(n.hostname == node.hostname for n in nodes) > 1 else node.hostname

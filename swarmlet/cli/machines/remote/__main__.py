@@ -17,6 +17,7 @@ _OPERATIONS: Final[Mapping[str, Callable[..., object]]] = {
     "check": node.check,
     "install_packages": node.install_packages,
     "activate": node.activate,
+    "set_damaged_state_aside": node.set_damaged_state_aside,
     "uninstall": node.uninstall,
     "call_api": node.call_api,
     "listen": ports.listen,

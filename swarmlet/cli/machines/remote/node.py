@@ -33,7 +33,7 @@ from swarmlet.cli.system.install import (
 from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.client.error_record import ASKS_FOR_RECORD, find_error_record
 from swarmlet.config import DEFAULT_FILE
-from swarmlet.errors import SwarmletError
+from swarmlet.errors import Damaged, SwarmletError
 from swarmlet.host import repair
 from swarmlet.host.core.checks import PROBLEM, HostCheckResult
 from swarmlet.model import older_texts
@@ -43,6 +43,8 @@ from swarmlet.runtime import durable, systemd
 
 #: Seconds for a new daemon to answer.
 _START_WITHIN: Final = 90.0
+
+_JOURNAL: Final = "journalctl -u swarmletd -n 50"
 
 
 def check() -> NodeFacts:
@@ -166,7 +168,7 @@ def activate(unlock_key: str = "", installed: str = "", *, restarts: bool = True
     if _uses_systemd(daemon):
         install = [str(program), "--quiet", "--context", "default", "install"]
         status, output = _run(install, {ASKS_FOR_RECORD: "1"})
-        log = "journalctl -u swarmletd -n 50"
+        log = _JOURNAL
         if status:
             raise install_failure(output, log)
         started = daemon_process.find_daemon()
@@ -223,6 +225,30 @@ def find_start_error(log: str) -> str:
     """Return the daemon's last error in its log. A journal ends with lines of systemd instead."""
     errors = re.findall(r"\] fatal .*?\breason=(.*)|(?:^|\]: )(\w*[Ee]rror: .*)", log, re.MULTILINE)
     return "".join(errors[-1]).strip("'\"") if errors else last_line(log)
+
+
+def is_refusing_state(log: str) -> bool:
+    """Whether a daemon's log says that its last start has failed for damaged files."""
+    ends = re.findall(r'^.*(?:\] |"event": ?")(?:starting|fatal)\b.*', log, re.MULTILINE)
+    return bool(ends and re.search(rf'\bcode(=|": ?"){Damaged.code}\b', ends[-1]))
+
+
+def set_damaged_state_aside() -> str:
+    """Take this machine out of its cluster if its state keeps the daemon from starting.
+
+    Returns the folder that has the state then; "" if the daemon fails for another reason.
+    """
+    uses_systemd = _uses_systemd(daemon_process.find_daemon())
+    if uses_systemd:
+        systemctl("stop", systemd.FILE.name)  # it restarts the daemon again and again
+    log = _JOURNAL if uses_systemd else f"tail {daemon_process.LOG}"
+    state = StateDir(Path(daemon_process.find_config().state_dir))
+    is_damaged = not daemon_process.find_daemon() and is_refusing_state(_run(log.split())[1])
+    if is_damaged:
+        state.set_member_aside()
+    if uses_systemd:
+        systemctl("start", "--no-block", systemd.FILE.name)
+    return str(state.damaged) if is_damaged else ""
 
 
 def uninstall() -> None:

@@ -391,6 +391,34 @@ def test_failed_start_is_explained_by_the_error_of_the_daemon(line, expected):
     assert find_start_error(journal) == expected
 
 
+DAMAGED = "[error    ] fatal    advice='join again' code=damaged reason='no log'"
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_damaged"),
+    [
+        (["[info     ] starting", DAMAGED], True),
+        (['{"code": "damaged", "event": "fatal"}'], True),
+        ([DAMAGED.replace("damaged", "disk-failed")], False),
+        ([DAMAGED, "[info     ] starting", "ModuleNotFoundError: No module named trio"], False),
+        ([], False),
+    ],
+)
+def test_a_state_is_set_aside_only_if_the_last_start_has_refused_it(
+    tmp_path, monkeypatch, lines, is_damaged
+):
+    (tmp_path / "log").write_text("\n".join(lines))
+    (tmp_path / "node.json").write_text("precious")
+    process = remote_node.daemon_process
+    monkeypatch.setattr(process, "LOG", tmp_path / "log")
+    monkeypatch.setattr(process, "has_systemd", lambda: False)
+    monkeypatch.setattr(process, "find_daemon", lambda: None)
+    monkeypatch.setattr(process, "find_config", lambda: DaemonConfig(state_dir=str(tmp_path)))
+    folder = remote_node.set_damaged_state_aside()
+    assert bool(folder) == is_damaged
+    assert (tmp_path / folder / "node.json").read_text() == "precious"
+
+
 @pytest.fixture
 def store(tmp_path, monkeypatch):
     """A store whose context ``prod`` is in use, and has the nodes wrk-1 and wrk-2."""

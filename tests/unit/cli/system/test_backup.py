@@ -70,6 +70,23 @@ def test_restore_sends_the_state_and_prints_the_join_command(cli, api, file, pas
     assert (sent.body["AdvertiseAddr"], sent.body["Force"]) == ("10.0.0.11", False)
 
 
+def test_restore_on_a_survivor_keeps_the_volumes_that_it_still_has(
+    cli, api, file, passphrase_option
+):
+    node_id = swarm.node("mgr-1", leader=True)["ID"]
+    done = {"NodeID": node_id, "Former": [], "Volumes": ["moved", "data"]}
+    api.on("POST /swarmlet/restore", done)
+    api.on("GET /swarmlet/volumes/moved", {"Locations": [{"Role": "left over"}]})
+    api.on("GET /swarmlet/volumes/data", {"Locations": [{"Role": "local"}]})
+    api.on("POST /swarmlet/volumes/data/move", {"ID": ""})
+    file.write_bytes(sealed())
+    result = cli("system", "restore", *passphrase_option, str(file))
+    [sent] = api.sent("POST /swarmlet/volumes/data/move")
+    assert sent.body == {"Node": node_id, "Source": node_id}
+    assert "volume moved is no longer on this machine" in result.err
+    assert not api.sent("POST /swarmlet/volumes/moved/move")
+
+
 def test_backup_without_a_quorum_warns_that_it_may_be_old(cli, api, file, passphrase_option):
     api.headers["Swarmlet-Stale"] = "1 of 2 needed managers answer"
     result = cli("system", "backup", *passphrase_option, str(file))
