@@ -1,66 +1,103 @@
-"""Copies a folder or a file of this machine into a new volume of the daemon's own engine."""
+"""Copies a folder, a tar archive or a file of this machine into temporary volumes of a node."""
 
 import os
+import re
 import stat
-import tarfile
-from collections.abc import Generator
-from contextlib import ExitStack, contextmanager, suppress
+import sys
+from collections.abc import Generator, Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
-from swarmlet.cli.errors import CliError
+from swarmlet.cli.errors import CliError, UsageError
 from swarmlet.cli.task import archives
-from swarmlet.client.api import Client
-from swarmlet.errors import SwarmletError
+from swarmlet.cli.volume_backups import volume_route
+from swarmlet.client.api import if_route_is_unknown
+from swarmlet.client.duplex import CHUNK
+from swarmlet.model.quantities import format_bytes
 
-_TARGET: Final = "data"
-_EMPTY_TAR: Final = bytes(2 * tarfile.BLOCKSIZE)
+STDIN: Final = "-"
+
+#: Seconds between two notes on the progress of an upload.
+_NOTE_EVERY: Final = 10.0
 
 
-@contextmanager
-def uploaded_volume(app: App, source: str) -> Generator[str]:
-    """Yield the name of a temporary volume with a folder's contents, or with one file."""
+class Upload(NamedTuple):
+    """What is to be uploaded, in words and as a tar archive."""
+
+    title: str
+    archive: Iterator[bytes]
+
+
+class Uploaded(NamedTuple):
+    volume: str
+    node_id: str
+
+
+def is_archive_name(path: str) -> bool:
+    return bool(re.search(r"\.(tar(\.(gz|xz|bz2|zst))?|tgz|txz|tbz2?)$", path, re.IGNORECASE))
+
+
+def open_upload(app: App, source: str, *, unpacks: bool) -> Upload:
+    """Check a path of this machine. Nothing is read before the archive is."""
+    if source == STDIN:
+        if sys.stdin.isatty():
+            raise UsageError("an archive is not read from a terminal", advice="redirect stdin")
+        chunks = iter(partial(os.read, sys.stdin.fileno(), CHUNK), b"")
+        return Upload("the files of the archive on stdin", chunks)
     path = Path(os.path.realpath(source))
     with archives.file_errors("read", source):
         mode = path.stat().st_mode
-    if not stat.S_ISDIR(mode) and not stat.S_ISREG(mode):
-        raise CliError(f"{source} is no file or folder")
-    top = _TARGET if stat.S_ISDIR(mode) else f"{_TARGET}/{Path(source).name}"
-    name = f"swarmlet-upload-{os.urandom(5).hex()}"
-    app.client.post("/volumes/create", {"Name": name})
-    app.note(f"copying {source} to the temporary volume {name}")
-    try:
-        with _container_with(app.client, name) as container:
-            archive = archives.pack(path, top, keeps_owners=True, warn=app.warn)
-            app.client.upload(f"/containers/{container}/archive", {"path": "/"}, archive)
-    except BaseException:
-        _remove(app.client, f"/volumes/{name}")
-        raise
-    # After an error it stays: a restore that continues still reads it, and one that has failed can
-    # be repeated without another copy.
-    try:
-        yield name
-    except BaseException:
-        app.note(f"the copy stays in volume {name}, until you run swarmlet volume rm {name}")
-        raise
-    app.client.delete(f"/volumes/{name}")
+    pack = partial(archives.pack, path, keeps_owners=True, warn=app.warn)
+    if stat.S_ISDIR(mode):
+        return Upload(f"the contents of the folder {source}", pack("."))
+    if not stat.S_ISREG(mode):
+        raise CliError(f"{source} is no file or folder", advice="- reads an archive from stdin")
+    if unpacks and is_archive_name(source):
+        return Upload(f"the files of the archive {source}", _read(path))
+    return Upload(f"the one file {source}", pack(Path(source).name))
+
+
+def _read(path: Path) -> Iterator[bytes]:
+    with archives.file_errors("read", path), path.open("rb") as file:
+        yield from iter(partial(file.read, CHUNK), b"")
 
 
 @contextmanager
-def _container_with(client: Client, volume: str) -> Generator[str]:
-    """An engine fills a volume only through a container. It never runs, so its image is empty."""
-    with ExitStack() as made:
-        query = {"fromSrc": "-", "repo": volume}
-        client.post("/images/create", _EMPTY_TAR, query, {"Content-Type": "application/x-tar"})
-        made.callback(_remove, client, f"/images/{volume}")
-        mount = {"Type": "volume", "Source": volume, "Target": f"/{_TARGET}"}
-        body = {"Image": volume, "Cmd": ["none"], "HostConfig": {"Mounts": [mount]}}
-        container = client.post("/containers/create", body, {"name": volume})["Id"]
-        made.callback(_remove, client, f"/containers/{container}")
-        yield container
+def uploaded(
+    app: App, volume: str, upload: Upload, query: Mapping[str, str]
+) -> Generator[Uploaded]:
+    """Yield a temporary volume with the files, on the node on which ``volume`` is restored."""
+    app.note(f"uploading {upload.title}")
+    archive = _with_progress(app, upload.archive)
+    too_old = CliError("this manager's release has no --upload", advice="upgrade it first")
+    with if_route_is_unknown(too_old):
+        answer = app.client.upload(f"{volume_route(volume)}/upload", query, archive)
+    for warning in answer["Warnings"]:
+        app.warn(warning)
+    names = answer["Volumes"]
+    # After an error they stay: a restore that continues still reads them, and one that has failed
+    # can be repeated without another upload.
+    try:
+        yield Uploaded(names[0], answer["NodeID"])
+    except BaseException:
+        app.warn(
+            f"the upload stays, for swarmlet volume restore --from {names[0]} {volume}; "
+            f"then remove it: swarmlet volume rm {' '.join(names)}"
+        )
+        raise
+    for name in names:
+        app.client.delete(volume_route(name), {"node": answer["NodeID"]})
 
 
-def _remove(client: Client, path: str) -> None:
-    with suppress(SwarmletError):  # it would hide the error that has ended the copy
-        client.delete(path)
+def _with_progress(app: App, archive: Iterator[bytes]) -> Iterator[bytes]:
+    sent = 0
+    noted_at = app.monotonic()
+    for chunk in archive:
+        yield chunk
+        sent += len(chunk)
+        if app.monotonic() - noted_at >= _NOTE_EVERY:
+            noted_at = app.monotonic()
+            app.note(f"{format_bytes(sent)} sent")

@@ -1,5 +1,6 @@
 """``volume``: the volumes of all nodes."""
 
+import re
 from collections.abc import Mapping
 from contextlib import closing
 from typing import Final
@@ -25,10 +26,11 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
-from swarmlet.cli.volume_upload import uploaded_volume
-from swarmlet.client.api import quote_segment
+from swarmlet.cli.volume_backups import CALL_TIMEOUT, WHICH, backup_id, volume_route
+from swarmlet.cli.volume_upload import open_upload, uploaded
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.volumes.labels import VOLUME_NAME
 from swarmlet.runtime.plain_text import one_line, shown_text
 
 COLUMNS: Final = (
@@ -55,8 +57,12 @@ BACKUP_COLUMNS: Final = (
 
 _PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
 
-#: Timeout in seconds for all nodes to answer.
-_CALL_TIMEOUT: Final = 180.0
+#: The options of ``restore`` that need another, and those that rule others out.
+_NEEDS: Final = {"--discard": "--into", "--subpath": "--upload", "--no-unpack": "--upload"}
+_EXCLUDES: Final = {
+    "--upload": ("--from", "--secret", "--backup", "--as", "--into", "--detach"),
+    "--into": ("--as",),
+}
 
 _NAME: Final = click.argument("volume", type=ObjectNameType("volume"))
 _NAMES: Final = click.argument(
@@ -72,12 +78,8 @@ _PLACE: Final = "A folder or .tar file on the volume's node, or an s3: address."
 _FROM: Final = click.option("--from", "repository", default="", metavar="PLACE", help=_PLACE)
 
 
-def _volume_path(volume: str) -> str:
-    return f"/swarmlet/volumes/{quote_segment(volume)}"
-
-
 def _call(app: App, method: str, path: str, body: Json = None, **query: str) -> Json:
-    with closing(app.client_with_timeout(timeout=_CALL_TIMEOUT)) as client:
+    with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
         answer = client.call(method, path, body=body, query=query)
     for warning in (answer or {}).pop("Warnings", ()):
         app.warn(warning)
@@ -142,7 +144,7 @@ def _passes_filters(volume: Json, wanted: FilterValues) -> bool:
 @pass_app
 def inspect(app: App, volumes: tuple[str, ...]) -> None:
     """Show where the data of volumes is, and what was last done with it."""
-    print_objects(app, [_call(app, "GET", _volume_path(name)) for name in volumes])
+    print_objects(app, [_call(app, "GET", volume_route(name)) for name in volumes])
 
 
 @click.command(epilog=example("swarmlet volume rm shop_data"))
@@ -156,7 +158,7 @@ def rm(app: App, volumes: tuple[str, ...], node: str, *, force: bool, yes: bool)
     app.confirm(f"Remove {', '.join(volumes)} with all data?", assume_yes=yes)
 
     def remove(name: str) -> None:
-        _call(app, "DELETE", _volume_path(name), node=node, force=str(force))
+        _call(app, "DELETE", volume_route(name), node=node, force=str(force))
         app.out(name)
 
     require_allowed(app, Volumes=volumes)
@@ -208,7 +210,7 @@ def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @pass_app
 def backups(app: App, /, volume: str, **options: str) -> None:
     """List the complete backups of a volume, the latest last."""
-    entries = _call(app, "GET", f"{_volume_path(volume)}/backups", **options)["Backups"]
+    entries = _call(app, "GET", f"{volume_route(volume)}/backups", **options)["Backups"]
     rows = [
         {
             "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
@@ -226,7 +228,7 @@ def backups(app: App, /, volume: str, **options: str) -> None:
 @_NAME
 @_FROM
 @_SECRET
-@click.option("--backup", default="", metavar="ID", help="Verify this backup, not the latest.")
+@click.option("--backup", default="", metavar="WHICH", help=f"Not the latest backup, but {WHICH}.")
 @click.option("--command", metavar="COMMAND", help="Run this shell command after the health check.")
 @click.option("--node", default="", type=NODE, help="Verify it on this node.")
 @DETACH
@@ -234,13 +236,15 @@ def backups(app: App, /, volume: str, **options: str) -> None:
 @pass_app
 def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
     """Start the service on a restored backup, without a network, and check that it works."""
+    options["backup"] = _chosen_backup(app, volume, options)
     _run_operation(app, volume, "verify", options, timeout, detach=detach)
 
 
 @click.command(
     epilog=example(
-        "swarmlet volume restore --backup 4f2a91c7 shop_data",
+        "swarmlet volume restore --backup tuesday shop_data",
         "swarmlet volume restore --as shop_yesterday shop_data",
+        "swarmlet volume restore --into staging_data shop_data",
         "swarmlet volume restore --upload ./data shop_data",
     )
 )
@@ -252,13 +256,20 @@ def verify(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
     metavar="PLACE",
     help="A folder, a .tar file, an s3: address, or another volume, such as one set aside.",
 )
-@click.option(
-    "--upload", default="", metavar="PATH", type=FILE,
-    help="Restore from a folder or a file of this machine, on the connected manager.",
-)  # fmt: skip
-@click.option("--as", "name", default="", metavar="NAME", help="Make a new volume; tasks run on.")
 @_SECRET
-@click.option("--backup", default="", metavar="ID", help="Restore this backup, not the latest.")
+@click.option("--backup", default="", metavar="WHICH", help=f"Not the latest backup, but {WHICH}.")
+@click.option("--as", "name", metavar="NAME", help="Make a new volume; tasks run on.")
+@click.option(
+    "--into", metavar="OTHER", type=ObjectNameType("volume"),
+    help="Restore into this volume, and restart its tasks; VOLUME stays as it is.",
+)  # fmt: skip
+@click.option("--discard", is_flag=True, help="With --into: delete the data that is replaced.")
+@click.option(
+    "--upload", metavar="PATH", type=FILE,
+    help="Restore from a folder, a tar archive or a file of this machine; - is a tar on stdin.",
+)  # fmt: skip
+@click.option("--subpath", metavar="FOLDER", help="With --upload: take only this folder of it.")
+@click.option("--no-unpack", is_flag=True, help="With --upload: keep a tar archive as one file.")
 @click.option("--node", default="", type=NODE, help="Restore on this node; tasks follow.")
 @YES
 @DETACH
@@ -268,29 +279,70 @@ def restore(
     app: App, /, volume: str, timeout: str, *, yes: bool, detach: bool, **options: object
 ) -> None:
     """Restore a volume and restart its tasks. Its present data is set aside."""
-    if upload := options.pop("upload"):
-        if detach or any(options.values()):
-            raise UsageError(
-                "--upload goes only with --yes and --timeout",
-                advice="leave out the others; swarmlet volume move changes the node afterwards",
-            )
-        _restore_upload(app, volume, str(upload), timeout, yes=yes)
+    _check_restore_options(volume, options | {"detach": detach})
+    parse_timeout(timeout)  # refuse a bad one before anything is sent
+    if options["upload"]:
+        _restore_upload(app, volume, options, timeout, yes=yes)
         return
-    if options["name"]:
-        # An older manager would overlook the new name, and replace the volume itself.
-        if app.client.find("/swarmlet/volume-protection") is None:
-            raise CliError("this manager's release has no --as", advice="upgrade it first")
-    else:
+    body = {key: options[key] for key in ("repository", "secret", "node")}
+    body["backup"] = _chosen_backup(app, volume, options)
+    body["name"] = options["name"] or options["into"] or ""
+    # An older manager would overlook the new name, and replace the volume itself.
+    if body["name"] and app.client.find("/swarmlet/volume-protection") is None:
+        raise CliError("this manager's release has no --as or --into", advice="upgrade it first")
+    if options["into"]:
+        body |= {"replace": True, "discard": options["discard"]}
+        fate = "deleted" if options["discard"] else "set aside"
+        _confirm_replacement(app, str(options["into"]), f"a backup of {volume}", fate, yes=yes)
+    elif not options["name"]:
         app.confirm(f"Restart the tasks of {volume} with the data of a backup?", assume_yes=yes)
-    _run_operation(app, volume, "restore", options, timeout, detach=detach)
+    _run_operation(app, volume, "restore", body, timeout, detach=detach)
 
 
-def _restore_upload(app: App, volume: str, path: str, timeout: str, *, yes: bool) -> None:
-    """A copy that breaks off must not count as the volume's data, so it gets another name first."""
-    parse_timeout(timeout)  # refuse a bad one before the copy
-    app.confirm(f"Give {volume} the data of {path}, and restart its tasks?", assume_yes=yes)
-    with uploaded_volume(app, path) as source:
-        _run_operation(app, volume, "restore", {"repository": source}, timeout, detach=False)
+def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
+    flags = {"name": "--as", "repository": "--from", "no_unpack": "--no-unpack"}
+    given = {flags.get(key, f"--{key}") for key, value in options.items() if value}
+    for key in ("name", "into", "upload", "subpath"):
+        # With a script's empty variable, the volume itself would be restored from its backup.
+        if options[key] == "":
+            raise UsageError(f"{flags.get(key, f'--{key}')} is empty", advice="give it a value")
+    for flag, needed in _NEEDS.items():
+        if flag in given and needed not in given:
+            raise UsageError(f"{flag} needs {needed}", advice="add that, or leave it out")
+    for flag, others in _EXCLUDES.items():
+        if flag in given and (clash := given.intersection(others)):
+            raise UsageError(f"{flag} does not go with {min(clash)}", advice="leave one out")
+    source = str(options["repository"])
+    if re.fullmatch(VOLUME_NAME, source) and "--backup" in given:
+        raise UsageError(
+            f"--from {source} copies that volume as it is now, not a backup",
+            advice=f"for a backup of it: swarmlet volume restore --into {volume} {source}",
+        )
+
+
+def _chosen_backup(app: App, volume: str, options: Mapping[str, object]) -> str:
+    place = {key: str(options[key]) for key in ("repository", "secret", "node")}
+    return backup_id(app, volume, str(options["backup"]), place)
+
+
+def _confirm_replacement(app: App, volume: str, data: str, fate: str, *, yes: bool) -> None:
+    if app.client.find(volume_route(volume)) is None:  # its name may be mistyped
+        app.warn(f"there is no volume {volume} yet, so it is created")
+        app.confirm(f"Create {volume} with {data}?", assume_yes=yes)
+        return
+    question = f"Give {volume} {data}, and restart its tasks? Its present data is {fate}."
+    app.confirm(question, assume_yes=yes)
+
+
+def _restore_upload(
+    app: App, volume: str, options: Mapping[str, object], timeout: str, *, yes: bool
+) -> None:
+    upload = open_upload(app, str(options["upload"]), unpacks=not options["no_unpack"])
+    _confirm_replacement(app, volume, upload.title, "set aside", yes=yes)
+    query = {key: str(options[key]) for key in ("node", "subpath") if options[key]}
+    with uploaded(app, volume, upload, query) as source:
+        body = {"repository": source.volume, "node": source.node_id}
+        _run_operation(app, volume, "restore", body, timeout, detach=False)
 
 
 @click.command(epilog=example("swarmlet volume cancel shop_data"))
@@ -298,7 +350,7 @@ def _restore_upload(app: App, volume: str, path: str, timeout: str, *, yes: bool
 @pass_app
 def cancel(app: App, volume: str) -> None:
     """Cancel a move, a backup, a verification or a restore. The volume stays as it is."""
-    _call(app, "POST", f"{_volume_path(volume)}/cancel")
+    _call(app, "POST", f"{volume_route(volume)}/cancel")
     app.out(volume)
 
 
@@ -308,12 +360,12 @@ def _run_operation(
     """Request an operation on a volume, and wait for its end unless ``detach`` is set."""
     limit = parse_timeout(timeout)
     body = {name.title().replace("_", ""): value for name, value in options.items()}
-    request_id = _call(app, "POST", f"{_volume_path(volume)}/{verb}", body)["ID"]
+    request_id = _call(app, "POST", f"{volume_route(volume)}/{verb}", body)["ID"]
     volume = str(options.get("name") or volume)
     if detach or not request_id:
         app.out(volume)
         return
-    path = f"{_volume_path(volume)}/requests/{request_id}"
+    path = f"{volume_route(volume)}/requests/{request_id}"
     shown = ""
     for status in poll(app, lambda: app.client.get(path), limit):
         line = one_line(f"{volume}: {status['Message']}")

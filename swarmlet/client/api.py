@@ -198,6 +198,9 @@ class Client:
             self.on_stale(stale)
         if status >= 400:
             raise _refusal(status, raw)
+        return self._decode(raw)
+
+    def _decode(self, raw: bytes) -> Json:
         try:
             return json.loads(raw) if raw.strip() else None
         except ValueError as exc:
@@ -250,8 +253,8 @@ class Client:
         finally:
             close_connection(connection)
 
-    def upload(self, path: str, query: Mapping[str, str], archive: Iterable[bytes]) -> None:
-        """PUT a tar archive of any size. Raises as :meth:`get`."""
+    def upload(self, path: str, query: Mapping[str, str], archive: Iterable[bytes]) -> Json:
+        """PUT a tar archive of any size. Returns and raises as :meth:`post`."""
         target = f"{path}?{urlencode(query)}"
         connection = self._connect_any(dial)
         try:
@@ -260,7 +263,7 @@ class Client:
                 # A refusal does not wait for the body, and says more than the broken pipe.
                 with suppress(BrokenPipeError, ConnectionResetError):
                     connection.request("PUT", target, archive, {"Content-Type": _TAR})
-                self._check_response(connection.getresponse())
+                return self._decode(self._check_response(connection.getresponse()).read())
         finally:
             close_connection(connection)
 

@@ -74,6 +74,7 @@ V0_4: Final = 8
 #: A published port may have addresses of its own.
 #: A restored cluster may be a rehearsal.
 #: A cluster can back up its state, and gives volumes a place for their backups.
+#: A restore may delete the data that it replaces.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -137,7 +138,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stopped_by_hand": V0_5,
         "stands_by": V0_5,
     },
-    volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3},
+    volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5},
     volumes.OperationResult: {"output": V0_4, "data_at": V0_5},
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3},

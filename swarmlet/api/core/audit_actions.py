@@ -44,7 +44,7 @@ _SHOWN: Final = {
     "stack.rollback": "To",
     "task.exec": "Image User Privileged",
     "volume.move": "Node Source Force",
-    "volume.restore": "Name Backup Node",
+    "volume.restore": "Name Replace Discard Backup Node",
     "web-session.create": "Role Stacks",
 }
 
@@ -89,6 +89,7 @@ _RENAMED: Final = {
     "GET container.archive": "container.cp.out",
     "HEAD container.archive": "container.cp.stat",
     "PUT container.archive": "container.cp.in",
+    "GET volume.archive": "volume.cp.out",
     "POST image.create": "image.pull",
     "GET image.get": "image.save",
     "POST stack.deployments": "stack.deploy",

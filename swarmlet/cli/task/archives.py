@@ -109,7 +109,7 @@ class _ChunkFile:
     def read(self, _size: int) -> bytes:
         if data := next(self._chunks, b""):
             return data
-        raise CliError("the task's archive ends early, so the copy is incomplete")
+        raise CliError("the archive ends early, so the copy is incomplete")
 
 
 @contextmanager
@@ -119,7 +119,7 @@ def open_archive(chunks: Iterable[bytes]) -> Generator[tarfile.TarFile]:
         with tarfile.open(fileobj=cast("IO[bytes]", _ChunkFile(chunks)), mode="r|") as archive:
             yield archive
     except tarfile.TarError as exc:
-        raise CliError(f"the task's archive cannot be read: {exc}") from exc
+        raise CliError(f"the archive cannot be read: {exc}") from exc
 
 
 class Unpacker:
@@ -154,7 +154,7 @@ class Unpacker:
     def _place_of(self, name: str) -> Parts:
         parts = [part for part in name.split("/") if part not in {"", "."}]
         if ".." in parts or "\0" in name:
-            raise CliError(f"the task's archive has a name that leaves its folder: {name}")
+            raise CliError(f"the archive has a name that leaves its folder: {name}")
         if self._is_named:
             del parts[:1]
         return (*self._top, *parts)

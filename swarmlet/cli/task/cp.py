@@ -6,17 +6,18 @@ import os
 import posixpath
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import Final, NamedTuple
 
 import click
 
+from swarmlet.cli import volume_backups
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup
 from swarmlet.cli.common.completion import complete_copied_path
-from swarmlet.cli.common.options import FILE
+from swarmlet.cli.common.options import FILE, NODE, ObjectNameType
 from swarmlet.cli.errors import CliError, NoSuchObject, UsageError
 from swarmlet.cli.task import archives
 from swarmlet.client.api import RemoteError, quote_segment
@@ -57,22 +58,53 @@ class _RemotePath(NamedTuple):
     epilog=example(
         "swarmlet cp shop_web:/srv/report.csv .",
         "swarmlet cp ./uploads/. shop_web:/srv/uploads",
+        "swarmlet cp --backup tuesday shop_web:/srv/uploads/logo.png .",
     ),
 )
 @click.option("-a", "--archive", is_flag=True, help="Keep the files' user and group IDs.")
 @click.option("-L", "--follow-link", is_flag=True, help="If SOURCE is a link, copy its target.")
+@click.option(
+    "--backup",
+    metavar="WHICH",
+    help=f"Copy out of a volume's backup: latest, {volume_backups.WHICH}.",
+)
+@click.option(
+    "--from", "repository", default="", metavar="PLACE", help="With --backup: where it is."
+)
+@click.option(
+    "--secret",
+    default="",
+    type=ObjectNameType("secret"),
+    help="With --from: its password and keys.",
+)
+@click.option("--node", default="", type=NODE, help="With --backup: read it on this node.")
 @click.argument("source", type=FILE, shell_complete=complete_copied_path)
 @click.argument("destination", type=FILE, shell_complete=complete_copied_path)
 @pass_app
-def copy(app: App, /, source: str, destination: str, *, archive: bool, follow_link: bool) -> None:
-    """Copy a file or a folder into a task or out of it, on any node.
+def copy(
+    app: App,
+    /,
+    source: str,
+    destination: str,
+    backup: str | None,
+    *,
+    archive: bool,
+    follow_link: bool,
+    **place: str,
+) -> None:
+    """Copy a file or a folder into a task or out of it, on any node; or out of a backup.
 
     Write the task's side as TASK:PATH, where TASK is a service (shop_web) or one of its tasks
     (shop_web.1). FOLDER/. copies only the contents. In place of the local path, - is a tar archive
-    on stdin or stdout.
+    on stdin or stdout. With --backup, no task needs to run, and SOURCE can also be VOLUME:PATH.
     """
     options = CopyOptions(keeps_owners=archive, follows_link=follow_link)
-    copy_between(app, source, destination, options)
+    if backup is not None:
+        _copy_from_backup(app, source, destination, options, {**place, "backup": backup})
+    elif any(place.values()):
+        raise UsageError("--from, --secret and --node need --backup", advice="add --backup latest")
+    else:
+        copy_between(app, source, destination, options)
 
 
 def copy_between(app: App, source: str, destination: str, options: CopyOptions) -> None:
@@ -166,8 +198,7 @@ def _require_on_disk(running: Json | None, task: str, path: str, way_out: str) -
 
 def copy_out(app: App, task: str, source: str, destination: str, options: CopyOptions) -> None:
     """Copy from one running task."""
-    if destination == STREAM and app.is_terminal():
-        raise UsageError("an archive is not written to a terminal", advice="redirect stdout")
+    _require_no_terminal(app, destination)
     running = task_lookup.find_running_task(app, task)
     remote = _in_container(task, _container_of(app, task, running), source)
     path = _absolute(source)
@@ -181,16 +212,66 @@ def copy_out(app: App, task: str, source: str, destination: str, options: CopyOp
         for chunk in _download(app, remote, path if name else posixpath.join(path, ".")):
             console.write_raw(chunk)
         return
-    with archives.open_archive(_download(app, remote, path)) as archive:
+    _save(
+        app, _download(app, remote, path), _Copied(remote, name, path != "/"), destination, options
+    )
+
+
+def _copy_from_backup(
+    app: App, source: str, destination: str, options: CopyOptions, query: Mapping[str, str]
+) -> None:
+    """Copy out of a backup. ``query`` says which one it is, and where."""
+    owner, typed = split_argument(source)
+    if not owner or not typed or not destination or split_argument(destination)[0]:
+        raise UsageError(
+            "with --backup, SOURCE is SERVICE:PATH or VOLUME:PATH, and DESTINATION is local",
+            advice="to put a file back, copy it to this machine first, and then into the task",
+        )
+    if options.follows_link:
+        raise UsageError("links in a backup are not followed", advice="leave out --follow-link")
+    _require_no_terminal(app, destination)
+    volume, path = volume_backups.locate(app, owner, typed)
+    name = "" if _means_contents(typed) else posixpath.basename(_absolute(typed)) or volume
+    place = {key: value for key, value in query.items() if key != "backup"}
+    place["backup"] = volume_backups.find_backup(app, volume, query["backup"], place)
+    is_named = bool(name) and path != "/"
+    inner = volume_backups.VolumePath(volume, path if is_named else posixpath.join(path, "."))
+    chunks = volume_backups.download(app, inner, place)
+    if destination == STREAM:
+        for chunk in chunks:
+            console.write_raw(chunk)
+        return
+    _save(app, chunks, _Copied(_RemotePath(owner, "", typed), name, is_named), destination, options)
+    for _ in chunks:
+        pass  # only the response's end shows that the node could read all files
+
+
+def _require_no_terminal(app: App, destination: str) -> None:
+    if destination == STREAM and app.is_terminal():
+        raise UsageError("an archive is not written to a terminal", advice="redirect stdout")
+
+
+class _Copied(NamedTuple):
+    """What an archive holds: the copy's ``name``, and whether its entries begin with a name."""
+
+    source: _RemotePath
+    name: str
+    is_named: bool
+
+
+def _save(
+    app: App, chunks: Iterable[bytes], copied: _Copied, destination: str, options: CopyOptions
+) -> None:
+    with archives.open_archive(chunks) as archive:
         first = archive.next()
         if first is None:
-            raise CliError(f"the archive of {remote} is empty")
-        is_folder = first.isdir() or path == "/"
-        if _must_be_folder(source) and not is_folder:
-            raise CliError(f"{remote} is no folder")
-        folder, name = _local_place(destination, name, is_folder=is_folder)
+            raise CliError(f"the archive of {copied.source} is empty")
+        is_folder = first.isdir() or not copied.is_named
+        if _must_be_folder(copied.source.path) and not is_folder:
+            raise CliError(f"{copied.source} is no folder")
+        folder, name = _local_place(destination, copied.name, is_folder=is_folder)
         unpacker = archives.Unpacker(
-            folder, name, is_named=path != "/", keeps_owners=options.keeps_owners, warn=app.warn
+            folder, name, is_named=copied.is_named, keeps_owners=options.keeps_owners, warn=app.warn
         )
         unpacker.unpack(archive)
 

@@ -68,9 +68,16 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         by_name = {name: _volume_labels(view, group, name) for name in names}
         if op.backup and op.backup.repository:
             for name, source in op.backup.sources.items():
-                by_name[name] = {rpc.RESTORED_LABEL: source, rpc.RESTORE_ID_LABEL: op.request_id}
+                by_name[name] = by_name.get(name, {}) | {
+                    rpc.RESTORED_LABEL: source,
+                    rpc.RESTORE_ID_LABEL: op.request_id,
+                }
         return rpc.InstallVolumes(
-            names=names, attempt=attempt, snapshot=op.snapshot, labels=by_name
+            names=names,
+            attempt=attempt,
+            snapshot=op.snapshot,
+            labels=by_name,
+            discards=bool(op.backup and op.backup.discards),
         )
     if op.kind is Kind.CLEANUP:
         stale = next(s for s in group.stale if s.node_id == op.target)

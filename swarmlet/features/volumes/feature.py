@@ -5,7 +5,7 @@ from typing import Final
 from swarmlet.api.routing import ADMIN, DEPLOY, OPERATE, VIEW, routes
 from swarmlet.features.base import Feature
 from swarmlet.features.volumes.node.server import VolumeServer
-from swarmlet.features.volumes.routes import cluster_volumes, engine_volumes, operations
+from swarmlet.features.volumes.routes import archives, cluster_volumes, engine_volumes, operations
 
 ROUTES: Final = routes(
     ("GET", "/swarmlet/volumes", VIEW, cluster_volumes.list_volumes),
@@ -25,6 +25,8 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/volumes/{name}/backup", DEPLOY, operations.back_up_volume),
     ("POST", "/swarmlet/volumes/{name}/restore", DEPLOY, operations.restore_volume),
     ("GET", "/swarmlet/volumes/{name}/backups", DEPLOY, operations.list_backups),
+    ("GET", "/swarmlet/volumes/{name}/archive", OPERATE, archives.read_files),
+    ("PUT", "/swarmlet/volumes/{name}/upload", ADMIN, archives.upload),
     ("POST", "/swarmlet/volumes/{name}/verify", DEPLOY, operations.verify_backup),
     ("POST", "/swarmlet/volumes/{name}/cancel", DEPLOY, operations.cancel_request),
     ("GET", "/swarmlet/volumes/{name}/requests/{id}", VIEW, operations.inspect_request),

@@ -329,6 +329,12 @@ def contested_sources(owner: ServiceSpec, other: ServiceSpec) -> list[str]:
     return sorted(source for source in written if any(re.fullmatch(n, source) for n in names))
 
 
+def name_in_slot(source: str, service_id: str, service_name: str, slot: int) -> str:
+    """A mount's source with the stable templates filled in."""
+    values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(slot)}
+    return re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], source)
+
+
 def is_stable(source: str) -> bool:
     """Whether a volume has the same name for every task of a slot, on every node."""
     return bool(re.fullmatch(VOLUME_NAME, re.sub(STABLE_TEMPLATE, "x", source)))

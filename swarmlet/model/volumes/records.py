@@ -10,7 +10,7 @@ from swarmlet.model.objects import Task
 from swarmlet.model.problems import ClusterProblem
 from swarmlet.model.specs import Mount, TaskSpec
 from swarmlet.model.volumes.anchors import is_anchor
-from swarmlet.model.volumes.labels import STABLE_TEMPLATE, VOLUME_NAME, is_local_volume
+from swarmlet.model.volumes.labels import VOLUME_NAME, is_local_volume, name_in_slot
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Instant
 
@@ -60,6 +60,8 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     sources: dict[str, str] = {}
     #: A user has confirmed that the repository may differ from the last one.
     is_new: bool = False
+    #: For a restore: a user wants the previous data deleted, not set aside.
+    discards: bool = False
 
 
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -257,9 +259,8 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
 def slot_volumes(spec: TaskSpec, service_id: str, service_name: str, slot: int) -> dict[str, Mount]:
     """A slot's local volumes by name, in order. Names that depend on node or task are omitted."""
-    values = {"Service.ID": service_id, "Service.Name": service_name, "Task.Slot": str(slot)}
     mounts = {
-        re.sub(STABLE_TEMPLATE, lambda match: values[match[1]], mount.source): mount
+        name_in_slot(mount.source, service_id, service_name, slot): mount
         for mount in spec.container.mounts
         if is_local_volume(mount)
     }

@@ -85,6 +85,8 @@ class InstallVolumes(FencedRequest, frozen=True, kw_only=True):
 
     snapshot: int
     labels: dict[str, dict[str, str]]
+    #: Delete the previous data instead, once all volumes have the new.
+    discards: bool = False
 
 
 class CleanVolumes(FencedRequest, frozen=True, kw_only=True):

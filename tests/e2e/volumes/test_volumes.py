@@ -39,13 +39,24 @@ def try_the_backup_beside_production(db):
     db.cli("volume", "rm", "--yes", "beside")
 
 
+def move_files_to_and_from_the_client(db, folder):
+    db.cli("cp", "--backup", "latest", "app_data:dump.sql", str(folder))
+    assert "CREATE TABLE public.t" in (folder / "dump.sql").read_text()
+    db.cli(
+        "volume", "restore", "-y", "--node", "w1", "--upload", str(folder / "dump.sql"), "beside"
+    )
+    into = db.cli("volume", "restore", "-y", "--discard", "--into", "beside", "app_data")
+    assert "restored on node w1" in into
+    db.cli("volume", "rm", "--yes", "beside")
+
+
 def wait_for_the_background_process(db):
     has_ended = ("m1", "exec", "app_db", "sh", "-c", "test -e /tmp/late")
     eventually(lambda: not db.cluster.swarmlet(*has_ended, check=False).returncode, "it goes on")
 
 
 @pytest.mark.timeout(900)
-def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
+def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db, tmp_path):
     cluster = db.cluster
     with db.writes():
         assert "moved from node w1 to m1" in db.cli("volume", "move", "app_data", "m1")
@@ -63,6 +74,7 @@ def test_a_database_keeps_its_rows_through_move_drain_restore_and_power_cut(db):
         before = db.acknowledged()
         db.cli("volume", "backup", "--command", BEFORE_BACKUP, "app_data")
     try_the_backup_beside_production(db)
+    move_files_to_and_from_the_client(db, tmp_path)
     wait_for_the_background_process(db)
     db.run("psql", "-c", "drop table t")
     assert "set aside as volume app_data-aside-" in db.cli("volume", "restore", "-y", "app_data")

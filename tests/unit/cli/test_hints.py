@@ -218,6 +218,8 @@ PROMISED = {
     "compose ps": "List the containers", "compose build": "push them to the cluster",
     "compose logs -f": "show new lines", "volume ls": "List",
     "service rollback": "previous version", "stack rollback": "earlier version",
+    "cp --backup": "out of a backup", "volume restore --upload": "a tar archive",
+    "volume restore --into": "VOLUME stays as it is",
 }  # fmt: skip
 
 OURS = [way for way in WAYS if way.command.startswith("swarmlet ")]

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Ite
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import trio
 
@@ -206,7 +206,7 @@ async def run(
     cleans_up = "deliver_cancel" in options
     with os.fdopen(os.memfd_create("stderr"), "rb") as errors:  # noqa: ASYNC231 - in memory
         options |= {"stderr": errors} if cleans_up else {"capture_stderr": True}
-        async with _in_background(watchdog.run):
+        async with in_background(watchdog.run):
             process = await trio.run_process(
                 protection.unprotected(*argv),
                 capture_stdout="stdout" not in options,
@@ -231,7 +231,7 @@ async def run(
 
 
 @asynccontextmanager
-async def _in_background(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
+async def in_background(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
     """Run ``watch`` during the block. The block's error is raised as it is, not in a group."""
     failure: Exception | None = None
     async with trio.open_nursery() as nursery:
@@ -241,6 +241,38 @@ async def _in_background(watch: Callable[[], Awaitable[None]]) -> AsyncGenerator
         except Exception as exc:  # noqa: BLE001 - raised below
             failure = exc
         nursery.cancel_scope.cancel()
+    if failure:
+        raise failure
+
+
+@asynccontextmanager
+async def piped(
+    *argv: str | Path, end: Literal["stdin", "stdout"], cwd: Path
+) -> AsyncGenerator[trio.lowlevel.FdStream]:
+    """Run a program during the block, which gets a pipe to or from it. Raises ProgramFailed."""
+    readable, writable = os.pipe()
+    ours, theirs = (writable, readable) if end == "stdin" else (readable, writable)
+    failure: Exception | None = None
+    has_ended = trio.Event()
+
+    async def program() -> None:
+        nonlocal failure
+        try:
+            await run(*argv, cwd=cwd, **{end: theirs})  # type: ignore[arg-type]
+        except (FailedPrecondition, OSError) as exc:
+            failure = exc
+        finally:
+            os.close(theirs)  # else the block would not notice that the program has ended
+            has_ended.set()
+
+    async with in_background(program):
+        try:
+            async with trio.lowlevel.FdStream(ours) as pipe:
+                yield pipe
+        except trio.BrokenResourceError:
+            await has_ended.wait()
+            failure = failure or FailedPrecondition(f"{argv[0]} did not read all of its input")
+        await has_ended.wait()
     if failure:
         raise failure
 
@@ -265,7 +297,7 @@ async def keeping_reserve(folder: Path) -> AsyncGenerator[None]:
 
     if await free_space(folder) < RESERVE:
         raise failure
-    async with _in_background(watch):
+    async with in_background(watch):
         with scope:
             yield
     if scope.cancelled_caught:

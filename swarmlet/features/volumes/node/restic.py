@@ -272,7 +272,7 @@ class Repository:
             too_large = []
         else:  # this restic writes a sparse file at its full size, which may not fit on the disk
             too_large = await self._too_large(backup, names, folder)
-        options += ("--exclude=" + re.sub(r"([\\*?\[])", r"\\\1", file.path) for file in too_large)
+        options += (f"--exclude={_as_pattern(file.path)}" for file in too_large)
         async with files.keeping_reserve(folder):
             await self._run(
                 "restore", "--verify", "--no-lock", *options, backup.id, f"--target={folder}"
@@ -283,6 +283,12 @@ class Repository:
                 await self._restore_with_holes(backup, file, folder)
         left_out = "came back without extended attributes and hard links; restic 0.15 keeps them"
         return [f"sparse file {file.path} {left_out}" for file in too_large]
+
+    async def restore_path(self, backup: Backup, path: Path, folder: Path) -> None:
+        """Write one file or folder of a backup below a folder; nothing if the backup lacks it."""
+        options = (f"--include={_as_pattern(str(path))}", f"--target={folder}")
+        async with files.keeping_reserve(folder):
+            await self._run("restore", "--verify", "--no-lock", *options, backup.id)
 
     async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
         """The largest files of a backup that must be excluded for the rest to fit on the disk."""
@@ -325,6 +331,11 @@ async def _interrupt(process: trio.Process) -> None:
     process.send_signal(signal.SIGINT)
     await trio.sleep(_UNLOCK_TIME)
     process.kill()
+
+
+def _as_pattern(path: str) -> str:
+    """The pattern of restic that matches only this path."""
+    return re.sub(r"([\\*?\[])", r"\\\1", path)
 
 
 def _describe_untrusted(reason: str) -> str:

@@ -61,12 +61,14 @@ class VolumeRestores:
             for name, folder in folders.items():
                 await self._storage.adopt_snapshot(name, request.attempt, folder)
         restored = {folder.parent.name for folder in folders.values()}
-        warnings += (
-            f"volume {name} was saved with it, but stays as it is; to restore that too: "
-            f"swarmlet volume restore {name}"
-            for name in backup.names
-            if name not in restored
-        )
+        for name in (name for name in backup.names if name not in restored):
+            if request.backup.sources:  # the advice below would replace the original's data
+                warnings.append(f"volume {name} was saved with it, and is left out")
+            else:
+                warnings.append(
+                    f"volume {name} was saved with it, but stays as it is; to restore that too: "
+                    f"swarmlet volume restore {name}"
+                )
         return VolumeReply(
             names=tuple(folders),
             data_at=backup.data_at,

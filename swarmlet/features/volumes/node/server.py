@@ -15,6 +15,13 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.volumes import container_name
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.volumes.archive_stream import (
+    READ_FILES,
+    TAKE_UPLOAD,
+    ArchiveStream,
+    ReadFiles,
+    TakeUpload,
+)
 from swarmlet.features.volumes.messages import (
     TRANSFER,
     VOLUME,
@@ -25,10 +32,12 @@ from swarmlet.features.volumes.messages import (
     error_reply,
 )
 from swarmlet.features.volumes.node.backups import VolumeBackups
+from swarmlet.features.volumes.node.downloads import send_files
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restores import VolumeRestores
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.features.volumes.node.transfer import VolumeReceiver, VolumeSender
+from swarmlet.features.volumes.node.uploads import take_upload
 from swarmlet.features.volumes.node.verification import VerificationRunner
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.requests import VolumeReply
@@ -72,6 +81,8 @@ class VolumeServer(NodePart):
         self.protected: Collection[str] = self._ledger.protected
         context.nodes.handle(VOLUME, self._answer_manager)
         context.nodes.handle_stream(TRANSFER, self._serve_sender)
+        context.nodes.handle_stream(READ_FILES, self._serve_archive)
+        context.nodes.handle_stream(TAKE_UPLOAD, self._serve_archive)
 
     async def run(self) -> None:
         """Remove the previous daemon's unfinished work, if this node has worked on volumes."""
@@ -109,6 +120,21 @@ class VolumeServer(NodePart):
                         await self._receiver.serve_rsync(step.name, stream)
         except (SwarmletError, OSError) as exc:
             await channel.send(error_reply(exc))
+
+    async def _serve_archive(
+        self, request: ReadFiles | TakeUpload, caller: RemoteNode, connection: TlsStream
+    ) -> None:
+        """Send files of a backup to a manager, or take an upload from it."""
+        stream = ArchiveStream(connection, caller.host)
+        try:
+            if isinstance(request, ReadFiles):
+                await send_files(self._storage, request, stream)
+            else:
+                await take_upload(self._storage, request, stream)
+        except (SwarmletError, OSError, msgspec.DecodeError) as exc:
+            error = exc if isinstance(exc, SwarmletError) else FailedPrecondition(str(exc))
+            await stream.send_error(error)
+            await stream.wait_closed()  # else the manager's next send would fail, and hide it
 
     def _cancel(self, fences: Collection[str]) -> None:
         for scope, held in self._running.items():
@@ -228,6 +254,8 @@ class VolumeServer(NodePart):
         warnings: tuple[str, ...] = ()
         if isinstance(request, rpc.InstallVolumes):
             asides = await self._storage.install(request.names, request.snapshot, request.labels)
+            while request.discards and asides:
+                await self._remove(asides.pop(), snapshots_only=False)
             # Above the old primary's stamp, so that its data never passes for this.
             at_least = max(request.attempt, request.stamp + 1)
             stamp = await self._storage.stamp(request.names, at_least)

@@ -328,6 +328,12 @@ class VolumeStorage:
             with trio.move_on_after(_REMOVAL_TIMEOUT, shield=True):
                 await self._remove_temporary(names.values())
 
+    async def adopt_volume(self, name: str, folder: Path, labels: dict[str, str]) -> None:
+        """Turn a folder into a new volume. It is on the disk when this returns."""
+        await files.flush(folder)
+        await self._engine.create_volume(name, labels)
+        await _rename(folder, await self.folder(name))
+
     async def _remove_temporary(self, names: Collection[str]) -> None:
         for name in names:
             for container in await self._engine.volume_users([name]):

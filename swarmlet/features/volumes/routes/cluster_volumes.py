@@ -54,9 +54,12 @@ _LIST_WITHIN: Final = 3.0
 _LIST_ALL: Final = "swarmlet volume ls lists all volumes"
 
 
-async def volume_name(call: ApiCall, *, reaches_data: bool = True) -> str:
-    """The volume in the path of a request. Raises InvalidInput; NotFound for a foreign one."""
-    name = call.params["name"]
+async def volume_name(call: ApiCall, name: str = "", *, reaches_data: bool = True) -> str:
+    """Check a volume of a request, by default that in its path.
+
+    Raises InvalidInput; NotFound for a foreign one.
+    """
+    name = name or call.params["name"]
     if not re.fullmatch(labels.VOLUME_NAME, name):
         raise InvalidInput(f"{quote_input(name)} is no name of a volume")
     if call.caller.sees_all_stacks:

@@ -18,7 +18,7 @@ from swarmlet.control.access import volumes as volume_policy
 from swarmlet.control.access.denials import StackScope
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.planned_work import risk_warnings
-from swarmlet.control.volumes import grouping, notes, operations, settings, user_requests
+from swarmlet.control.volumes import grouping, notes, operations, refresh, settings, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import (
     AlreadyExists,
@@ -72,6 +72,9 @@ class _BackupBody(msgspec.Struct, rename="pascal"):
     node: str = ""
     #: Restore into a new volume with this name.
     name: str = ""
+    #: That volume may exist. Its data is then set aside, or with ``discard`` deleted.
+    replace: bool = False
+    discard: bool = False
 
 
 async def inspect_request(call: ApiCall) -> ApiResponse:
@@ -266,16 +269,22 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
 # --- backups and restores -------------------------------------------------------------------------
 
 
-async def list_backups(call: ApiCall) -> ApiResponse:
-    """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
+async def backup_to_read(call: ApiCall) -> tuple[str, BackupSpec, str]:
+    """The volume of a GET request, the backups that its query means, and the node to read them."""
     name = await volume_name(call)
     view = await fresh_view(call)
-    repository, secret, node = (call.query.get(key, "") for key in ("repository", "secret", "node"))
-    body = _BackupBody(repository=repository, secret=secret, node=node)
+    keys = ("repository", "secret", "backup", "node")
+    repository, secret, backup, node = (call.query.get(key, "") for key in keys)
+    body = _BackupBody(repository=repository, secret=secret, backup=backup, node=node)
     _require_allowed(call, name, body=body)
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
-    backup = _backup_spec(view, group, body)
-    reader = _reading_node(call, group, body)
+    return name, _backup_spec(view, group, body), _reading_node(call, group, body)
+
+
+async def list_backups(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
+    name, backup, reader = await backup_to_read(call)
+    group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
     backups = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT)
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
     entries = [
@@ -333,18 +342,23 @@ async def _volumes_in_backup(
 
 
 async def restore_volume(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/volumes/{name}/restore``: request a restore (``Name``: as a new volume)."""
+    """``POST /swarmlet/volumes/{name}/restore``: request a restore (``Name``: into another one)."""
     body = await call.body(_BackupBody)
     name = await volume_name(call)
     view = await fresh_view(call)
-    if not body.name:  # it replaces the volume's data
+    if not body.name or body.replace:  # it replaces a volume's data
         require_permission(call.caller, OPERATE)
+    if (body.replace and not body.name) or (body.discard and not body.replace):
+        # Else a script's empty variable would restore production itself.
+        raise InvalidInput("Replace needs a Name, and Discard needs Replace")
     stored = view.volumes.get(name) or VolumeGroup(names=(name,))
     node_id = body.node and find_node(view, body.node).id
     if re.fullmatch(labels.VOLUME_NAME, body.repository) and not body.name:
         _require_allowed(call, name, body=_BackupBody(name=body.repository))
         return await _restore_from_volume(call, stored, body.repository, node_id)
     _require_allowed(call, name, body=body)
+    if body.replace:
+        return await _restore_into(call, stored, body, node_id)
     if body.name:
         return await _restore_as(call, stored, body, node_id)
     saved: tuple[str, ...] = ()
@@ -381,30 +395,101 @@ async def _restore_as(
     name = call.params["name"]
     _require_upgraded(view, "volume restore --as")
     backup = _backup_spec(view, source, body)
+    saved = await _require_backup(call, source, backup, body)
+    sources = {body.name: name} | {f"{body.name}-{n}": n for n in saved if n != name}
+    way = f"choose another name; to replace its data: swarmlet volume restore --into {body.name}"
+    for new in sources:
+        await _require_vacant(call, new, advice=f"{way} {name}")
+    target = node_id or _reading_node(call, source, body)
+    return await _submit_renamed(call, body.name, target, replace(backup, sources=sources))
+
+
+async def _restore_into(
+    call: ApiCall, source: VolumeGroup, body: _BackupBody, node_id: str
+) -> ApiResponse:
+    """Give another volume, and those that are mounted with it, the data of a backup."""
+    name = call.params["name"]
+    _require_valid_name(body.name)
+    await volume_name(call, body.name)
+    _require_upgraded(call.backend.view(), "volume restore --into")
+    backup = _backup_spec(call.backend.view(), source, body)
+    saved = await _require_backup(call, source, backup, body)
+    group = call.backend.view().volumes.get(body.name) or await _locate(call, body.name)
+    sources = refresh.sources_into(group, body.name, source, name, saved)
+    for original in sources.values():  # the backup may be of a time when they were shared
+        _require_allowed(call, original)
+    for new in sorted(sources.keys() - group.names):
+        await _require_vacant(call, new, advice="remove it, or choose another name")
+    target = node_id or _receiving_node(call, group, _reading_node(call, source, body))
+    backup = replace(backup, sources=sources, discards=body.discard)
+    return await _submit_renamed(call, body.name, target, backup)
+
+
+async def _require_backup(
+    call: ApiCall, source: VolumeGroup, backup: BackupSpec, body: _BackupBody
+) -> tuple[str, ...]:
+    """The volumes in the backup that is to be restored. Raises NotFound if there is none."""
+    name = call.params["name"]
     saved = await _volumes_in_backup(call, source, backup, body, _LIST_TIMEOUT)
     if not saved:
         raise NotFound(
             f"there is no such backup of volume {name}",
             advice=f"swarmlet volume backups {name} lists them",
         )
-    sources = {body.name: name} | {f"{body.name}-{n}": n for n in saved if n != name}
-    for new in sources:
-        if len(new) < 2 or not re.fullmatch(labels.VOLUME_NAME, new):
-            raise InvalidInput(
-                f"{quote_input(new)} is no name of a volume",
-                advice="use 2 to 220 letters, digits, _, . and -, beginning with a letter or digit",
-            )
-        existing = call.backend.view().volumes.get(new) or await _locate(call, new)
-        if not operations.is_vacant(existing):  # nobody has agreed to replace its data
-            raise AlreadyExists(f"volume {new} exists already", advice="choose another name")
-    target = node_id or _reading_node(call, source, body)
-    backup = replace(backup, sources=sources)
+    return saved
 
+
+def _require_valid_name(name: str) -> None:
+    if len(name) < 2 or not re.fullmatch(labels.VOLUME_NAME, name):
+        raise InvalidInput(
+            f"{quote_input(name)} is no name of a volume",
+            advice="use 2 to 220 letters, digits, _, . and -, beginning with a letter or digit",
+        )
+
+
+async def _require_vacant(call: ApiCall, name: str, *, advice: str) -> None:
+    """Refuse a volume that has data: nobody has agreed to replace it."""
+    _require_valid_name(name)
+    existing = call.backend.view().volumes.get(name) or await _locate(call, name)
+    if not operations.is_vacant(existing):
+        raise AlreadyExists(f"volume {name} exists already", advice=advice)
+
+
+async def _submit_renamed(call: ApiCall, name: str, target: str, backup: BackupSpec) -> ApiResponse:
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        op = _restore_operation(target, list(sources), backup, ident)
+        op = _restore_operation(target, list(backup.sources), backup, ident)
         return user_requests.restore(view, group, op)
 
-    return await _submit(call, body.name, change, creates=True)
+    return await _submit(call, name, change, creates=True)
+
+
+def _receiving_node(call: ApiCall, group: VolumeGroup, preferred: str) -> str:
+    """The node of a volume; for a new one, a node on which its tasks can run."""
+    if group.primary:
+        return group.primary
+    view = call.backend.view()
+    nodes = sorted(view.nodes(), key=lambda node: (node.id != preferred, node.id))
+    usable = (n.id for n in nodes if not settings.unsuitable_reason(view, group, n))
+    return next(usable, preferred)
+
+
+async def plan_upload(call: ApiCall) -> tuple[VolumeGroup, str]:
+    """The group that an upload is for, and the node that gets it.
+
+    Raises now what the restore would raise after the upload.
+    """
+    name = await volume_name(call)
+    _require_valid_name(name)
+    _require_upgraded(await fresh_view(call), "volume restore --upload")
+    group = call.backend.view().volumes.get(name) or await _locate(call, name)
+    view = call.backend.view()
+    if node := call.query.get("node"):
+        node_id = find_node(view, node).id
+    else:
+        node_id = _receiving_node(call, group, call.backend.local_state().node_id)
+    operation = _restore_operation(node_id, [name], BackupSpec(repository=""), "")
+    user_requests.restore(view, group, operation)
+    return group, node_id
 
 
 async def _restore_from_volume(
@@ -435,6 +520,8 @@ async def _restore_from_volume(
             f"several nodes have a volume {source}: {nodes}", advice="choose one with --node"
         )
     sources = user_requests.sources_for(stored, name, source, plain[holders[0]])
+    if source != name:
+        refresh.require_stopped(view, source, holders[0], name)
     backup = BackupSpec(repository="", sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:

@@ -11,10 +11,11 @@ from swarmlet.control.access.confinement import needs_workers
 from swarmlet.control.network_policies.records import policy_record
 from swarmlet.control.volumes import operations
 from swarmlet.errors import NotAllowed
+from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.records import VolumeGroup
-from swarmlet.model.volumes.requests import ListedBackup
+from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
 from swarmlet.state import snapshot
 
 from tests.fakes.deployers import (
@@ -396,7 +397,9 @@ async def volumes(shop, monkeypatch):
         ("restore", {"Repository": "/srv/blog.tar"}, "--backup /srv/blog.tar"),
         ("restore", {"Repository": "blog_data"}, "blog_data does not belong"),
         ("restore", {"Repository": "/srv/shop/a.tar", "Name": "blog_new"}, "blog_new does not"),
+        ("restore", {"Repository": "/b.tar", "Name": "shop_b", "Replace": True}, "--backup /b.tar"),
         ("backups?repository=/srv/blog.tar", None, "--backup /srv/blog.tar"),
+        ("archive?repository=/srv/blog.tar", None, "--backup /srv/blog.tar"),
     ],
 )
 async def test_backup_and_restore_are_limited_to_granted_repositories_and_own_objects(
@@ -413,6 +416,43 @@ async def test_a_backup_cannot_bring_a_foreign_volume_into_a_restore(shop, volum
     assert "blog_data does not belong" in await shop.refused("POST", path, body)
     volumes.saved = ("shop_data",)
     assert (await shop.ok("POST", path, body))["ID"]
+
+
+@pytest.mark.parametrize(
+    ("source", "into", "saved"),
+    [
+        ("shop_data", "blog_data", ()),
+        ("blog_data", "shop_b", ()),
+        ("shop_data", "shop_b", ["blog_data"]),
+    ],
+    ids=["target", "source", "saved-with-it"],
+)
+async def test_a_restore_into_another_volume_touches_no_foreign_one(
+    shop, volumes, source, into, saved
+):
+    add_group(shop, "blog_data")
+    volumes.saved = (source, *saved)
+    index = shop.store.index
+    body = {"Repository": "/srv/shop/a.tar", "Name": into, "Replace": True}
+    reply = await shop.send("POST", f"/swarmlet/volumes/{source}/restore", body)
+    assert reply.status in {403, 404}
+    assert shop.store.index == index
+
+
+async def test_a_restore_does_not_replace_a_volume_that_has_a_foreign_label(
+    shop, volumes, monkeypatch
+):
+    async def survey(_client, name, **_):
+        old = NodeVolume(name="shop_old", labels=BLOG)
+        node_id = shop.backend.local_state().node_id
+        return VolumeSurvey({node_id: [old] if name == old.name else []}, {})
+
+    monkeypatch.setattr(VolumeClient, "survey", survey)
+    add_group(shop, "shop_old")
+    body = {"Repository": "/srv/shop/a.tar", "Replace": True}
+    path = "/swarmlet/volumes/shop_data/restore"
+    assert (await shop.send("POST", path, body | {"Name": "shop_old"})).status == 404
+    assert (await shop.ok("POST", path, body | {"Name": "shop_new"}))["ID"]
 
 
 async def test_a_place_that_is_withdrawn_during_a_restore_request_is_not_used(

@@ -154,6 +154,8 @@ async def test_a_refused_stack_check_is_audited_with_the_denied_fields(api, ende
         ("POST", CHANGES, {"Stacks": ["shop"], "StackVolumes": ["shop"]}),
         ("POST", "/swarmlet/volumes/shop_data/restore", {}),
         ("POST", "/swarmlet/volumes/shop_data/restore", {"Repository": "shop_other"}),
+        ("POST", "/swarmlet/volumes/shop_data/restore", {"Name": "shop_other", "Replace": True}),
+        ("GET", "/swarmlet/volumes/shop_data/archive", None),
         ("POST", "/swarmlet/volumes/shop_data/move", {"Node": "a", "Source": "b"}),
         ("POST", "/swarmlet/volumes/shop_data/backup", {"Command": "sh"}),
         ("POST", "/swarmlet/volumes/shop_data/verify", {"Command": "sh"}),

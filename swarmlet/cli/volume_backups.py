@@ -1,0 +1,161 @@
+"""Finds the backup that ``--backup`` means, and downloads files from it."""
+
+import datetime as dt
+import posixpath
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.times import to_unix_time
+from swarmlet.cli.errors import BadValue, CliError, InvalidSpec, NoSuchObject
+from swarmlet.client.api import if_route_is_unknown, quote_segment
+from swarmlet.model.json_types import Json
+from swarmlet.model.quantities import quote_input
+from swarmlet.model.volumes.labels import name_in_slot
+from swarmlet.runtime.clock import SECOND, format_time
+
+LATEST: Final = "latest"
+
+#: The help of ``--backup``.
+WHICH: Final = "an ID, or the last one by a day or a time, such as tuesday or '2026-01-31 14:00'"
+
+#: Timeouts in seconds: for all nodes to answer, and for a node to fetch files before it sends any.
+CALL_TIMEOUT: Final = 180.0
+_FETCH_TIMEOUT: Final = 24 * 3600.0
+
+_ID: Final = re.compile("[0-9a-f]{8,64}")
+_WEEKDAYS: Final = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_DAY: Final = 86_400
+
+
+def volume_route(volume: str) -> str:
+    return f"/swarmlet/volumes/{quote_segment(volume)}"
+
+
+# --- which backup -------------------------------------------------------------------------------
+
+
+def backup_id(app: App, volume: str, text: str, place: Mapping[str, str]) -> str:
+    """The ID for a request; "" for the latest. ``place`` is the query that names a repository."""
+    if text in {"", LATEST}:
+        return ""
+    return text if _ID.fullmatch(text) else find_backup(app, volume, text, place)
+
+
+def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> str:
+    """Look a backup up, say which one it is, and return its ID. Raises NoSuchObject."""
+    is_id = bool(_ID.fullmatch(text))
+    end = None if is_id or text == LATEST else end_of(text, dt.datetime.now(dt.UTC))
+    with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
+        backups = client.get(f"{volume_route(volume)}/backups", place)["Backups"]
+    fitting = [
+        backup
+        for backup in backups
+        if (not is_id or backup["ID"].startswith(text)) and (end is None or _made_at(backup) <= end)
+    ]
+    advice = f"swarmlet volume backups {volume} lists them"
+    if not backups:
+        raise NoSuchObject(f"volume {volume} has no backup", advice="check the name and the place")
+    if not fitting and end is not None:
+        oldest = format_time(min(map(_made_at, backups)) * SECOND)
+        raise NoSuchObject(f"the oldest backup of volume {volume} is of {oldest}", advice=advice)
+    if not fitting:
+        raise NoSuchObject(f"volume {volume} has no backup {text}", advice=advice)
+    chosen = fitting[-1]
+    made_at = _made_at(chosen)
+    title = f"backup {chosen['ID'][:8]}".strip()
+    line = f"taking the {title} of {volume}, made {format_time(made_at * SECOND)}"
+    if end is not None and end - made_at >= _DAY:
+        app.warn(f"{line}; there is none from the 24 hours before the time that you named")
+    else:
+        app.note(line)
+    return str(chosen["ID"])
+
+
+def _made_at(backup: Json) -> int:
+    return int(dt.datetime.fromisoformat(backup["CreatedAt"]).timestamp())
+
+
+def end_of(text: str, now: dt.datetime) -> int:
+    """The last second of a day or a time in Unix seconds: 03:00 includes the backup of 03:00:20.
+
+    A weekday is the last one before today. Raises InvalidSpec.
+    """
+    first, _, rest = " ".join(text.lower().split()).removeprefix("last ").partition(" ")
+    words = f"{_as_date(first, now.astimezone().date())} {rest}".strip()
+    words = re.sub(r"^(\d{4}-\d\d-\d\d)(?=( [a-z]+)?$)", r"\1 23:59:59", words)
+    words = re.sub(r" (?=\d:)", " 0", words)
+    words = re.sub(r"((?:^|[ t])\d\d?:\d\d)(?![\d:])", r"\1:59", words)
+    refusal = InvalidSpec(
+        f"{quote_input(text)} is no identifier of a backup, and no time in the past",
+        advice="give an ID from swarmlet volume backups, latest, tuesday, 3d (ago), 2026-01-31, "
+        "or '2026-01-31 14:00'",
+    )
+    if not words or words.isdecimal():
+        raise refusal  # it would count as seconds since 1970
+    try:
+        end = int(float(to_unix_time("--backup", words, now)))
+    except BadValue as exc:
+        raise refusal from exc
+    if end > now.timestamp() + _DAY:
+        raise refusal  # a mistyped year would mean the latest backup, which has the damage
+    return end
+
+
+def _as_date(word: str, today: dt.date) -> str:
+    """The date that a day's name means; any other word stays as it is."""
+    days_ago = {"today": 0, "yesterday": 1}
+    for number, name in enumerate(_WEEKDAYS):
+        days_ago[name] = days_ago[name[:3]] = (today.weekday() - number) % 7 or 7
+    if word not in days_ago:
+        return word
+    return (today - dt.timedelta(days=days_ago[word])).isoformat()
+
+
+# --- its files ----------------------------------------------------------------------------------
+
+
+class VolumePath(NamedTuple):
+    """A volume, and an absolute path from its top."""
+
+    volume: str
+    path: str
+
+
+def locate(app: App, owner: str, path: str) -> VolumePath:
+    """Find a path of a service (``shop_db``, or a slot: ``shop_db.2``) or of a volume."""
+    absolute = posixpath.normpath("/" + path.lstrip("/"))
+    name, _, slot = owner.partition(".")
+    service = app.client.find(f"/services/{quote_segment(name)}")
+    if not service or service["Spec"]["Name"] != name or not (slot or "1").isdecimal():
+        return VolumePath(owner, absolute)
+    mounts = service["Spec"]["TaskTemplate"]["ContainerSpec"].get("Mounts") or ()
+    by_target = {posixpath.normpath(mount["Target"]): mount for mount in mounts}
+    volumes = {
+        target: name_in_slot(mount["Source"], service["ID"], name, int(slot or "1"))
+        for target, mount in by_target.items()
+        if mount.get("Type") == "volume" and mount.get("Source")
+    }
+    above = [target for target in by_target if posixpath.commonpath([target, absolute]) == target]
+    target = max(above, key=len, default="")
+    if target in volumes:
+        subpath = (by_target[target].get("VolumeOptions") or {}).get("Subpath", "")
+        inner = posixpath.join("/", subpath, posixpath.relpath(absolute, target))
+        return VolumePath(volumes[target], posixpath.normpath(inner))
+    if owner in volumes.values():  # a stack often gives a service and its volume one name
+        return VolumePath(owner, absolute)
+    raise NoSuchObject(
+        f"{absolute} is in no named volume of service {name}, so no backup has it",
+        advice=f"its volumes are at {', '.join(sorted(volumes))}" if volumes else "",
+    )
+
+
+def download(app: App, source: VolumePath, query: Mapping[str, str]) -> Iterator[bytes]:
+    """Yield a tar archive of a file or a folder of the backup that ``query`` names."""
+    too_old = CliError("this manager's release has no cp --backup", advice="upgrade it first")
+    client = app.client_with_timeout(timeout=_FETCH_TIMEOUT)
+    with closing(client), if_route_is_unknown(too_old):
+        route = f"{volume_route(source.volume)}/archive"
+        yield from client.stream(route, {**query, "path": source.path})

@@ -1,0 +1,71 @@
+"""Sends a manager one file or folder of a backup, as a tar archive."""
+
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from swarmlet.errors import NotFound
+from swarmlet.features.volumes.archive_stream import ArchiveStream, ReadFiles
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volumes.labels import is_archive
+
+#: Bytes in one piece of an archive: what a pipe holds.
+_PIECE: Final = 1 << 16
+
+
+async def send_files(storage: VolumeStorage, request: ReadFiles, stream: ArchiveStream) -> None:
+    """Restore the files into a work folder, and send them. Raises SwarmletError or OSError.
+
+    ``restic dump`` would need no room, but it cannot send a link, and fails only halfway through.
+    """
+
+    async def end_with_the_request() -> None:
+        await stream.wait_closed()
+        wanted.cancel()
+
+    with trio.CancelScope() as wanted:
+        async with files.in_background(end_with_the_request), storage.work_folder() as work:
+            await _restore(storage, request, work)
+            path = await _restored_path(request, work)
+            folder, name = (path, ".") if request.contents else (path.parent, path.name)
+            argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", name)
+            async with files.piped(*argv, end="stdout", cwd=folder) as pipe:
+                while piece := await pipe.receive_some(_PIECE):
+                    await stream.send(bytes(piece))
+            await stream.send(b"")
+
+
+async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> None:
+    spec = request.backup
+    if is_archive(spec.repository):
+        async with files.keeping_reserve(work):
+            await files.run(*TAR, "--extract", f"--file={spec.repository}", cwd=work)
+        return
+    repository = Repository(spec.repository, request.secret, await storage.restic_cache())
+    own = [backup for backup in await repository.backups() if request.name in backup.names]
+    chosen = next((b for b in reversed(own) if b.id.startswith(spec.backup_id)), None)
+    if chosen is None:
+        raise NotFound(
+            f"there is no such backup of volume {request.name}",
+            advice=f"swarmlet volume backups {request.name} lists them",
+        )
+    await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
+
+
+async def _restored_path(request: ReadFiles, work: Path) -> Path:
+    path = await trio.Path(work).resolve() / request.name / "_data" / request.path
+    folder = path if request.contents else path.parent
+    # A link on the way would lead to the node's own files. A link at the end is sent as a link.
+    is_inside = await folder.resolve() == folder and await folder.is_dir()
+    if is_inside and (await path.is_symlink() or await path.exists()):
+        return Path(path)
+    kind = "folder" if request.contents else "file or folder"
+    raise NotFound(
+        f"this backup of volume {request.name} has no {kind} /{request.path}",
+        advice="try an earlier backup, or check the path: links are not followed, and * is not "
+        "expanded; to see a folder's files, copy it to - and add | tar -t",
+    )

@@ -1,0 +1,121 @@
+"""``/swarmlet/volumes/{name}/…``: tar archives out of a backup, and on their way into a volume."""
+
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import msgspec
+import trio
+
+from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.control.volumes.node_requests import secret_of
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.features.volumes.archive_stream import (
+    READ_FILES,
+    TAKE_UPLOAD,
+    ArchiveStream,
+    InnerPath,
+    ReadFiles,
+    TakeUpload,
+)
+from swarmlet.features.volumes.node.files import in_background
+from swarmlet.features.volumes.routes.operations import backup_to_read, plan_upload
+from swarmlet.model.quantities import quote_input
+from swarmlet.rpc.channel import ConnectionLost, OlderPeer
+from swarmlet.rpc.nodes import NodeMethod, closed_on_error
+from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.state.lookup import node_name
+
+_Request = TypeVar("_Request")
+
+#: Seconds in which a node must take the next piece of an upload.
+_PIECE_TIMEOUT: Final = 120.0
+
+
+async def read_files(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/volumes/{name}/archive``: the file or folder ``path`` of a backup."""
+    name, backup, node_id = await backup_to_read(call)
+    text = call.query.get("path", "")
+    path = _inner_path(text)
+    request = ReadFiles(
+        name=name,
+        backup=backup,
+        secret=secret_of(call.backend.view(), backup),
+        path=path,
+        contents=not path or text.endswith("/."),
+    )
+    connection = await _open(call, node_id, READ_FILES, request)
+    stream = ArchiveStream(connection, _title(call, node_id))
+    # The response waits for the first piece, so that a missing file gets a status of its own.
+    async with closed_on_error(connection), in_background(call.exchange.watch_client):
+        first = await stream.receive_piece()
+
+    async def relay() -> None:
+        async with connection:
+            piece = first
+            while piece:
+                await call.exchange.send(piece)
+                piece = await stream.receive_piece()
+
+    return ApiResponse(headers=[(b"Content-Type", b"application/x-tar")], stream=relay)
+
+
+async def upload(call: ApiCall) -> ApiResponse:
+    """``PUT /swarmlet/volumes/{name}/upload``: unpack a tar archive into temporary volumes.
+
+    A copy that breaks off must not count as the volume's data, so a restore from them comes next.
+    """
+    subpath = _inner_path(call.query["subpath"]) if "subpath" in call.query else None
+    group, node_id = await plan_upload(call)
+    name = call.params["name"]
+    request = TakeUpload(
+        name=name,
+        companions=tuple(other for other in group.names if other != name),
+        temporary=f"swarmlet-upload-{call.backend.new_id()[-10:]}",
+        subpath=subpath,
+    )
+    async with await _open(call, node_id, TAKE_UPLOAD, request) as connection:
+        stream = ArchiveStream(connection, _title(call, node_id))
+        send, receive = trio.open_memory_channel[ApiResponse](1)
+
+        async def await_report() -> None:
+            report = await stream.receive_report()
+            body = {"NodeID": node_id, "Volumes": report.volumes, "Warnings": report.warnings}
+            send.send_nowait(ApiResponse(body))
+
+        # The node's refusal ends the upload at once, not after gigabytes.
+        async with in_background(await_report):
+            while piece := await call.exchange.receive_body():
+                await stream.send(piece, _PIECE_TIMEOUT)
+            await stream.send(b"", _PIECE_TIMEOUT)
+            response = await receive.receive()
+    return response
+
+
+def _inner_path(text: str) -> str:
+    """A client's path in its shortest form, without the first slash. Raises InvalidInput."""
+    path = "/".join(part for part in text.split("/") if part not in {"", "."})
+    with suppress(msgspec.ValidationError):
+        return msgspec.convert(path, InnerPath)
+    raise InvalidInput(f"{quote_input(text)} is no path inside a volume")
+
+
+def _title(call: ApiCall, node_id: str) -> str:
+    return f"node {node_name(call.backend.view(), node_id)}"
+
+
+async def _open(
+    call: ApiCall, node_id: str, method: NodeMethod[_Request, None], request: _Request
+) -> TlsStream:
+    try:
+        stream: TlsStream = await call.backend.nodes().open(node_id, method, request)
+    except OlderPeer as exc:
+        raise FailedPrecondition(
+            f"{_title(call, node_id)} runs an older release, which cannot do this",
+            advice="upgrade it, or name another with --node",
+        ) from exc
+    except ConnectionLost as exc:
+        raise ConnectionLost(
+            f"{_title(call, node_id)} does not answer ({exc.message})",
+            advice="try again, or name another with --node",
+        ) from exc
+    return stream
