@@ -56,6 +56,8 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "clock-not-confirmed": Fault.CERTIFICATE,
     "cloned-node-refused": Unlisted.REFUSED,
     "closed-connections-not-deleted": Unlisted.ONE_LOSS,
+    "cluster-backup-failed": Kind.BACKUP_FAILING,
+    "cluster-backups-not-pruned": Unlisted.UNWATCHED,
     "command-dropped": Unlisted.ANSWERED,
     "commit-delayed": Unlisted.MENDED,
     "connection-failed": Unlisted.ANSWERED,

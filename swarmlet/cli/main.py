@@ -56,6 +56,10 @@ GROUP_EXAMPLES: Final = {
     ),
     "node": ("swarmlet node ls", "swarmlet node add root@203.0.113.4"),
     "service": ("swarmlet service create --name web --replicas 3 nginx:1.29",),
+    "backup": (
+        "swarmlet backup enable --env-file backup.env s3:https://s3.example.com/prod",
+        "swarmlet backup ls",
+    ),
     "notify": ("swarmlet notify add https://ntfy.sh/TOPIC", "swarmlet notify test"),
     "route": (
         "swarmlet route ls",
@@ -82,6 +86,8 @@ GROUP_EXAMPLES: Final = {
 
 #: What people look for in a group's help, and would not find among its commands.
 GROUP_NOTES: Final = {
+    "backup": "swarmlet setup brings a whole cluster back from its backups, swarmlet volume "
+    "restore one volume. swarmlet system backup saves only the state, in a file.",
     "certificate": "Each route gets its certificate by itself; see swarmlet route --help.",
     "compose": "A project is a stack, so stack history and stack rollback apply. Put replicas, "
     "HTTPS and backups into compose.swarmlet.yml, which is merged last.",
@@ -101,8 +107,9 @@ GROUP_NOTES: Final = {
     "--secret-add. To read one: swarmlet exec SERVICE cat /run/secrets/NAME.",
     "service": "A service keeps containers of one image running. The service web of the stack shop "
     "is called shop_web.",
-    "volume": "A node creates a volume when a service mounts it. For copies and regular backups, "
-    "see the options --volume-* and --backup-* of service update. swarmlet cp reaches the files.",
+    "volume": "A node creates a volume when a service mounts it. swarmlet backup enable backs up "
+    "all. For copies and own backups, see the options --volume-* and --backup-* of service update. "
+    "swarmlet cp reaches the files.",
 }
 
 

@@ -162,6 +162,15 @@ ROOT: Final[CommandTree] = {
             "logs": _entry("logs:route", "Show the requests of routes, from all nodes"),
         },
     ),
+    "backup": GroupEntry(
+        "Back up the whole cluster: state, images and volumes",
+        {
+            "enable": _entry("cluster_backups.commands:enable", "Name a place, and begin"),
+            "now": _entry("cluster_backups.commands:now", "Back up everything now"),
+            "ls": _entry("cluster_backups.commands:ls", "List the latest backup of each part"),
+            "disable": _entry("cluster_backups.commands:disable", "Stop the backups"),
+        },
+    ),
     "notify": GroupEntry(
         "Send alerts about problems to a chat or a phone",
         {
@@ -363,7 +372,7 @@ COMMAND_HEADINGS: Final = {
     "What applications use": ("volume", "secret", "config", "image", "network"),
     "Watching": ("stats", "events", "audit", "notify", "web", "doctor", "info", "version"),
     "Cluster and machines": (
-        "setup", "node", "upgrade", "update", "system", "rebalance", "import",
+        "setup", "node", "backup", "upgrade", "update", "system", "rebalance", "import",
     ),
     "Access": ("context", "client", "grant", "ca"),
     "On a node, by hand": (

@@ -16,6 +16,7 @@ SYNONYMS: Final = {
     "route": "routes ingress ingresses domain domains",
     "certificate": "certificates cert certs tls ssl https",
     "volume": "volumes pv pvc",
+    "backup": "backups",
     "secret": "secrets",
     "config": "configs configmap configmaps cm",
     "image": "images",

@@ -6,6 +6,7 @@ from swarmlet.features.access.feature import ACCESS
 from swarmlet.features.audit.feature import AUDIT
 from swarmlet.features.autoscaling.feature import AUTOSCALING
 from swarmlet.features.budgets.feature import BUDGETS
+from swarmlet.features.cluster_backups.feature import CLUSTER_BACKUPS
 from swarmlet.features.daemon_ports.feature import DAEMON_PORTS
 from swarmlet.features.dashboard.feature import DASHBOARD
 from swarmlet.features.diagnostics.feature import DIAGNOSTICS
@@ -27,6 +28,7 @@ FEATURES: Final = (
     AUDIT,
     AUTOSCALING,
     BUDGETS,
+    CLUSTER_BACKUPS,
     DAEMON_PORTS,
     DASHBOARD,
     DIAGNOSTICS,

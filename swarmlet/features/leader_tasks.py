@@ -2,6 +2,7 @@
 
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.base import FeatureContext
+from swarmlet.features.cluster_backups.leader import StateSaver
 from swarmlet.features.https.certificates.leader import CertificateLeader
 from swarmlet.features.images.node import ImageLeaderTask
 from swarmlet.features.notifications.leader import NotificationLeader
@@ -17,6 +18,7 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
     return [
         Autoscaler(leader, node),
         CertificateLeader(leader, node),
+        StateSaver(leader, node),
         ImageLeaderTask(leader, node),
         NotificationLeader(leader, node),
         UsageRecorder(leader, node),

@@ -40,6 +40,7 @@ class ProblemKind(enum.StrEnum):
     JOB_FAILED = "job-failed"
     WRITES_LOST = "writes-lost"
     DATA_LEFT_BEHIND = "data-left-behind"
+    BACKUP_FAILING = "backup-failing"
     VOLUME_UNPROTECTED = "volume-unprotected"
     VOLUME_DIFFERS = "volume-differs"
     FILES_UNAPPLIED = "files-unapplied"
@@ -76,6 +77,11 @@ _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 
 #: The usual severity, title and advice of each kind. ``{}`` stands for the object.
 KINDS_SINCE_0_5: Final = {
+    ProblemKind.BACKUP_FAILING: (
+        _WARNING,
+        "the cluster's {} is not backed up",
+        "swarmlet backup ls",
+    ),
     ProblemKind.NETWORK_BROKEN: (_DEGRADED, "the network of node {} is broken", _DOCTOR),
     ProblemKind.DAEMON_FAULT: (_WARNING, "a part of the daemon of node {} does not work", _DOCTOR),
     ProblemKind.DATA_LEFT_BEHIND: (

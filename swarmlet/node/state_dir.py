@@ -9,6 +9,7 @@
     tasks/        assignments, and the last leader    (agent)
     forwarding/   saved kernel settings, DNS names    (net)
     images/       blobs of the image store            (images)
+    backups/      restic's cache, and work files      (features.cluster_backups)
     audit/        the audit log                       (obs.audit_log)
     logs/         the logs of ended tasks             (agent.logs)
     peaks/        two days of peaks of usage          (features.dashboard)
@@ -91,6 +92,7 @@ class StateDir:
         self.volumes = root / "volumes.json"
         self.images = root / "images"
         self.pulled_images = root / "pulled-images.json"
+        self.backups = root / "backups"
         self.logs = root / "logs"
         self.peaks = root / "peaks"
         self.proxy = root / "proxy"
@@ -304,6 +306,7 @@ class StateDir:
         shutil.rmtree(self.tasks, ignore_errors=True)
         shutil.rmtree(self.forwarding, ignore_errors=True)
         self.volumes.unlink(missing_ok=True)
+        shutil.rmtree(self.backups, ignore_errors=True)
         shutil.rmtree(self.logs, ignore_errors=True)
         shutil.rmtree(self.peaks, ignore_errors=True)
         shutil.rmtree(self.proxy, ignore_errors=True)

@@ -88,5 +88,10 @@ def open_state(raw: bytes, passphrase: str) -> bytes:
         ) from exc
 
 
+def derived_password(password: str, purpose: str) -> str:
+    """A second password that opens nothing of the first, and is as slow to guess it from."""
+    return _key(password, purpose.encode()).hex()
+
+
 def _key(passphrase: str, salt: bytes) -> bytes:
     return Scrypt(salt=salt, length=KEY_BYTES, **_COST).derive(passphrase.encode())

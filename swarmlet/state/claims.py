@@ -44,7 +44,8 @@ def used_names(spec: ServiceSpec) -> Iterator[tuple[GrantKind, str]]:
     secrets = (*route_secrets(labels).values(), labels.get(volume_labels.SECRET.name))
     yield from ((SECRET, name) for name in secrets if name)
     yield from ((HOST, name) for route in declared_routes(spec) for name in route.names)
-    if place := labels.get(volume_labels.REPOSITORY.name):
+    place = labels.get(volume_labels.REPOSITORY.name)
+    if place and not volume_labels.wants_no_backup(labels):
         yield BACKUP, place.rstrip("/")
 
 

@@ -529,6 +529,7 @@ def _put_named(
         new = replace(old, spec=replace(old.spec, labels=new.spec.labels))
     new = replace(new, **_metadata(store, old, now))
     table.put(new)
+    store.change.of(table).add(new.id)
     if kind == "secret" and store.routes.guarded_names():  # routes name such secrets
         store.change.services.update(store.routes)
     store.record_write(old, new)
@@ -560,6 +561,7 @@ def _delete_named(store: Store, kind: str, table: NamedTable[_N], ident: str) ->
             about,
         )
     table.delete(ident)
+    store.change.of(table).add(ident)
     store.record_write(stored, None)
     return None
 

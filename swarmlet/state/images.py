@@ -42,6 +42,7 @@ def _put_image(store: Store, command: PutImage, now: Instant) -> Outcome:
         merged = replace(merged, created_at=old.created_at, cached=new.cached and old.cached)
         merged = replace(merged, open_to=_open_to(old, new), built_for=_built_for(old, new))
     images.put(replace(merged, holders=tuple(dict.fromkeys(holders))))
+    store.change.of(images).add(new.id)
     return None
 
 

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import NodeState, OneOff, Service, Task, TaskState
 from swarmlet.model.reboots import turn_of
-from swarmlet.model.specs import Availability
+from swarmlet.model.specs import Availability, ServiceSpec
 from swarmlet.model.volumes import default_policy
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.model.volumes.records import VolumeGroup, slot_volumes, task_volumes
@@ -183,10 +183,31 @@ def must_stop_first(view: StoreView, service: Service, task: Task) -> bool:
 
 
 def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
-    """The merged labels of the services that own a volume group; the first by name wins."""
+    """The merged labels of the services that own a volume group; the first by name wins.
+
+    Unless these name a place for backups, or opt out, the cluster's backups add their settings.
+    """
     services = filter(None, (view.service(service_id) for service_id, _ in group.owners))
     specs = sorted((service.spec for service in services), key=lambda spec: spec.name, reverse=True)
-    return {name: value for spec in specs for name, value in spec.labels.items()}
+    merged = {
+        name: value
+        for spec in specs
+        for name, value in spec.labels.items()
+        if (name, value) != (volume_labels.REPOSITORY.name, volume_labels.NO_BACKUP)
+    }
+    if view.cluster_backups is None or volume_labels.REPOSITORY.name in merged:
+        return merged
+    # One service must not leave the data of another without backups, so all have to opt out.
+    users = specs or _specs_of_followers(view, group)
+    if group.shared or all(volume_labels.wants_no_backup(spec.labels) for spec in users):
+        return merged
+    return view.cluster_backups.volume_labels | merged
+
+
+def _specs_of_followers(view: StoreView, group: VolumeGroup) -> list[ServiceSpec]:
+    """The services that follow a group without owning it, as after a user has moved it."""
+    idents = {task.service_id for task in tasks_of(view, *group.names) if task.is_active}
+    return [service.spec for service in filter(None, map(view.service, idents))]
 
 
 def has_settings(view: StoreView, group: VolumeGroup) -> bool:

@@ -18,17 +18,24 @@ from cryptography.hazmat.primitives.poly1305 import Poly1305
 CHUNKER_POLYNOMIAL = "3da3358b4dc173"
 
 
-def create_repository(folder: Path, password: str) -> None:
-    salt, key = os.urandom(64), os.urandom(64)
+def create_repository(folder: Path, password: str) -> bytes:
+    """Returns the master key, for :func:`add_key`."""
+    key = os.urandom(64)
+    for name in ("data", "index", "keys", "locks", "snapshots"):
+        (folder / name).mkdir(parents=True, exist_ok=True)
+    add_key(folder, key, password)
+    config = {"version": 2, "id": os.urandom(32).hex(), "chunker_polynomial": CHUNKER_POLYNOMIAL}
+    (folder / "config").write_bytes(_seal(key, config))
+    return key
+
+
+def add_key(folder: Path, key: bytes, password: str) -> None:
+    salt = os.urandom(64)
     keys = {"encrypt": _text(key[:32]), "mac": {"k": _text(key[32:48]), "r": _text(key[48:])}}
     key_of_password = hashlib.scrypt(password.encode(), salt=salt, n=2, r=1, p=1, dklen=64)
     key_file = {"kdf": "scrypt", "N": 2, "r": 1, "p": 1, "salt": _text(salt)}
     content = json.dumps(key_file | {"data": _text(_seal(key_of_password, keys))}).encode()
-    for name in ("data", "index", "keys", "locks", "snapshots"):
-        (folder / name).mkdir(parents=True, exist_ok=True)
     (folder / "keys" / hashlib.sha256(content).hexdigest()).write_bytes(content)
-    config = {"version": 2, "id": os.urandom(32).hex(), "chunker_polynomial": CHUNKER_POLYNOMIAL}
-    (folder / "config").write_bytes(_seal(key, config))
 
 
 def _seal(key: bytes, document: dict) -> bytes:

@@ -31,10 +31,12 @@ from swarmlet.model.networks import NetworkSpec
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.specs import ConfigSpec, SecretSpec, ServiceSpec
 from swarmlet.model.stacks import stack_of
-from swarmlet.model.volumes.labels import KEEP
+from swarmlet.model.volumes.labels import KEEP, REPOSITORY
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Seconds
 from swarmlet.state.access import grants_of, is_by_deployer
 from swarmlet.state.commands import PutService
+from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels
 
 #: Timeout in seconds for a node's engine to describe a container or a volume.
@@ -119,10 +121,19 @@ async def put_service(call: ApiCall, command: PutService) -> None:
 
 def retention_denials(call: ApiCall, spec: ServiceSpec) -> Iterator[Denial]:
     """Refuse a deploy-only client's change of how many backups of a volume are kept."""
-    if call.caller.deploy_only and (keep := KEEP.read(spec.labels)):
+    if call.caller.deploy_only and (keep := _asked_retention(call.unfiltered.view(), spec)):
         groups = references.volume_groups(scope := StackScope.of(call.unfiltered.view(), spec))
         if any(g.backed_up_at and KEEP.read(group_labels(scope.view, g)) != keep for g in groups):
             yield Denial(f"Labels.{KEEP.name}", "another value may delete backups", "ask an admin")
+
+
+def _asked_retention(view: StoreView, spec: ServiceSpec) -> Retention | None:
+    """A spec's retention. If it drops its own, that of the cluster's backups takes its place."""
+    old = view.service_by_name(spec.name)
+    drops_own = old is not None and KEEP.name in old.spec.labels and KEEP.name not in spec.labels
+    if drops_own and view.cluster_backups and REPOSITORY.name not in spec.labels:
+        return KEEP.read(view.cluster_backups.volume_labels)
+    return KEEP.read(spec.labels)
 
 
 def require_changeable(call: ApiCall, service: Service | None) -> None:

@@ -25,6 +25,7 @@ from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
 from swarmlet.control.volumes.notes import volume_warnings
+from swarmlet.control.volumes.settings import require_backup_place
 from swarmlet.errors import InvalidInput
 from swarmlet.model import constraints
 from swarmlet.model.access import viewer_socket
@@ -83,6 +84,7 @@ async def admit(
         await _validate(call, spec, old)
         await call.step(_require_storable, call.backend.view(), spec)
         schedules.require_supported(call.backend.view(), spec)
+        require_backup_place(call.backend.view(), spec, old.spec if old else None)
         https.require_supported(call.backend.view(), spec, old)
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())

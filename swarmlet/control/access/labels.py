@@ -127,7 +127,8 @@ def _volume_policy(scope: StackScope, path: str, text: str) -> Denials:
 
 def _backup_place(scope: StackScope, path: str, text: str) -> Denials:
     reason = "the nodes would write there as root"
-    yield from references.range_denials(scope, kinds.BACKUP, text, path, reason)
+    if text != volume_labels.NO_BACKUP:
+        yield from references.backup_place_denials(scope, text, path, reason)
     yield from _own_volumes(scope, path, text)
 
 

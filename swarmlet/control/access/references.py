@@ -146,6 +146,16 @@ def image_denials(scope: StackScope, path: str, image: str) -> Denials:
 # --- grants that cover many names ---------------------------------------------------------------
 
 
+def backup_place_denials(scope: StackScope, place: str, path: str, reason: str) -> Denials:
+    """A place for backups must be granted. No grant covers those of the cluster's own backups."""
+    cluster = scope.view.cluster_backups
+    if cluster and cluster.contains(place):
+        remedy = "name no place, and the cluster's backups apply"
+        yield Denial(path, f"{shorten(place)} has the backups of the whole cluster", remedy)
+    else:
+        yield from range_denials(scope, grants.BACKUP, place, path, reason)
+
+
 def range_denials(
     scope: StackScope, kind: grants.GrantKind, name: str, path: str, reason: str
 ) -> Denials:

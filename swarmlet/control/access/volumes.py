@@ -6,7 +6,7 @@ from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.access import grants
 from swarmlet.model.stacks import stack_of
-from swarmlet.model.volumes.records import OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import CLUSTER_KEY, OperationKind, VolumeGroup, VolumeOperation
 
 
 def volume_denials(scope: StackScope, path: str, name: str) -> Denials:
@@ -33,7 +33,7 @@ def backup_denials(scope: StackScope, repository: str, secret: str) -> Denials:
     """The place and the secret that a request names; "" for those of the volume's services."""
     if repository:
         reason = "the nodes would read and write there as root"
-        yield from references.range_denials(scope, grants.BACKUP, repository, "Repository", reason)
+        yield from references.backup_place_denials(scope, repository, "Repository", reason)
     if secret:
         yield from references.own_secret_denials(scope, "Secret", secret)
 
@@ -42,9 +42,13 @@ def operation_denials(scope: StackScope, operation: VolumeOperation) -> Denials:
     """Judge the final operation: a backup may have brought further volumes into it."""
     backup = operation.backup
     is_copy = backup is not None and not backup.repository  # its sources are volumes of the node
-    for name in (*operation.names, *(backup.sources.values() if backup and is_copy else ())):
+    # The cluster's repository needs no grant, and has the volumes of all stacks. Only their names
+    # keep a deployer from the data of others.
+    is_clusters = backup is not None and backup.secret_id == CLUSTER_KEY
+    sources = backup.sources.values() if backup and (is_copy or is_clusters) else ()
+    for name in (*operation.names, *sources):
         yield from volume_denials(scope, "Volume", name)
-    if backup is not None:
+    if backup is not None and not is_clusters:
         yield from backup_denials(scope, backup.repository, "")
     node = scope.view.node(operation.target)
     takes_data = operation.kind is not OperationKind.BACKUP  # a backup runs where the data is

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import connectivity, lost_nodes
+from swarmlet.control.cluster_backups.timing import backup_problems
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.problems.clients import client_problems
@@ -69,6 +70,7 @@ def find_problems(
     for host in list(view.routes.hosts()):
         found += _certificate_problems(view, host)
         yield None
+    found += backup_problems(view, now)
     found += _network_problems(view)
     found += _receiver_problems(view, now)
     found += client_problems(view, now)

@@ -46,7 +46,8 @@ def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
     for service in filter(None, services):
         if volumes.policy_of(view, service):
             tasks += view.active_tasks(service.id)
-    if change.cluster or change.containers:  # a one-off may have ended
+    # A one-off may have ended, and the cluster's backups give settings to every group.
+    if change.cluster or change.containers or change.of(view.backup_settings):
         names.update(group.id for group in view.volumes.ordered())
     for task in tasks + volumes.tasks_of(view, *change.volumes):
         names.update(volumes.unlocated(view, task))

@@ -9,7 +9,13 @@ from swarmlet.model import rehearsal
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
-from swarmlet.model.volumes.records import BackupSpec, VolumeGroup, VolumeOperation, slot_volumes
+from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    BackupSpec,
+    VolumeGroup,
+    VolumeOperation,
+    slot_volumes,
+)
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.runtime.clock import SECOND
@@ -49,6 +55,10 @@ def requests(
 
 def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
     """The password and keys of a backup repository; empty if their secret was removed."""
+    cluster = view.cluster_backups
+    # Only for its own repository: the place may have changed since the operation began.
+    if backup.secret_id == CLUSTER_KEY and cluster and cluster.is_for_volumes(backup.repository):
+        return cluster.volumes_secret
     stored = view.secrets.get(backup.secret_id)
     return stored.data if stored else b""
 
@@ -112,6 +122,12 @@ def _backup_request(
         and backup.service_id in {"", task.service_id}
     )
     container = next(containers, "")
+    last = group.backup_record(backup.repository)
+    repository_id = ""
+    if view.cluster_backups and backup.secret_id == CLUSTER_KEY:
+        repository_id = view.cluster_backups.volumes_repository_id
+        if last and last.repository_id not in {"", repository_id}:
+            last = None  # an admin has begun the cluster's backups anew
     return rpc.BackUpVolumes(
         names=op.names,
         attempt=op.attempt,
@@ -120,7 +136,8 @@ def _backup_request(
         secret=secret_of(view, backup),
         container=container,
         max_pause=_max_pause(view, group),
-        last=group.backup_record(backup.repository),
+        last=last,
+        repository_id=repository_id,
         inherits=view.format < formats.V0_3,
         is_scheduled=not op.request_id,
         verified_id=group.verified_id,

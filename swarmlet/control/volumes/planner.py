@@ -756,8 +756,9 @@ class _Planner:
     def _due_stamping(self) -> VolumeOperation | None:
         """The operation that stamps the primary's volumes, or checks their stamps, if it is due."""
         group = self._group
-        if group.by_default and not group.protected:
-            # Its node would refuse docker volume rm, on which scripts rely that reset a stack.
+        if group.by_default and not (group.protected or group.stamp):
+            # Its node would refuse docker volume rm, on which scripts rely that reset a stack. But
+            # once a backup has stamped the volume, no task would start after such a removal.
             return None
         if not group.protected:
             # Before a task has run, the volumes may not exist, and the operation would fail.

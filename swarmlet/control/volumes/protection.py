@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.control.volumes import settings
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import NANOS, format_age, format_duration
@@ -440,10 +441,17 @@ def overdue(view: StoreView, group: VolumeGroup, now: Instant) -> Iterator[Probl
     schedule = labels.SCHEDULE.read(group_labels)
     if schedule is None or not group.scheduled_at or view.is_rehearsal:
         return
-    due = schedule.next_after(group.scheduled_at)
+    if missed := missed_backup(schedule, group.scheduled_at, now):
+        yield Problem(missed)
+
+
+def missed_backup(schedule: CronSchedule, scheduled_at: Instant, now: Instant) -> str:
+    """Says that the first backup after ``scheduled_at`` is overdue; "" if it is not."""
+    due = schedule.next_after(scheduled_at)
     # A backup takes time. Without a grace, each one would raise an alarm while it runs.
-    if due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
-        yield Problem(f"the backup that was due at {schedule.format_time(due)} is not done")
+    if scheduled_at and due < now and min(schedule.next_after(due), due + BACKUP_GRACE) < now:
+        return f"the backup that was due at {schedule.format_time(due)} is not done"
+    return ""
 
 
 # --- departing nodes ------------------------------------------------------------------------------

@@ -15,10 +15,17 @@ from swarmlet.control.volumes import left_data
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.objects import Node, NodeState, Service, Task
-from swarmlet.model.specs import Mount, Resources
+from swarmlet.model.specs import Mount, Resources, ServiceSpec
 from swarmlet.model.volumes import labels
-from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, slot_volumes
+from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    BackupSpec,
+    OperationKind,
+    VolumeGroup,
+    slot_volumes,
+)
 from swarmlet.model.volumes.retention import Retention
+from swarmlet.state import formats
 from swarmlet.state.lookup import find_secret
 from swarmlet.state.sidecars import group_spec, main_of
 from swarmlet.state.stopping import is_stopped
@@ -297,27 +304,72 @@ def verify_spec(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> Back
     return replace(backup, service_id=service.id, command=command)
 
 
-def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:
-    """The backup spec from the owners' labels and ``overrides``. Raises InvalidInput, NotFound."""
-    settings = {**group_labels(view, group), **overrides}
-    repository = labels.REPOSITORY.get(settings, "")
-    secret = labels.SECRET.get(settings, "")
-    if not repository:
-        raise InvalidInput(
-            f"{group.title} has no place for backups",
-            advice="name one with --to (to read a backup: --from), "
-            f"or set the service label {labels.REPOSITORY.name}",
-        )
-    if not secret and not labels.is_archive(repository):
+def require_backup_place(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> None:
+    """Refuse backup settings that would have no effect in this cluster. Raises SwarmletError."""
+    if labels.wants_no_backup(spec.labels) and view.format < formats.V0_5:
+        # It would take the label for a setting, and place tasks by other rules than this manager.
+        subject = f"{labels.REPOSITORY.name}={labels.NO_BACKUP}"
+        raise formats.older_manager("does not know this value", subject=subject)
+    if view.cluster_backups or labels.REPOSITORY.name in spec.labels:
+        return
+    # What a service had while the cluster's backups were on must not block its other changes.
+    kept = old.labels if old and labels.REPOSITORY.name not in old.labels else {}
+    for label in labels.NEED_PLACE:
+        if label.name in spec.labels and label.name not in kept:
+            raise InvalidInput(
+                f"service {spec.name}: label {label.name} needs {labels.REPOSITORY.name}",
+                advice="set that label, or let an admin run swarmlet backup enable PLACE",
+            )
+
+
+def cluster_spec(view: StoreView) -> BackupSpec | None:
+    """The spec for reading the volumes in the cluster's backups; None while these are off."""
+    cluster = view.cluster_backups
+    if cluster is None:
+        return None
+    return BackupSpec(repository=cluster.volumes_repository, secret_id=CLUSTER_KEY)
+
+
+def _place_in_cluster(view: StoreView, group: VolumeGroup) -> str:
+    """The cluster's repository, for a volume that has lost its service or has opted out; or ""."""
+    cluster = view.cluster_backups
+    if cluster is None:
+        return ""
+    if group.backups and not cluster.is_for_volumes(group.backups[-1].repository):
+        return ""  # its newer backups are elsewhere, and a restore would take an old one
+    return cluster.volumes_repository
+
+
+def _secret_id(view: StoreView, repository: str, secret: str) -> str:
+    if labels.is_archive(repository):
+        return ""
+    if not secret:
         raise InvalidInput(
             "a repository of restic needs a password",
             advice="create a secret with a line RESTIC_PASSWORD=…, and name it with --secret",
         )
     try:
-        secret_id = "" if labels.is_archive(repository) else find_secret(view, secret).id
+        return find_secret(view, secret).id
     except NotFound as exc:
         advice = f"create it with the repository's RESTIC_PASSWORD: swarmlet secret create {secret}"
         raise NotFound(exc.message, advice=f"{advice} FILE", about=exc.about) from None
+
+
+def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str]) -> BackupSpec:
+    """The backup spec from the owners' labels and ``overrides``. Raises InvalidInput, NotFound."""
+    settings = {**group_labels(view, group), **overrides}
+    repository = labels.REPOSITORY.get(settings, "") or _place_in_cluster(view, group)
+    if not repository:
+        raise InvalidInput(
+            f"{group.title} has no place for backups",
+            advice=f"name one, or set the service label {labels.REPOSITORY.name}; for all "
+            "volumes: swarmlet backup enable PLACE",
+        )
+    cluster = view.cluster_backups
+    if cluster and cluster.is_for_volumes(repository) and labels.SECRET.name not in overrides:
+        secret_id = CLUSTER_KEY
+    else:
+        secret_id = _secret_id(view, repository, labels.SECRET.get(settings, ""))
     # A command runs in the service whose label it is, which may be another stack's than the rest.
     command = group_labels(view, group).get(labels.COMMAND.name)
     services = sorted(

@@ -12,19 +12,25 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import (
     INCOMPLETE,
     Repository,
+    RepositoryMissing,
     SnapshotSummary,
+    is_missing,
+    is_wrong_password,
     time_options,
 )
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.layout import BackupManifest
-from swarmlet.model.cluster_backups.settings import PASSWORD
-from swarmlet.model.volumes.labels import parse_backup_secret
+from swarmlet.model.volumes.labels import password_in
 from swarmlet.runtime import clock, durable
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import backups
 
 #: The name of the host in all snapshots, since any manager may write them.
 _HOST: Final = "--host=swarmlet"
+
+
+class WrongBackupPassword(FailedPrecondition):
+    """A repository of the cluster's backups has no key for this password."""
 
 
 class SavedState(NamedTuple):
@@ -42,13 +48,27 @@ class ClusterRepository(Repository):
 
     def __init__(self, place: str, secret: bytes, cache: Path) -> None:
         super().__init__(layout.cluster_repository(place), secret, cache)
-        self._password = parse_backup_secret(secret, place)[PASSWORD]
+        self._place = place
+        self._password = password_in(secret)
 
     # --- reading --------------------------------------------------------------------------------
 
     async def states(self) -> list[SavedState]:
         """The saved states of all clusters, the oldest first."""
-        snapshots = await self._list_snapshots()
+        try:
+            snapshots = await self._list_snapshots()
+        except files.ProgramFailed as exc:
+            if is_wrong_password(exc):
+                raise WrongBackupPassword(
+                    f"the password does not open the backups in {self._place}",
+                    advice="use the RESTIC_PASSWORD with which swarmlet backup enable was run",
+                ) from exc
+            if is_missing(exc):
+                raise RepositoryMissing(
+                    f"no backups of a cluster were found in {self._place}: {exc.message}",
+                    advice="check the keys, and name the place as swarmlet backup enable got it",
+                ) from exc
+            raise
         present = {snapshot.id for snapshot in snapshots}
         states = []
         for snapshot in snapshots:

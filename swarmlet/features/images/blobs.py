@@ -72,6 +72,11 @@ class BlobStore:
         self._used_at: dict[str, float] = {}
         self._started_at = clock()
 
+    @property
+    def folder(self) -> Path:
+        """Where the blobs are that have been persisted."""
+        return self._durable
+
     def open(self, digest: str) -> BinaryIO | None:
         with self._lock, suppress(FileNotFoundError):
             folder = self.ingest if digest in self._verified else self._durable

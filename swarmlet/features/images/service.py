@@ -4,8 +4,8 @@ import base64
 import math
 import secrets
 import socket
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -82,6 +82,9 @@ MAX_REPORTED: Final = 1000
 #: Seconds to keep an idle blob on a node that is not a holder, and to keep an unfinished push.
 CACHE_LIFE: Final = 600.0
 LEASE_LIFE: Final = 3600.0
+
+#: The holder of the lease on blobs that a backup reads. No repository has this name.
+_READER: Final = "a backup"
 
 
 class _StoreFile(msgspec.Struct):
@@ -211,6 +214,21 @@ class ImageService:
                 with suppress(SwarmletError):  # a container uses it
                     await self.engine.remove_image(name)
         return held
+
+    @asynccontextmanager
+    async def on_disk(self, image: StoredImage) -> AsyncGenerator[Path]:
+        """Fetch and verify an image's blobs. Yields the folder that has them under their digests.
+
+        On a node that is no holder, a later sweep removes them again. Raises SwarmletError.
+        """
+        blobs = self.store.blobs
+        try:
+            with blobs.lease(_READER, *image.blobs):
+                await _in_thread(partial(self.store.prefetch, image.id))
+                await _in_thread(partial(blobs.persist, image.blobs))
+                yield blobs.folder
+        finally:
+            blobs.release(_READER, image.blobs)
 
     async def disk_usage(self) -> int:
         return await _in_thread(self.store.blobs.disk_usage)

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import repository_key
 from swarmlet.runtime.clock import Instant
 
 DEFAULT_SCHEDULE: Final = "0 3 * * *"
@@ -41,16 +42,33 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
         return layout.volumes_repository(self.place)
 
     @property
+    def volume_labels(self) -> dict[str, str]:
+        """The backup settings of a volume that has none of its own."""
+        return {
+            labels.REPOSITORY.name: self.volumes_repository,
+            labels.SCHEDULE.name: self.schedule,
+            labels.KEEP.name: self.keep,
+        }
+
+    def contains(self, repository: str) -> bool:
+        """Whether a place for a volume's backups is one of the two repositories, or lies in one."""
+        own = (self.cluster_repository, self.volumes_repository)
+        folders = tuple(f"{repository_key(each)}/" for each in own)
+        return f"{repository_key(repository)}/".startswith(folders)
+
+    def is_for_volumes(self, repository: str) -> bool:
+        return repository_key(repository) == repository_key(self.volumes_repository)
+
+    @property
     def password(self) -> str:
-        return labels.parse_backup_secret(self.secret, self.place)[PASSWORD]
+        return labels.password_in(self.secret)
 
     def reached_at(self, place: str, secret: bytes) -> "ClusterBackups":
         """The settings for the same repositories at another place, or with other keys.
 
         ``secret`` has the admin's password. Raises ValueError if it lacks something.
         """
-        own = labels.parse_backup_secret(self.volumes_secret, self.place)[PASSWORD]
-        volumes_secret = with_password(secret, place, own)
+        volumes_secret = with_password(secret, place, labels.password_in(self.volumes_secret))
         return replace(self, place=place, secret=secret, volumes_secret=volumes_secret)
 
     def __repr__(self) -> str:
@@ -59,9 +77,8 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
 def with_password(secret: bytes, place: str, password: str) -> bytes:
     """A backup's secret with its keys and its CA, and this password. Raises ValueError."""
-    # Of two lines with one name, the last counts.
-    line = f"\n{PASSWORD}={password}\n".encode(errors="surrogateescape")
-    return labels.format_backup_secret(labels.parse_backup_secret(secret + line, place))
+    values = labels.parse_backup_secret(secret, place)
+    return labels.format_backup_secret(values | {PASSWORD: password})
 
 
 class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

@@ -18,6 +18,9 @@ DEFAULT_FAILOVER_AFTER: Final = 300 * SECOND
 DEFAULT_MAX_PAUSE: Final = 60 * SECOND
 MAX_COPIES: Final = 5
 
+#: The value of ``backup.to`` with which a service opts out of the cluster's backups.
+NO_BACKUP: Final = "none"
+
 #: The default of ``max-age`` is three times ``every`` plus this time.
 _AGE_SLACK: Final = 30 * SECOND
 
@@ -30,7 +33,7 @@ STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
 #: For plain restic, this names a file with a private CA. A secret holds the certificates instead.
 CA_KEY: Final = "RESTIC_CACERT"
 
-_SECRET_KEYS: Final = (
+SECRET_KEYS: Final = (
     "RESTIC_PASSWORD",
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
@@ -79,12 +82,21 @@ def parse_repository(text: str) -> str:
     return text
 
 
-def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
+def _parse_destination(text: str) -> str:
+    return "" if text == NO_BACKUP else parse_repository(text)
+
+
+def parse_backup_secret(
+    data: bytes, repository: str, defaults: Mapping[str, str] | None = None
+) -> dict[str, str]:
     """Parse a secret's ``NAME=VALUE`` lines as restic's environment. Errors quote no value.
 
-    PEM certificates may stand between the lines. They become the value of CA_KEY.
+    PEM certificates may stand between the lines. They become the value of CA_KEY. ``defaults`` are
+    parsed values for what the secret lacks.
     """
-    values = _secret_lines(data)
+    given = _secret_lines(data)
+    given.pop(CA_KEY, None)
+    values = {**(defaults or {}), **given}
     required = ["RESTIC_PASSWORD"]
     if repository.startswith("s3:"):
         required += ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
@@ -97,7 +109,6 @@ def parse_backup_secret(data: bytes, repository: str) -> dict[str, str]:
             f"nodes do not read the file that {CA_KEY} names; put its certificates into the "
             "secret: cat backup.env ca.pem | swarmlet secret create NAME -"
         )
-    values.pop(CA_KEY, None)
     if bodies := _CERTIFICATE.findall(data):
         values[CA_KEY] = "".join(map(_as_pem, bodies))
     return values
@@ -107,6 +118,11 @@ def format_backup_secret(values: Mapping[str, str]) -> bytes:
     """The secret that :func:`parse_backup_secret` reads as these values."""
     lines = [f"{name}={value}\n" for name, value in values.items() if name != CA_KEY]
     return "".join([*lines, values.get(CA_KEY, "")]).encode(errors="surrogateescape")
+
+
+def password_in(data: bytes) -> str:
+    """The password in a backup's secret; "" if it has none. Raises ValueError."""
+    return _secret_lines(data).get("RESTIC_PASSWORD", "")
 
 
 def missing_ca_file(data: bytes) -> str:
@@ -120,7 +136,7 @@ def _secret_lines(data: bytes) -> dict[str, str]:
     values: dict[str, str] = {}
     for number, line in enumerate(text.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
         name, _, value = line.decode(errors="surrogateescape").partition("=")
-        if name in _SECRET_KEYS and "\0" not in value:
+        if name in SECRET_KEYS and "\0" not in value:
             values[name] = value
         elif line.startswith(b"-----BEGIN"):
             raise ValueError(
@@ -128,7 +144,7 @@ def _secret_lines(data: bytes) -> dict[str, str]:
                 "only its blocks from BEGIN CERTIFICATE to END CERTIFICATE, and no key"
             )
         elif line.strip() and not line.startswith(b"#"):
-            names = ", ".join(_SECRET_KEYS)
+            names = ", ".join(SECRET_KEYS)
             raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
     return values
 
@@ -187,10 +203,10 @@ MAX_PAUSE: Final = Label(
 )
 REPOSITORY: Final = Label(
     "swarmlet.backup.to",
-    parse_repository,
+    _parse_destination,
     "--backup-to",
     "PLACE",
-    "Back up local volumes to this folder or s3: address.",
+    "Back up local volumes to this folder or s3: address, and not with the cluster; or none.",
 )
 SCHEDULE: Final = Label(
     "swarmlet.backup.schedule", parse_cron, "--backup-schedule", "CRON", "Back up at these times."
@@ -242,11 +258,10 @@ _REQUIRES: Final = (
     (EVERY, COPIES),
     (FAILOVER_AFTER, COPIES),
     (MAX_AGE, COPIES),
-    (SCHEDULE, REPOSITORY),
-    (KEEP, REPOSITORY),
-    (VERIFY, REPOSITORY),
-    (VERIFY_COMMAND, REPOSITORY),
 )
+
+#: Labels that have no effect without a place for backups: the service's own, or the cluster's.
+NEED_PLACE: Final = (SCHEDULE, KEEP, VERIFY, VERIFY_COMMAND)
 
 
 def max_age(labels: Mapping[str, str]) -> int:
@@ -259,13 +274,20 @@ def is_opted_out(labels: Mapping[str, str]) -> bool:
     return labels.get(POLICY.name) == "none"
 
 
+def wants_no_backup(labels: Mapping[str, str]) -> bool:
+    """Whether a service has opted out of the cluster's backups."""
+    return labels.get(REPOSITORY.name) == NO_BACKUP
+
+
 def has_settings(spec: ServiceSpec) -> bool:
     """Whether a service has any volume label, so that the cluster's default does not apply."""
     return has_volume_label(spec.labels)
 
 
 def has_volume_label(labels: Mapping[str, str]) -> bool:
-    return not labels.keys().isdisjoint(_NAMES)  # iterates over the smaller set
+    # To opt out of backups must not end the default policy, or a drain would stop the service.
+    names = _NAMES - {REPOSITORY.name} if wants_no_backup(labels) else _NAMES
+    return not labels.keys().isdisjoint(names)  # iterates over the smaller set
 
 
 def has_implied_policy(spec: ServiceSpec) -> bool:
@@ -365,6 +387,13 @@ def empty_elsewhere(sources: list[str]) -> str:
 def _label_errors(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     labels = spec.labels
     given = [label.name for label in GROUP.labels if label.name in labels]
+    if wants_no_backup(labels):
+        for setting in NEED_PLACE:
+            if setting.name in labels:
+                yield setting.name, f"conflicts with {REPOSITORY.name}={NO_BACKUP}"
+        given.remove(REPOSITORY.name)  # every kind of service may opt out
+        if not given:
+            return
     if is_opted_out(labels):
         # The other settings would have no effect, and their owner would rely on them.
         for name in given:

@@ -3,6 +3,7 @@
 import enum
 import posixpath
 import re
+from typing import Final
 
 import msgspec
 
@@ -38,6 +39,10 @@ class OperationPhase(enum.StrEnum):
     TRIAL = "trial"
     #: The snapshot becomes the volumes of the target.
     INSTALL = "install"
+
+
+#: Stands for the key of the cluster's backups in ``BackupSpec.secret_id``. No secret has this ID.
+CLUSTER_KEY: Final = "cluster backups"
 
 
 class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -119,6 +119,8 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     is_scheduled: bool = False
     #: The last backup that was verified. It does not expire.
     verified_id: str = ""
+    #: restic's ID of the repository, if that belongs to the cluster's backups.
+    repository_id: str = ""
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):

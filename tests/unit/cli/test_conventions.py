@@ -163,6 +163,8 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     api.on("GET /swarmlet/routes", {"Routes": [{**route, "Service": "shop_web", "ServiceID": "s"}]})
     api.on("GET /swarmlet/grants", [{"Stack": "shop", "Kind": "port", "Value": "80", "Used": ""}])
     api.on("GET /swarmlet/notifications", NOTIFICATIONS)
+    saved = {"Names": ["data"], "Repository": "", "BackedUpAt": "", "Status": "no place"}
+    api.on("GET /swarmlet/cluster-backups", {"Place": "", "Volumes": [saved], "LeftOut": []})
     api.on("GET /swarmlet/images", [listed_image("n1")])
     api.on("GET /swarmlet/clients", [{"Name": "ci", "Expired": False, "Void": False, **stamps}])
 

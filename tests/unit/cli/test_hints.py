@@ -84,7 +84,6 @@ image prune -a: system prune
 login: stack deploy -c FILE --with-registry-auth | context create
 config use-context prod: context use
 cluster status: status
-backup: volume backup | system backup
 secret update key: service update --secret-rm
 job create: service create --name JOB
 domains:add shop.example.com: service update --route-add

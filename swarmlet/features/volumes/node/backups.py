@@ -212,6 +212,10 @@ class VolumeBackups:
 
 async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str:
     """Open the repository of the earlier backups, or create the first one. Returns its ID."""
+    if request.repository_id:
+        # A node must not create this one: the admin's password would not open it.
+        await repository.open_known(request.repository_id)
+        return request.repository_id
     last = None if request.backup.is_new else request.last
     advice = (
         "mount or restore its storage, or begin anew: "

@@ -164,7 +164,7 @@ class Repository:
         try:
             config = await self._run("cat", "config", "--no-lock", silence=FIRST_TIMEOUT)
         except files.ProgramFailed as exc:
-            if not _NO_REPOSITORY.search(exc.stderr):
+            if not is_missing(exc):
                 raise
             if not create:
                 raise RepositoryMissing(exc.message) from exc
@@ -173,6 +173,25 @@ class Repository:
             return await self.open(create=False)
         await self._run("unlock")  # only the locks of dead processes
         return msgspec.json.decode(config, type=_Config).id
+
+    async def open_known(self, ident: str) -> None:
+        """Open a repository of the cluster's backups for writing. It must have this ID."""
+        advice = "mount or restore its storage, or begin anew: swarmlet backup enable PLACE"
+        try:
+            found = await self.open(create=False)
+        except RepositoryMissing as exc:
+            raise FailedPrecondition(
+                f"the repository of the cluster's backups is not there; {advice} ({exc.message})"
+            ) from exc
+        if found != ident:
+            raise FailedPrecondition(
+                f"another repository has replaced that of the cluster's backups; {advice}"
+            )
+
+    async def add_password(self, password: str) -> None:
+        """Let a second password open the repository."""
+        argv = ("key", "add", "--new-password-file=/dev/stdin")
+        await self._run(*argv, stdin=password.encode(), silence=FIRST_TIMEOUT)
 
     async def _list_snapshots(self) -> list[_Snapshot]:
         output = await self._run("snapshots", "--json", "--no-lock", silence=FIRST_TIMEOUT)
@@ -324,6 +343,15 @@ class Repository:
 
 class RepositoryMissing(FailedPrecondition):
     """A restic repository does not exist, or cannot be reached."""
+
+
+def is_missing(failure: files.ProgramFailed) -> bool:
+    """Whether restic has found no repository, or could not reach it."""
+    return _NO_REPOSITORY.search(failure.stderr) is not None
+
+
+def is_wrong_password(failure: files.ProgramFailed) -> bool:
+    return "wrong password" in failure.stderr  # only 0.17 and later have an exit status for it
 
 
 async def _interrupt(process: trio.Process) -> None:

@@ -17,7 +17,9 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
 from swarmlet.state import snapshot
+from swarmlet.state.commands import SetClusterBackups
 
+from tests.fakes.cluster_backups import BACKUPS
 from tests.fakes.deployers import (
     BLOG,
     DEPLOYER,
@@ -37,6 +39,13 @@ BIND = {"Mounts": [{"Type": "bind", "Source": "/", "Target": "/host"}]}
 PORT = {"EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]}}
 NIGHTLY = {"labels": {"swarmlet.schedule": "@daily"}, "Mode": {"ReplicatedJob": {}}}
 WEB = "/services/shop_web"
+
+
+OPERATIONS = "swarmlet.features.volumes.routes.operations"
+
+
+async def vacant(_call, name):
+    return VolumeGroup(names=(name,))
 
 
 class Shop:
@@ -453,6 +462,57 @@ async def test_a_restore_does_not_replace_a_volume_that_has_a_foreign_label(
     path = "/swarmlet/volumes/shop_data/restore"
     assert (await shop.send("POST", path, body | {"Name": "shop_old"})).status == 404
     assert (await shop.ok("POST", path, body | {"Name": "shop_new"}))["ID"]
+
+
+@pytest.fixture
+async def cluster_backups(shop, volumes):
+    shop.backend.apply(SetClusterBackups(settings=BACKUPS))
+
+
+@pytest.mark.parametrize(
+    ("action", "body"), [("backup", {}), ("restore", {}), ("restore", {"Name": "shop_old"})]
+)
+async def test_a_deployer_needs_no_grant_for_its_volumes_in_the_clusters_backups(
+    shop, cluster_backups, action, body, monkeypatch
+):
+    monkeypatch.setattr(f"{OPERATIONS}._locate", vacant)
+    assert (await shop.ok("POST", f"/swarmlet/volumes/shop_data/{action}", body))["ID"]
+
+
+@pytest.mark.parametrize("body", [{}, {"Name": "shop_old"}])
+async def test_the_clusters_backups_give_a_deployer_no_volume_that_was_saved_with_its_own(
+    shop, cluster_backups, volumes, body, monkeypatch
+):
+    monkeypatch.setattr(f"{OPERATIONS}._locate", vacant)
+    volumes.saved = ("blog_data", "shop_data")
+    path = "/swarmlet/volumes/shop_data/restore"
+    assert "blog_data does not belong" in await shop.refused("POST", path, body)
+
+
+async def test_a_deployer_cannot_read_the_clusters_backups_of_another_stack(
+    shop, cluster_backups, volumes
+):
+    path = "/swarmlet/volumes/blog_data"
+    listing = await shop.send("GET", f"{path}/backups")
+    restore = await shop.send("POST", f"{path}/restore", {"Name": "shop_old"})
+    assert (listing.status, restore.status, volumes.read) == (404, 404, [])
+
+
+@pytest.mark.parametrize("place", ["/place/cluster", "/place/volumes", "/place/cluster/keys"])
+async def test_no_grant_lets_a_deployer_name_the_repositories_of_the_cluster(
+    shop, cluster_backups, place
+):
+    shop.grant(f"--backup {place}")
+    body = {"Repository": place, "Secret": "shop_key"}
+    refusal = await shop.refused("POST", "/swarmlet/volumes/shop_data/backup", body)
+    assert "backups of the whole cluster" in refusal
+    labels = {"swarmlet.backup.to": place, "swarmlet.backup.secret": "shop_key"}
+    spec = shop_json(labels=labels) | {"Name": "shop_db"}
+    assert "backups of the whole cluster" in await shop.refused("POST", "/services/create", spec)
+
+
+async def test_a_deployer_opts_out_of_the_clusters_backups_without_a_grant(shop, cluster_backups):
+    await shop.write(shop_json(labels={"swarmlet.backup.to": "none"}) | {"Name": "shop_db"})
 
 
 async def test_a_place_that_is_withdrawn_during_a_restore_request_is_not_used(

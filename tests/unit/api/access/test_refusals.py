@@ -25,8 +25,9 @@ from swarmlet.model.objects import ApiClient, StoredImage
 from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.web import WebSession
 from swarmlet.obs.audit_log import AuditLog
-from swarmlet.state.commands import PutGrants, PutImage, ReplaceVolumeGroups
+from swarmlet.state.commands import PutGrants, PutImage, ReplaceVolumeGroups, SetClusterBackups
 
+from tests.fakes.cluster_backups import BACKUPS
 from tests.unit.api.access.stacks import CONTAINERS, DEPLOYER, EXEC, VIEWER, script, service_body
 from tests.unit.api.access.test_routes import (
     ALL_ROUTES,
@@ -215,6 +216,19 @@ async def test_a_templated_volume_name_does_not_let_a_deploy_only_client_delete_
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["Source"] = "{{.Service.Name}}"
     reply = await ask_as(api, DEPLOY_ONLY, "POST", "/services/create", spec)
     assert "delete backups" in reply.message
+
+
+async def test_a_deploy_only_client_cannot_fall_back_to_the_clusters_shorter_retention(
+    api, backend, ids
+):
+    backend.apply(SetClusterBackups(settings=BACKUPS))
+    spec = backed_up(backend)
+    del spec["Labels"]["swarmlet.backup.to"], spec["Labels"]["swarmlet.backup.secret"]
+    ident = (await ask(api, "POST", "/services/create", spec)).json["ID"]
+    manage(backend, ident)
+    del spec["Labels"]["swarmlet.backup.keep"]
+    target = f"/services/{ident}/update?version={backend.store.service(ident).written}"
+    assert "delete backups" in (await ask_as(api, DEPLOY_ONLY, "POST", target, spec)).message
 
 
 async def test_a_deploy_only_client_cannot_remove_the_backup_secret_of_a_removed_service(

@@ -106,6 +106,16 @@ async def test_a_snapshot_that_restic_saved_with_errors_is_no_backup(node, pause
 
 
 @needs_restic
+async def test_a_node_never_creates_the_repository_of_the_clusters_backups(node):
+    """The admin's password would not open it."""
+    common = node._common(is_new=True)
+    request = rpc.BackUpVolumes(container="", max_pause=60, repository_id="known", **common)
+    with pytest.raises(FailedPrecondition, match="backup enable"):
+        await node.server.handle(request)
+    assert not node.repository.exists()
+
+
+@needs_restic
 async def test_a_backup_is_confirmed_despite_the_stale_lock_of_a_lost_node(node):
     async def locked(argv, run):
         if argv[0] in {"tag", "forget"}:

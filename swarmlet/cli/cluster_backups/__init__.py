@@ -1,0 +1,1 @@
+"""``backup``: the backups of the whole cluster."""

@@ -1,0 +1,1 @@
+"""Decides what the backups of the whole cluster hold, and when they are made."""

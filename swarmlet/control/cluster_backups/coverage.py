@@ -1,0 +1,98 @@
+"""Which data of services has backups, and which has none."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from swarmlet.control.cluster_backups import contents
+from swarmlet.control.volumes import protection
+from swarmlet.control.volumes.settings import is_lost, services_of
+from swarmlet.control.volumes.unmanaged import unmanaged_mounts
+from swarmlet.model.objects import Service
+from swarmlet.model.paths import name_first
+from swarmlet.model.specs import Mount
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.default_policy import SETTING
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.runtime.clock import Instant
+from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import group_labels, is_default_on, suits_default
+
+
+class VolumeCoverage(NamedTuple):
+    names: tuple[str, ...]
+    #: Where it is backed up, or was last; "" if nowhere.
+    repository: str
+    backed_up_at: Instant
+    #: Whether its settings or the cluster's name a place now, so that ``backup now`` includes it.
+    has_place: bool
+    #: Why its next scheduled backup will not come; "" if it will.
+    status: str
+
+
+def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
+    for group in contents.volumes_with_data(view):
+        yield VolumeCoverage(
+            names=group.names,
+            repository=contents.repository_of(view, group),
+            backed_up_at=group.backed_up_at,
+            has_place=labels.REPOSITORY.name in group_labels(view, group),
+            status=_status(view, group, now),
+        )
+
+
+def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:
+    settings = group_labels(view, group)
+    if labels.REPOSITORY.name not in settings:
+        if not services_of(view, group):
+            return "no service is kept with it"
+        return "opted out" if view.cluster_backups else "no place"
+    if _lacks_schedule(settings):
+        return "no schedule"
+    if group.candidates or is_lost(view, group.primary):
+        return "its data is not available"
+    last = group.result(OperationKind.BACKUP)
+    if last and last.failures:
+        return "failing"
+    schedule = labels.SCHEDULE.read(settings)
+    if schedule and protection.missed_backup(schedule, group.scheduled_at, now):
+        return "overdue"
+    return ""
+
+
+def left_out(view: StoreView) -> Iterator[str]:
+    """Says which data has no backups although nobody has opted out, and what to do about it."""
+    by_remedy = defaultdict[str, list[str]](list)
+    for service in sorted(view.services(), key=lambda service: service.spec.name):
+        if labels.wants_no_backup(service.spec.labels):
+            continue
+        for mount in unmanaged_mounts(view, service):
+            by_remedy[_remedy(view, service, mount)].append(
+                f"{mount.source} of {service.spec.name}"
+            )
+    for remedy, names in by_remedy.items():
+        yield f"not backed up: {name_first(names)}; {remedy}"
+    unscheduled = [
+        name
+        for group in contents.volumes_with_data(view)
+        if _lacks_schedule(group_labels(view, group))
+        for name in group.names
+    ]
+    if unscheduled:
+        yield (
+            f"not on a schedule: {name_first(unscheduled)}; its service names a place of its "
+            f"own, so set {labels.SCHEDULE.name} too, or remove {labels.REPOSITORY.name}"
+        )
+
+
+def _lacks_schedule(settings: Mapping[str, str]) -> bool:
+    return labels.REPOSITORY.name in settings and labels.SCHEDULE.name not in settings
+
+
+def _remedy(view: StoreView, service: Service, mount: Mount) -> str:
+    opt_out = f"if it needs none, set {labels.REPOSITORY.name}={labels.NO_BACKUP} on the service"
+    if not labels.is_local_volume(mount):
+        return f"only named volumes without options are backed up; {opt_out}"
+    if not is_default_on(view) and suits_default(view, service):
+        return f"this cluster does not manage it until: swarmlet update {SETTING.flag} move"
+    return f"each node has its own volume of that name, and none of them is managed; {opt_out}"

@@ -1,0 +1,159 @@
+"""The API of the cluster's backups. It is for admins."""
+
+from typing import Final
+
+import msgspec
+
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
+from swarmlet.api.routing import ADMIN, routes
+from swarmlet.control.cluster_backups import contents, coverage, timing
+from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.features.base import Feature
+from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
+from swarmlet.model import rehearsal
+from swarmlet.model.cluster_backups.layout import parse_place
+from swarmlet.model.cluster_backups.settings import ClusterBackups
+from swarmlet.model.cron import NEVER, parse_cron
+from swarmlet.model.json_types import Json
+from swarmlet.model.volumes.retention import parse_retention
+from swarmlet.runtime.backoff import retry_on_conflict
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import formats
+from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.commands import RequestClusterBackup, SetClusterBackups
+from swarmlet.state.store import StoreView
+
+_TRIES: Final = 5
+
+
+class _EnableBody(msgspec.Struct, rename="pascal"):
+    place: str = ""
+    #: The content of backup.env, in base64.
+    secret: bytes = b""
+    schedule: str = ""
+    keep: str = ""
+
+
+def _time(instant: Instant) -> str:
+    return rfc3339(instant) if 0 < instant < NEVER else ""
+
+
+def _require_on(view: StoreView) -> ClusterBackups:
+    if view.cluster_backups is None:
+        raise FailedPrecondition(
+            "the cluster's backups are off", advice="swarmlet backup enable PLACE turns them on"
+        )
+    return view.cluster_backups
+
+
+def _require_writable(view: StoreView) -> None:
+    if view.is_rehearsal:
+        raise rehearsal.refusal("saves no backups")
+    if view.format < formats.V0_5:
+        raise formats.older_manager("cannot back up the cluster")
+
+
+async def show_backups(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/cluster-backups``: the settings, and the latest backup of each part."""
+    view = await fresh_view(call)
+    settings = view.cluster_backups
+    volumes = [
+        {
+            "Names": volume.names,
+            "Repository": volume.repository,
+            "BackedUpAt": _time(volume.backed_up_at),
+            "HasPlace": volume.has_place,
+            "Status": volume.status,
+        }
+        for volume in coverage.volume_coverage(view, call.backend.now())
+    ]
+    shown: Json = {"Volumes": volumes, "LeftOut": list(coverage.left_out(view))}
+    if settings is None:
+        return ApiResponse({"Place": "", **shown})
+    progress = progress_of(view)
+    problems = timing.backup_problems(view, call.backend.now())
+    state = {
+        "ID": progress.backup_id,
+        "Repository": settings.cluster_repository,
+        "BackedUpAt": _time(progress.saved_at),
+        "NextAt": ""
+        if timing.is_paused(view)
+        else _time(timing.next_scheduled(settings, progress)),
+        "Images": len(contents.images_in_use(view)),
+        "Answered": progress.answered,
+        "Error": progress.error,
+        "Problems": [problem.reason for problem in problems],
+    }
+    terms = {"Place": settings.place, "Schedule": settings.schedule, "Keep": settings.keep}
+    return ApiResponse({**terms, "State": state, **shown})
+
+
+async def list_states(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/cluster-backups/states``: the states in the place, the oldest first."""
+    view = await fresh_view(call)
+    settings = _require_on(view)
+    own_id = view.cluster.id if view.cluster else ""
+    repository = call.backend.part(BackupPlace).repository(settings.place, settings.secret)
+    entries = [
+        {
+            "ID": state.id,
+            "CreatedAt": rfc3339(state.taken_at),
+            "Images": len(state.images),
+            "IsOwn": state.cluster_id == own_id,
+        }
+        for state in await repository.states()
+    ]
+    return ApiResponse({"States": entries})
+
+
+async def enable_backups(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/cluster-backups/enable``: check a place, and back up the cluster there."""
+    body = await call.body(_EnableBody)
+    try:
+        place = parse_place(body.place)
+    except ValueError as exc:
+        raise InvalidInput(f"invalid place for backups: {exc}") from None
+    try:
+        if body.schedule:
+            parse_cron(body.schedule)
+        if body.keep:
+            parse_retention(body.keep)
+    except ValueError as exc:
+        raise InvalidInput(str(exc)) from None
+    _require_writable(await fresh_view(call))
+    request = EnableBackups(place=place, secret=body.secret, schedule=body.schedule, keep=body.keep)
+    reply = await call.backend.part(BackupPlace).enable(request)
+    return ApiResponse({"Place": place, "Password": reply.password, "Warnings": reply.warnings})
+
+
+async def request_backup(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/cluster-backups/now``: request a backup of the state and the images."""
+
+    async def request() -> int:
+        view = await fresh_view(call)
+        _require_writable(view)
+        _require_on(view)
+        number = progress_of(view).requested + 1
+        await call.backend.propose(RequestClusterBackup(number=number))
+        return number
+
+    return ApiResponse({"Number": await retry_on_conflict(request, tries=_TRIES)})
+
+
+async def disable_backups(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/cluster-backups/disable``: stop the backups. Those in the place stay."""
+    if (await fresh_view(call)).cluster_backups:
+        await call.backend.propose(SetClusterBackups(settings=None))
+    return ApiResponse()
+
+
+ROUTES: Final = routes(
+    ("GET", "/swarmlet/cluster-backups", ADMIN, show_backups),
+    ("GET", "/swarmlet/cluster-backups/states", ADMIN, list_states),
+    ("POST", "/swarmlet/cluster-backups/enable", ADMIN, enable_backups),
+    ("POST", "/swarmlet/cluster-backups/now", ADMIN, request_backup),
+    ("POST", "/swarmlet/cluster-backups/disable", ADMIN, disable_backups),
+)
+
+CLUSTER_BACKUPS: Final = Feature(routes=ROUTES, parts=(BackupPlace,))

@@ -1,0 +1,257 @@
+"""Turns the cluster's backups on: creates the repositories, and checks that nodes can use them."""
+
+import hmac
+from base64 import b32encode
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from swarmlet.control.cluster_backups import contents
+from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.cluster_backups.repository import ClusterRepository, WrongBackupPassword
+from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.restic import Repository, is_wrong_password
+from swarmlet.model.cluster_backups.settings import (
+    DEFAULT_KEEP,
+    DEFAULT_SCHEDULE,
+    PASSWORD,
+    ClusterBackups,
+    with_password,
+)
+from swarmlet.model.objects import Node, NodeState
+from swarmlet.model.specs import Role
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import BackupSpec
+from swarmlet.model.volumes.requests import ListBackups
+from swarmlet.rpc.nodes import NodeMethod, for_each_node
+from swarmlet.runtime.clock import format_time
+from swarmlet.security import backups
+from swarmlet.state.commands import SetClusterBackups
+from swarmlet.state.store import StoreView
+
+#: Timeout in seconds for a node's look at the place. Its restic is ended before that.
+_PROBE_TIMEOUT: Final = 120.0
+
+
+class EnableBackups(msgspec.Struct, frozen=True, kw_only=True):
+    """What an admin has named. For what is empty, the present setting or the default applies."""
+
+    place: str
+    secret: bytes = b""
+    schedule: str = ""
+    keep: str = ""
+
+
+class BackupsEnabled(msgspec.Struct, frozen=True, kw_only=True):
+    #: The password of the place, unless the admin has named it.
+    password: str = ""
+    warnings: tuple[str, ...] = ()
+
+
+ENABLE: Final = NodeMethod[EnableBackups, BackupsEnabled](
+    "enable-backups", EnableBackups, BackupsEnabled
+)
+
+
+class BackupPlace(NodePart):
+    """A manager's access to the place of the cluster's backups."""
+
+    def __init__(self, context: FeatureContext) -> None:
+        self._context = context
+        self._root = context.directory / "backups"
+        # On the leader alone, and one at a time: two ``restic init`` would ruin a repository.
+        self._enabling = trio.Lock()
+        context.nodes.handle(ENABLE, self._answer)
+
+    def repository(self, place: str, secret: bytes) -> ClusterRepository:
+        return ClusterRepository(place, secret, self._root / "cache")
+
+    @asynccontextmanager
+    async def work_folder(self) -> AsyncGenerator[Path]:
+        """The empty folder in which the leader puts a backup together."""
+        folder = self._root / "work"
+        await files.remove(folder)  # a crash may have left it
+        await trio.Path(folder).mkdir(mode=0o700, parents=True)
+        try:
+            yield folder
+        finally:
+            with trio.CancelScope(shield=True):
+                await files.remove(folder)
+
+    async def enable(self, request: EnableBackups) -> BackupsEnabled:
+        """Let the leader turn the backups on. Raises its refusal, or Unavailable."""
+        return await self._context.call_leader(ENABLE, request)
+
+    async def _answer(self, request: EnableBackups, _caller: str) -> BackupsEnabled:
+        async with self._enabling:
+            manager, _ = self._context.leading()
+            replica = manager.replica
+            old = replica.view.cluster_backups
+            new = _requested_settings(replica.view, request)
+            new = await self._open_repositories(new, old)
+            warnings = [*self._place_warnings(new, old), *await self._check_nodes(new)]
+            await manager.proposer.propose(SetClusterBackups(settings=new))
+        password = "" if labels.password_in(request.secret) else new.password
+        return BackupsEnabled(password=password, warnings=tuple(warnings))
+
+    def _view(self) -> StoreView:
+        return self._context.leading()[0].replica.view
+
+    async def _open_repositories(
+        self, new: ClusterBackups, old: ClusterBackups | None
+    ) -> ClusterBackups:
+        """Open or create both repositories, and give that of the volumes a key for the nodes."""
+        states = self.repository(new.place, new.secret)
+        volumes = Repository(new.volumes_repository, new.secret, self._root / "cache")
+        cluster_id = await _open_as_admin(states, new.cluster_repository)
+        if old is None or old.cluster_repository_id != cluster_id:
+            await self._require_no_other_cluster(states, new.place)
+        volumes_id = await _open_as_admin(volumes, new.volumes_repository)
+
+        # Always the same for a repository: restic tries only 20 keys, so they must not pile up.
+        password = await files.in_own_thread(
+            lambda: backups.derived_password(new.password, volumes_id)
+        )
+        secret = with_password(new.secret, new.place, password)
+        as_node = Repository(new.volumes_repository, secret, self._root / "cache")
+        try:
+            await as_node.open(create=False)
+        except files.ProgramFailed as exc:
+            if not is_wrong_password(exc):
+                raise
+            await volumes.add_password(password)
+        return replace(
+            new,
+            volumes_secret=secret,
+            cluster_repository_id=cluster_id,
+            volumes_repository_id=volumes_id,
+        )
+
+    async def _require_no_other_cluster(self, repository: ClusterRepository, place: str) -> None:
+        """After a loss, the backups of a new, empty cluster would hide those with the real data."""
+        states = await repository.states()
+        cluster = self._view().cluster
+        if states and cluster and states[-1].cluster_id != cluster.id:
+            raise FailedPrecondition(
+                f"{place} has the backups of another cluster; the latest is of "
+                f"{format_time(states[-1].taken_at)}",
+                advice=f"to bring that cluster back: swarmlet setup --restore {place} USER@HOST; "
+                "to back up this one, name another folder or bucket",
+            )
+
+    def _place_warnings(self, new: ClusterBackups, old: ClusterBackups | None) -> list[str]:
+        warnings = []
+        if new.place.startswith("/") and _is_on_one_disk(new.place, self._context.directory):
+            warnings.append(
+                f"{new.place} is on the disk that has the cluster's state, and would be lost with "
+                "it; use an s3: address, or storage that all nodes mount"
+            )
+        if old is None:
+            return warnings
+        is_same = old.volumes_repository_id == new.volumes_repository_id
+        if old.place == new.place and not is_same:
+            warnings.append(f"the earlier backups were no longer in {new.place}; it has begun anew")
+        elif not is_same:
+            warnings.append(f"the earlier backups stay in {old.place}, with their own password")
+        return warnings
+
+    async def _check_nodes(self, settings: ClusterBackups) -> list[str]:
+        """Let each node open the volumes' repository. Returns warnings about nodes without data."""
+        client = VolumeClient(self._context.nodes)
+        spec = BackupSpec(repository=settings.volumes_repository)
+        errors: dict[str, str] = {}
+
+        async def check(node: Node) -> None:
+            errors[node.id] = "it does not answer"
+            try:
+                with trio.move_on_after(_PROBE_TIMEOUT):
+                    await client.call(node.id, ListBackups("any", spec, settings.volumes_secret))
+                    del errors[node.id]
+            except SwarmletError as exc:
+                errors[node.id] = exc.message
+
+        nodes = sorted(self._view().nodes(), key=lambda node: node.hostname)
+        ready = [node for node in nodes if node.status.state is NodeState.READY]
+        await for_each_node(ready, check)
+        holders = {group.primary for group in contents.volumes_with_data(self._view())}
+        warnings = [
+            f"node {n.hostname} is down, and was not checked" for n in nodes if n not in ready
+        ]
+        for node in (node for node in ready if node.id in errors):
+            message = f"node {node.hostname} cannot use {settings.place}: {errors[node.id]}"
+            # Any manager may lead, and then saves the state.
+            if node.role is Role.MANAGER or node.id in holders:
+                is_folder = settings.place.startswith("/")
+                need = "mount that storage on" if is_folder else "make it reachable from"
+                raise FailedPrecondition(message, advice=f"{need} every node, then try again")
+            warnings.append(f"{message}; a volume on that node would get no backups")
+        return warnings
+
+
+def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBackups:
+    """The settings that an admin asks for, without what only the place knows."""
+    assert view.cluster is not None
+    old = view.cluster_backups
+    if old and old.place == request.place:
+        known = labels.parse_backup_secret(old.secret, old.place)
+    else:
+        known = {PASSWORD: _generated_password(view.cluster.root_ca.key, request.place)}
+    try:
+        values = labels.parse_backup_secret(request.secret, request.place, defaults=known)
+    except ValueError as exc:
+        raise InvalidInput(
+            str(exc), advice="name a file with these lines: --env-file FILE"
+        ) from None
+    is_new = old is None or old.password != values[PASSWORD]
+    if is_new and (name := contents.secret_with_password(view, values[PASSWORD])):
+        raise InvalidInput(
+            f"secret {name} has this password too, so nodes and deployers could read all secrets "
+            "from the backups",
+            advice=f"choose another, or leave out the line {PASSWORD}, and one is generated",
+        )
+    return ClusterBackups(
+        place=request.place,
+        schedule=request.schedule or (old.schedule if old else DEFAULT_SCHEDULE),
+        keep=request.keep or (old.keep if old else DEFAULT_KEEP),
+        secret=labels.format_backup_secret(values),
+    )
+
+
+def _generated_password(ca_key: str, place: str) -> str:
+    """A password that only managers can compute.
+
+    It is the same at each try. With a random one, a try that fails after ``restic init`` would
+    leave a repository that nobody can open.
+    """
+    key = hmac.digest(ca_key.encode(), f"backups in {place}".encode(), "sha256")
+    return b32encode(key[:20]).decode().lower()
+
+
+async def _open_as_admin(repository: Repository, location: str) -> str:
+    """Open or create a repository, and return its ID."""
+    try:
+        return await repository.open(create=True)
+    except files.ProgramFailed as exc:
+        if is_wrong_password(exc):
+            raise WrongBackupPassword(
+                f"{location} exists, and has another password",
+                advice=f"put its {PASSWORD} into the file of --env-file, or name another place; "
+                "swarmlet setup --restore brings a lost cluster back",
+            ) from exc
+        raise FailedPrecondition(
+            f"cannot use {location}: {exc.message}", advice="check the address and the keys"
+        ) from exc
+
+
+def _is_on_one_disk(place: str, folder: Path) -> bool:
+    try:
+        return Path(place).stat().st_dev == folder.stat().st_dev
+    except OSError:
+        return False

@@ -1,0 +1,111 @@
+"""``swarmlet backup``: what it sends, what it tells a user to keep, and when it says "done"."""
+
+import base64
+from types import SimpleNamespace
+
+import pytest
+
+PATH = "/swarmlet/cluster-backups"
+PLACE = "s3:https://s3.example.com/prod"
+CA = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+
+
+def volume(name, **fields):
+    known = {"Repository": f"{PLACE}/volumes", "BackedUpAt": "2020-01-01T00:00:00Z"}
+    return {"Names": [name], **known, "HasPlace": True, "Status": ""} | fields
+
+
+@pytest.fixture
+def cluster(api):
+    state = {
+        "Repository": f"{PLACE}/cluster", "BackedUpAt": "2020-01-01T00:00:00Z", "NextAt": "",
+        "Images": 1, "Answered": 1, "Error": "", "Problems": [],
+    }  # fmt: skip
+    volumes = [volume("data"), volume("cache", HasPlace=False, BackedUpAt="", Status="opted out")]
+    overview = {"Place": PLACE, "Schedule": "@daily", "Keep": "7", "State": state}
+    overview |= {"Volumes": volumes, "LeftOut": []}
+    result = {"State": "done", "Message": "backed up as 4f2a91c7"}
+    cluster = SimpleNamespace(overview=overview, state=state, result=result, sent=[])
+    enabled = {"Place": PLACE, "Password": "generated", "Warnings": []}
+    api.on(f"GET {PATH}", lambda _: overview)
+    api.on(f"POST {PATH}/enable", lambda request: cluster.sent.append(request.body) or enabled)
+    api.on("GET /info", {})
+    api.on(f"POST {PATH}/now", {"Number": 1})
+    api.on("POST /swarmlet/volumes/data/backup", {"ID": "r1"})
+    api.on("GET /swarmlet/volumes/data/requests/r1", lambda _: result)
+    return cluster
+
+
+def test_enable_sends_the_file_with_its_ca_and_prints_only_the_password_as_data(
+    cli, cluster, tmp_path
+):
+    (tmp_path / "backup.env").write_bytes(b"AWS_ACCESS_KEY_ID=a\r\nRESTIC_CACERT=ca.pem")
+    (tmp_path / "ca.pem").write_bytes(CA)
+    result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
+    assert (result.status, result.out) == (0, "RESTIC_PASSWORD=generated\n")
+    assert base64.b64decode(cluster.sent[0]["Secret"]).endswith(b"ca.pem\n" + CA)
+    assert f"setup --restore {PLACE}" in result.err
+    assert "volume data: backed up as 4f2a91c7" in result.err
+
+
+def test_enable_takes_no_keys_from_the_environment(cli, cluster, monkeypatch):
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "for something else")
+    cli("backup", "enable", PLACE)
+    assert cluster.sent[0]["Secret"] == ""
+
+
+def test_the_password_is_printed_although_the_first_backup_fails(cli, cluster):
+    cluster.state["Error"] = "access denied"
+    result = cli("-q", "backup", "enable", PLACE)
+    assert (result.status, result.out) == (1, "RESTIC_PASSWORD=generated\n")
+    assert "access denied" in result.err
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("backups",),
+        ("/b.tar",),
+        ("s3:https://key:s3cret@host/b",),
+        ("--schedule", "nightly", PLACE),
+        ("--keep", "a lot", PLACE),
+        ("--timeout", "soon", PLACE),
+        ("--env-file", "missing.env", PLACE),
+    ],
+)
+def test_a_mistake_sends_nothing(cli, cluster, words):
+    result = cli("backup", "enable", *words)
+    assert (result.status, cluster.sent, "s3cret" in result.err) == (2, [], False)
+
+
+def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster):
+    cluster.result |= {"State": "failed", "Message": "restic ended with status 1"}
+    cluster.overview["LeftOut"] = ["not backed up: /srv of web"]
+    result = cli("backup", "now")
+    assert result.status == 1
+    for text in (
+        "state and 1 stored image: backed up",
+        "status 1",
+        "/srv of web",
+        "of volume data",
+    ):
+        assert text in result.err
+
+
+def test_now_does_not_take_an_earlier_backup_for_its_own(cli, cluster):
+    cluster.state["Answered"] = 0
+    assert cli("backup", "now", "--timeout", "1s").status == 9
+
+
+@pytest.mark.usefixtures("cluster")
+def test_ls_has_a_line_for_the_state_and_for_each_volume(cli):
+    lines = [line.split() for line in cli("backup", "ls").out.splitlines()[1:]]
+    assert [line[:2] for line in lines] == [
+        ["cluster", "state"], ["volume", "data"], ["volume", "cache"],
+    ]  # fmt: skip
+    assert lines[2][2:5] == ["never", "opted", "out"]
+
+
+@pytest.mark.usefixtures("cluster")
+def test_disable_asks_first(cli):
+    assert cli("backup", "disable").status == 7

@@ -1,0 +1,125 @@
+"""When the state is backed up, which states expire, and what is said when that fails."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.cluster_backups import contents, timing
+from swarmlet.model.autoscaling import CURRENT_LABEL
+from swarmlet.model.cluster_backups.settings import BackupProgress
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.commands import (
+    STALE,
+    NoteClusterBackup,
+    RequestClusterBackup,
+    SetClusterBackups,
+)
+
+from tests.fakes.cluster_backups import BACKUPS, found_with_backups
+from tests.fakes.world import World, a_secret, a_service
+
+DAY = 86_400 * SECOND
+
+
+@pytest.fixture
+def world():
+    return found_with_backups(World(), replace(BACKUPS, schedule="@every 24h"))
+
+
+def note(world, **fields):
+    progress = replace(progress_of(world.store), **fields)
+    world.ok(NoteClusterBackup(repository_id="c", progress=progress))
+
+
+def waits(world, *, has_changed=False):
+    return timing.time_until_backup(world.store, world.now, has_changed=has_changed)
+
+
+def reasons(world):
+    return [problem.reason for problem in timing.backup_problems(world.store, world.now)]
+
+
+def test_the_first_backup_is_due_at_once_and_the_next_on_the_schedule(world):
+    assert waits(world) == 0
+    note(world, saved_at=world.now)
+    assert waits(world) == DAY - world.now % DAY
+
+
+def test_a_change_is_saved_soon_but_not_at_each_moment(world):
+    note(world, saved_at=world.now)
+    assert 0 < waits(world, has_changed=True) <= timing.MIN_GAP
+    world.pass_time(30)
+    assert waits(world, has_changed=True) == 0
+
+
+def test_failures_are_retried_ever_later_but_a_user_does_not_wait(world):
+    note(world, failures=99, failed_at=world.now, error="no route")
+    assert timing.MAX_RETRY - SECOND <= waits(world, has_changed=True) <= timing.MAX_RETRY
+    world.ok(RequestClusterBackup(number=1))
+    assert waits(world) == 0
+
+
+def test_dates_of_a_wrong_clock_hold_up_no_backup(world):
+    note(world, saved_at=world.now, scheduled_at=world.now + 99 * DAY)
+    assert waits(world) == 0
+    note(world, failures=1, failed_at=world.now + 99 * DAY)
+    assert waits(world) == 0
+
+
+def test_a_rehearsal_saves_nothing_and_raises_no_alarm(world):
+    note(world, failures=1, error="no route")
+    world.store.cluster = replace(world.store.cluster, is_rehearsal=True)
+    assert (waits(world), reasons(world)) == (None, [])
+
+
+def test_a_request_that_comes_during_a_backup_gets_a_backup_of_its_own(world):
+    before = progress_of(world.store)
+    world.ok(RequestClusterBackup(number=1))
+    world.ok(NoteClusterBackup(repository_id="c", progress=replace(before, saved_at=world.now)))
+    assert waits(world) == 0
+
+
+def test_a_backup_in_a_former_place_does_not_count(world):
+    note(world, saved_at=world.now)
+    world.ok(SetClusterBackups(settings=replace(BACKUPS, cluster_repository_id="new")))
+    late = NoteClusterBackup(repository_id="c", progress=BackupProgress(saved_at=world.now))
+    assert (world.do(late), progress_of(world.store).saved_at) == ([STALE], 0)
+
+
+def test_a_failed_or_overdue_backup_is_a_problem(world):
+    note(world, saved_at=world.now)
+    assert reasons(world) == []
+    world.pass_time(26 * 3600)
+    assert "is not done; the latest backup of the state is of" in reasons(world)[0]
+    note(world, error="no route")
+    assert reasons(world)[0].startswith("no route; ")
+
+
+def test_the_deployments_of_one_day_push_out_no_state_of_an_earlier_day():
+    nights = [day * DAY for day in range(1, 21)]
+    deployments = [21 * DAY + n * SECOND for n in range(50)]
+    expired = timing.expired(replace(BACKUPS, keep="14"), nights + deployments)
+    assert expired == [*range(7), *range(20, 56)]
+    assert timing.expired(replace(BACKUPS, keep="0"), nights) == []
+
+
+def test_secrets_and_services_are_changes_but_autoscaling_is_none(world):
+    digests = [contents.digest(world.store)]
+    world.secrets(a_secret())
+    digests.append(contents.digest(world.store))
+    world.service(a_service())
+    digests.append(contents.digest(world.store))
+    world.service(a_service(replicas=7, labels={CURRENT_LABEL: "7"}))
+    assert (len(set(digests)), contents.digest(world.store)) == (3, digests[-1])
+
+
+@pytest.mark.parametrize(
+    ("data", "found"),
+    [
+        (b"\xef\xbb\xbfRESTIC_PASSWORD=words\r\nAWS_ACCESS_KEY_ID=a", "key"),
+        (b"words\n", "key"),
+        (b"RESTIC_PASSWORD=words and more", ""),
+    ],
+)
+def test_a_secret_with_the_password_is_found(world, data, found):
+    world.secrets(a_secret(data=data))
+    assert contents.secret_with_password(world.store, "words") == found

@@ -1,0 +1,267 @@
+"""Turning the backups on, and the leader's backups of the state, with real restic."""
+
+import shutil
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.control.cluster_backups import timing
+from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
+from swarmlet.features.cluster_backups.leader import StateSaver
+from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
+from swarmlet.features.images.node import NodeImages
+from swarmlet.features.volumes.messages import VOLUME
+from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.manager.loops import feed_changes
+from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
+from swarmlet.model.volumes.requests import VolumeReply
+from swarmlet.runtime.clock import wall_clock
+from swarmlet.security import backups
+from swarmlet.state import snapshot
+from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.commands import (
+    FORMAT,
+    PutImage,
+    PutSecret,
+    PutService,
+    RequestClusterBackup,
+    SetClusterBackups,
+)
+
+from tests.fakes.nodes import NodeNetwork, feature_context, leader_context
+from tests.fakes.restic import add_key, create_repository
+from tests.fakes.world import a_secret, a_service
+from tests.unit.manager.rig import NOW, Rig
+
+pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+
+SECRET = b"RESTIC_PASSWORD=of the admin\n"
+DIGEST = "sha256:" + "a" * 64
+
+
+@pytest.fixture(autouse=True)
+def _quick_keys(monkeypatch):
+    """Make keys that open quickly. The tests with engines run these commands of restic."""
+    run = files.run
+    master_keys = {}
+
+    async def run_or_make_key(*argv, **options):
+        if argv[:2] not in {("restic", "init"), ("restic", "key")}:
+            return await run(*argv, **options)
+        folder = Path(options["env"]["RESTIC_REPOSITORY"])
+        if argv[1] == "init":
+            master_keys[folder] = create_repository(folder, options["env"]["RESTIC_PASSWORD"])
+        else:
+            add_key(folder, master_keys[folder], options["stdin"].decode())
+        return b""
+
+    monkeypatch.setattr(files, "run", run_or_make_key)
+    monkeypatch.setattr(backups, "_COST", {"n": 2, "r": 1, "p": 1})
+    monkeypatch.setattr(timing, "SETTLE", 0)
+    monkeypatch.setattr(timing, "MIN_GAP", 0)
+
+
+class Cluster:
+    """A manager and a worker. ``node_errors`` are what a node answers to a look at the place."""
+
+    def __init__(self, root, nursery):
+        self.rig, self.nursery, self.root = Rig(), nursery, root
+        self.place = str(root / "place")
+        self.node_errors = {}
+        self.fetched = []
+        network = NodeNetwork(nursery, "m1", "w1")
+        for name in network.members:
+            network.add(name).handle(VOLUME, self._answer_as(name))
+        images = mock.Mock(NodeImages, service=mock.AsyncMock(return_value=self))
+        manager = SimpleNamespace(replica=self.rig.replica, proposer=self.rig.proposer, leader=1)
+        self.context = feature_context(
+            nodes=network.nodes["m1"], manager=lambda: manager, directory=root, parts=[images]
+        )
+        self.part = BackupPlace(self.context)
+        self.context.parts.append(self.part)
+
+    @property
+    def view(self):
+        return self.rig.replica.view
+
+    def _answer_as(self, name):
+        async def answer(_request, _caller):
+            return VolumeReply(error=self.node_errors.get(name, ""))
+
+        return answer
+
+    @asynccontextmanager
+    async def on_disk(self, image):
+        self.fetched.append(image.id)
+        if not (self.root / DIGEST).exists():
+            raise NotFound("no node has it")
+        yield self.root
+
+    async def form(self):
+        await self.rig.proposer.adopt_format(FORMAT)
+        await self.rig.init_cluster()
+        await self.rig.node("w1")
+        for node in list(self.view.nodes()):
+            self.view.put_node(replace(node, status=NodeStatus(state=NodeState.READY, since=NOW)))
+
+    async def enable(self, secret=SECRET, **fields):
+        request = EnableBackups(place=self.place, secret=secret, **fields)
+        return await self.part._answer(request, "m1")
+
+    def lead(self):
+        rig = self.rig
+        leader = leader_context(replica=rig.replica, proposer=rig.proposer, now=wall_clock)
+        saver = StateSaver(leader, self.context)
+        self.nursery.start_soon(saver.run)
+        self.nursery.start_soon(feed_changes, rig.replica, [saver])
+
+    async def wait(self, condition):
+        with self.rig.replica.watch() as watch:
+            while not condition(progress_of(self.view)):
+                await watch.wait()
+                watch.take()
+        return progress_of(self.view)
+
+    async def back_up(self):
+        number = progress_of(self.view).requested + 1
+        await self.rig.proposer.propose(RequestClusterBackup(number=number))
+        return await self.wait(lambda progress: progress.answered == number)
+
+    async def deploy_image(self):
+        image = StoredImage(id=f"app@{DIGEST}", blobs={DIGEST: 5}, tags=("1",), holders=("w1",))
+        service = PutService(service=a_service(image="app:1"), expect=0)
+        await self.rig.proposer.propose(PutImage(image=image), service)
+
+    def repository(self):
+        return self.part.repository(self.place, SECRET)
+
+    def become(self, cluster_id):
+        self.view.cluster = replace(self.view.cluster, id=cluster_id)
+
+
+@pytest.fixture
+async def cluster(tmp_path, nursery):
+    cluster = Cluster(tmp_path, nursery)
+    await cluster.form()
+    return cluster
+
+
+async def test_the_admins_password_opens_both_repositories_and_that_of_nodes_only_one(cluster):
+    assert (await cluster.enable()).password == ""
+    settings = cluster.view.cluster_backups
+
+    async def opens(location, secret):
+        try:
+            return bool(await Repository(location, secret, cluster.root).open(create=False))
+        except files.ProgramFailed:
+            return False
+
+    locations = (settings.cluster_repository, settings.volumes_repository)
+    assert [await opens(location, SECRET) for location in locations] == [True, True]
+    assert [await opens(each, settings.volumes_secret) for each in locations] == [False, True]
+
+
+async def test_a_refused_try_changes_nothing_and_the_next_has_the_same_generated_password(cluster):
+    cluster.node_errors["m1"] = "no such folder"
+    with pytest.raises(FailedPrecondition, match=r"cannot use .* no such folder"):
+        await cluster.enable(b"")
+    assert cluster.view.cluster_backups is None
+    cluster.node_errors = {"w1": "restic is not installed"}
+    first = await cluster.enable(b"", schedule="@hourly")
+    assert any("restic is not installed" in warning for warning in first.warnings)
+    again = await cluster.enable(b"", keep="3")
+    settings = cluster.view.cluster_backups
+    assert (again.password, settings.schedule, settings.keep) == (first.password, "@hourly", "3")
+    assert len(list(await trio.Path(settings.volumes_repository, "keys").iterdir())) == 2
+
+
+async def test_a_password_that_a_secret_has_is_refused(cluster):
+    await cluster.rig.proposer.propose(PutSecret(secret=a_secret(data=SECRET), expect=0))
+    with pytest.raises(InvalidInput, match="secret key has this password"):
+        await cluster.enable()
+    assert not await trio.Path(cluster.place).exists()
+
+
+async def test_a_new_secret_is_saved_without_a_request_and_an_image_only_once(cluster):
+    (cluster.root / DIGEST).write_text("layer")
+    await cluster.deploy_image()
+    await cluster.enable()
+    cluster.lead()
+    first = await cluster.wait(lambda progress: progress.saved_at or progress.error)
+    await cluster.rig.proposer.propose(PutSecret(secret=a_secret(data=SECRET), expect=0))
+    second = await cluster.wait(lambda progress: progress != first)
+    assert (second.error, len(cluster.fetched)) == ("", 1)
+    assert "secret key has the password" in second.warning
+
+    restored = snapshot.restore_store(await cluster.repository().read_state(second.backup_id))
+    assert restored.secrets.by_name("key").data == SECRET
+    (image,) = (await cluster.repository().read_manifest(second.backup_id)).images
+    argv = ["restic", "--no-cache", "-r", f"{cluster.place}/cluster", "dump", image.snapshot]
+    environment = {
+        "RESTIC_PASSWORD": "of the admin",
+        "PATH": str(Path(shutil.which("restic")).parent),
+    }
+    done = await trio.run_process([*argv, f"/{DIGEST}"], env=environment, capture_stdout=True)
+    assert done.stdout == b"layer"
+
+
+async def test_a_lost_image_is_a_problem_but_the_state_is_saved(cluster):
+    await cluster.deploy_image()
+    await cluster.enable()
+    cluster.lead()
+    progress = await cluster.back_up()
+    assert (progress.error, bool(progress.saved_at)) == (
+        "image app is not saved: no node has it",
+        True,
+    )
+
+
+async def test_a_place_that_has_vanished_is_not_created_anew(cluster):
+    await cluster.enable()
+    shutil.rmtree(cluster.place)
+    cluster.lead()
+    assert "is not there" in (await cluster.back_up()).error
+    assert not await trio.Path(cluster.place).exists()
+    create_repository(Path(cluster.place, "cluster"), "of the admin")
+    assert "another repository has replaced" in (await cluster.back_up()).error
+
+
+async def test_a_restored_cluster_goes_on_in_its_place_but_a_new_one_is_refused(cluster):
+    await cluster.enable()
+    cluster.lead()
+    await cluster.back_up()
+    cluster.become("restored")
+    assert (await cluster.back_up()).warning == ""
+    cluster.become("c1")  # the original has come back
+    assert "another cluster has saved" in (await cluster.back_up()).warning
+    await cluster.rig.proposer.propose(SetClusterBackups(settings=None))
+    cluster.become("new")
+    with pytest.raises(FailedPrecondition, match="backups of another cluster"):
+        await cluster.enable()
+    with pytest.raises(FailedPrecondition, match="has another password"):
+        await cluster.enable(b"")
+
+
+async def test_only_a_clusters_own_states_expire(cluster, monkeypatch):
+    monkeypatch.setattr(timing, "LEAST_KEPT", 1)
+    monkeypatch.setattr(timing, "is_scheduled", lambda _s, progress, _now: progress.requested > 0)
+    monkeypatch.setattr(timing, "next_scheduled", lambda *_: 2**62)
+    await cluster.enable(keep="1")
+    cluster.lead()
+    predecessor = await cluster.wait(lambda progress: progress.saved_at)
+    monkeypatch.setattr(timing, "time_until_backup", only_on_request)
+    cluster.become("restored")
+    await cluster.back_up()
+    latest = await cluster.back_up()
+    kept = [state.id for state in await cluster.repository().states()]
+    assert kept == [predecessor.backup_id, latest.backup_id]
+
+
+def only_on_request(view, _now, **_):
+    progress = progress_of(view)
+    return 0 if progress.requested > progress.answered else None
