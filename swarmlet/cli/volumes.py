@@ -53,6 +53,8 @@ BACKUP_COLUMNS: Final = (
     Column("CREATED", "CreatedAt", 2),
     Column("VOLUMES", "Volumes", 1),
     Column("VERIFIED", "VerifiedAt", 1),
+    Column("SIZE", "Size", 1),
+    Column("NOTE", "Note", 1),
 )
 
 _PROTECTION_TIMES: Final = ("CopiedAt", "BackedUpAt", "VerifiedAt")
@@ -192,7 +194,12 @@ def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: obj
 @_SECRET
 @click.option("--command", metavar="COMMAND", help="Run this shell command in a task first.")
 @click.option("--pause/--no-pause", default=None, help="Pause tasks at the end (default).")
-@click.option("--new-repository", is_flag=True, help="Begin anew if the earlier one is gone.")
+@click.option(
+    "--new-repository",
+    "--anew",
+    is_flag=True,
+    help="Begin anew: the earlier repository is gone, or this volume replaces an earlier one.",
+)
 @DETACH
 @TIMEOUT
 @pass_app
@@ -218,6 +225,8 @@ def backups(app: App, /, volume: str, **options: str) -> None:
             "CreatedAt": ago.describe_age(backup["CreatedAt"]),
             "Volumes": ", ".join(backup["Volumes"]),
             "VerifiedAt": ago.describe_age(backup["VerifiedAt"]),
+            "Size": "" if backup.get("Size") is None else format_bytes(backup["Size"]),
+            "Note": "of a new volume" if backup.get("OfNewVolume") else "",
         }
         for backup in entries
     ]

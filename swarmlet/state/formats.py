@@ -75,6 +75,8 @@ V0_4: Final = 8
 #: A restored cluster may be a rehearsal.
 #: A cluster can back up its state, and gives volumes a place for their backups.
 #: A restore may delete the data that it replaces.
+#: A volume group knows which of its volumes are new, where its data is found when its primary is
+#: lost, and which request it has refused.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5
@@ -139,6 +141,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stands_by": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5},
+    volumes.BackupRecord: {"data_at": V0_5},
     volumes.OperationResult: {"output": V0_4, "data_at": V0_5},
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
@@ -150,7 +153,9 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         V0_3,
     )
     | dict.fromkeys(("found_on", "awaited_since", "loss"), V0_4)
-    | dict.fromkeys(("by_default", "apart", "refusal"), V0_5),
+    | dict.fromkeys(
+        ("by_default", "apart", "refusal", "found", "new_since", "earlier_backup"), V0_5
+    ),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

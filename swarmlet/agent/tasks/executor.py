@@ -428,11 +428,8 @@ async def require_volumes(engine: Engine, task: Assignment, protected: Collectio
         except OSError as exc:
             reason = f"volume {name} cannot be read: {exc.strerror}"
         if reason:
-            raise PreparationFailed(
-                f"{reason}; start from a copy (swarmlet volume move {name} NODE --from NODE), "
-                f"from a backup (swarmlet volume restore {name}), "
-                f"or empty (swarmlet volume rm -f {name})"
-            )
+            # Only the managers know whether a copy or a backup exists, and which is newer.
+            raise PreparationFailed(f"{reason}; swarmlet volume inspect {name} shows the ways on")
 
 
 async def require_confined_volumes(engine: Engine, task: Assignment) -> None:

@@ -154,8 +154,12 @@ def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Itera
     # A node that only has a copy does not explain a failed backup.
     causes = {group.primary} & set(node_ids) if backup and backup.failures else node_ids
     reason = "; ".join(map(str, problems))
+    headline = ""
+    if problems == [protection.earlier_volume_problem(view, group)]:
+        headline = f"{group.title} has started without the data in its backups"
     yield replace(
         ClusterProblem.of(ProblemKind.VOLUME_UNPROTECTED, group.id, reason, group.lost_at),
+        headline=headline,
         node_ids=node_ids,
         caused_by=tuple(map(ProblemKind.NODE_DOWN.id_for, causes)),
     )

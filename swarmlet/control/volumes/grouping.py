@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import operations, settings
+from swarmlet.control.volumes import operations, settings, sources
 from swarmlet.control.volumes.protection import is_misdated
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.model import older_texts
@@ -87,12 +87,21 @@ def locate(
         if volume.storage or _is_foreign(view, volume):
             return VolumeGroup(names=(name,), shared=True)
     holders = sorted(_nodes_with_data(view, name, by_node, listings.keys()))
+    group = new_group(name)
     if not holders:
-        return VolumeGroup(names=(name,), empty=True)
+        return replace(group, empty=True)
     if len(holders) > 1:
         # A user must choose: a guess could start the service on the wrong data.
-        return VolumeGroup(names=(name,), candidates=tuple(holders))
-    return VolumeGroup(names=(name,), primary=holders[0])
+        return replace(group, candidates=tuple(holders))
+    if holders[0] in by_node and by_node[holders[0]].stamp > 0:
+        # It has outlived its cluster. The backups of its name are its own, and have older data.
+        group = operations.as_chosen(group, [name])
+    return replace(group, primary=holders[0])
+
+
+def new_group(name: str) -> VolumeGroup:
+    """The record of a volume that is new to the cluster. :func:`refresh` gives it its date."""
+    return VolumeGroup(names=(name,), new_since={name: Instant(0)})
 
 
 def _nodes_with_data(
@@ -195,6 +204,8 @@ def refresh(view: StoreView, group: VolumeGroup, now: Instant) -> VolumeGroup:
         idle_since=idle_since,
         lost_at=lost_at,
         found_on=group.found_on if lost_at else "",
+        found=group.found if sources.is_sought(view, group) else (),
+        new_since={name: at or now for name, at in group.new_since.items()},
         lost_in_service=lost_in_service,
         backups=group.backups or _backups_of_format_6(group, group_labels),
     )
@@ -291,6 +302,19 @@ def with_listing(
     return group if is_needed else replace(group, primary="")
 
 
+def with_survey(
+    view: StoreView, group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
+) -> VolumeGroup:
+    """Record where the nodes have data of a group that needs some."""
+    if not sources.is_sought(view, group):
+        return group
+    if is_lost(view, group.primary):
+        group = with_found_data(group, listings)
+    if view.format < formats.V0_5:
+        return group  # the log would drop the rest, and it would be news at each survey
+    return sources.with_listings(group, listings)
+
+
 def with_found_data(
     group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
@@ -384,6 +408,8 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
         idle_since=0,
         by_default=group.by_default and other.by_default,
         apart=tuple(sorted({*group.apart, *other.apart})),
+        new_since=dict(sorted((group.new_since | other.new_since).items())),
+        earlier_backup=major.earlier_backup or minor.earlier_backup,
     )
     for stale in minor.stale:
         merged = operations.with_stale(merged, stale)
@@ -443,9 +469,12 @@ def part_of(group: VolumeGroup, wanted: Collection[str]) -> VolumeGroup:
     def kept(names: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(name for name in names if name in wanted)
 
+    earlier = group.earlier_backup
     return replace(
         group,
         names=kept(group.names),
+        new_since={name: at for name, at in group.new_since.items() if name in wanted},
+        earlier_backup=earlier if earlier and earlier.name in wanted else None,
         requested=None,
         operation=None,
         background=None,

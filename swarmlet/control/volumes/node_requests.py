@@ -141,6 +141,7 @@ def _backup_request(
         inherits=view.format < formats.V0_3,
         is_scheduled=not op.request_id,
         verified_id=group.verified_id,
+        new_since=group.new_since,
     )
 
 

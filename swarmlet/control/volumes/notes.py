@@ -155,7 +155,8 @@ def service_times(view: StoreView, service: Service) -> Iterator[tuple[str, Inst
     if not service.spec.task_template.container.mounts:
         return
     for group in _groups_of(view, service):
-        instants = [copy.data_at for copy in group.copies]
+        dated = (*group.copies, *group.backups, *group.found, group.earlier_backup)
+        instants = [group.backed_up_at, *(each.data_at for each in dated if each)]
         for result in group.outcomes:
             instants += (result.at, result.data_at)
         if group.awaited_since:

@@ -4,17 +4,24 @@ A target becomes the primary only after it has installed a complete snapshot. Un
 changes on the old primary.
 """
 
+from collections.abc import Collection
 from typing import Final
 
 from msgspec.structs import replace
 
 from swarmlet.control.volumes.protection import has_all_writes
-from swarmlet.control.volumes.settings import is_lost, is_pending_since_failover, usual_backup_spec
+from swarmlet.control.volumes.settings import (
+    is_lost,
+    is_pending_since_failover,
+    is_usual_place,
+    usual_backup_spec,
+)
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
     BackupRecord,
+    EarlierBackup,
     OperationResult,
     StaleData,
     VolumeCopy,
@@ -24,7 +31,7 @@ from swarmlet.model.volumes.records import (
 )
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
-from swarmlet.model.volumes.requests import VolumeReply
+from swarmlet.model.volumes.requests import ListedBackup, VolumeReply
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups
@@ -175,6 +182,10 @@ def conclude(
         snapshot = op.snapshot or op.attempt
         return write(enter(group, replace(op, phase=Phase.INSTALL, snapshot=snapshot)))
     message = _success_message(view, op, reply)
+    if op.kind is Kind.BACKUP and op.backup:
+        group = with_earlier_backup(view, group, op.backup.repository, reply.earlier)
+        if op.backup.is_new:
+            group = as_chosen(group, op.names)
     group = _with_result(_after_success(group, op, reply, now), op, message, now)
     # A cleanup has a message only if it has set data aside, which may hold writes that are missed.
     is_warning = op.kind is Kind.CLEANUP or bool(reply.warnings)
@@ -260,7 +271,9 @@ def _with_restored_record(
         return group  # a tar file or a volume has no series
     if op.backup.sources:
         return group  # under a new name it is another volume, with backups of its own
-    record = group.backup_record(op.backup.repository) or reply.record
+    record = group.backup_record(op.backup.repository) or replace(
+        reply.record, data_at=reply.data_at
+    )
     # ``since`` is a date in the repository's order, which a wrong clock may have moved.
     is_of_earlier_volume = (reply.postdated_to or reply.data_at) < record.since
     if is_of_earlier_volume:
@@ -314,7 +327,8 @@ def _with_new_backup(
         # A node with an older release sends no record. There must be one all the same, or a
         # repository that has vanished would be created anew without a word.
         earlier = group.backup_record(repository)
-        group = with_record(group, reply.record or earlier or BackupRecord(repository=repository))
+        record = reply.record or earlier or BackupRecord(repository=repository)
+        group = with_record(group, replace(record, data_at=op.data_at))
     results = []
     for result in group.results:
         if result.kind is Kind.VERIFY and result.at > op.data_at:
@@ -327,6 +341,28 @@ def _with_new_backup(
     if op.request_id:
         return group  # a user's backup may go elsewhere, so it stands in for no scheduled one
     return replace(group, scheduled_at=now)
+
+
+def with_earlier_backup(
+    view: StoreView, group: VolumeGroup, repository: str, earlier: ListedBackup | None
+) -> VolumeGroup:
+    """Note that a group's own repository has the backups of an earlier volume with its name."""
+    if earlier is None or not is_usual_place(view, group, repository):
+        return group
+    names = (name for name in earlier.names if earlier.data_at < group.new_since.get(name, 0))
+    name = min(names, default="")
+    if not name:
+        return group  # a user has chosen its data meanwhile
+    backup = EarlierBackup(
+        name=name, repository=repository, backup_id=earlier.id, data_at=earlier.data_at
+    )
+    return replace(group, earlier_backup=backup)
+
+
+def as_chosen(group: VolumeGroup, names: Collection[str]) -> VolumeGroup:
+    """Note that a user has chosen the data of these volumes, so that they are no longer new."""
+    new_since = {name: at for name, at in group.new_since.items() if name not in names}
+    return replace(group, new_since=new_since, earlier_backup=None)
 
 
 def with_record(group: VolumeGroup, record: BackupRecord) -> VolumeGroup:
@@ -401,7 +437,7 @@ def _promote(
     if op.kind is Kind.RESTORE:
         # Copies went on during the fetch. No copy from before this install may take over by
         # itself, or it would undo the restore.
-        group = replace(group, restored_as=op.attempt)
+        group = replace(as_chosen(group, op.names), restored_as=op.attempt)
     group = replace(
         group,
         primary=op.target,

@@ -3,13 +3,12 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control.volumes import settings
+from swarmlet.control.volumes import settings, sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import NANOS, format_age, format_duration
-from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperation
@@ -107,16 +106,6 @@ def _unreported_volumes(view: StoreView, group: VolumeGroup) -> Iterator[str]:
                     yield from other.names
 
 
-def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
-    """The command line with which a user makes a node's data the primary."""
-    node = node_name(view, node_id)
-    command = f"swarmlet volume move {group.id} {node} --from {node}"
-    stored = view.node(node_id)
-    if stored and stored.spec.availability is not Availability.ACTIVE:
-        return f"swarmlet node activate {node} && {command}"
-    return command
-
-
 def failover_copies(view: StoreView, group: VolumeGroup, now: Instant) -> list[VolumeCopy]:
     """The copies that may replace a lost primary without a user's decision, the newest first."""
     if labels.COPIES.get(volumes.group_labels(view, group), 1) < 2:
@@ -170,25 +159,6 @@ def _would_take_over(view: StoreView, group: VolumeGroup, copy: VolumeCopy) -> b
     return _failover_obstacle(view, group, copy) is None
 
 
-def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
-    """Advice on how to recover when the primary's data is lost or bad."""
-    if settings.is_ready(view, group.found_on):
-        command = takeover_command(view, group, group.found_on)
-        return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
-    copies = [*complete_copies(group), *group.copies]
-    if copy := next((copy for copy in copies if settings.is_ready(view, copy.node_id)), None):
-        command = takeover_command(view, group, copy.node_id)
-        return f"to start from the copy of {format_time(copy.data_at)}: {command}"
-    if labels.REPOSITORY.name in volumes.group_labels(view, group) and group.backed_up_at:
-        node = " --node NODE" if settings.is_lost(view, group.primary) else ""
-        return f"to start from the latest backup: swarmlet volume restore {group.id}{node}"
-    return (
-        "to use data that swarmlet volume ls shows: "
-        f"swarmlet volume move {group.id} NODE --from NODE; "
-        f"to start empty: swarmlet volume rm -f {group.id}"
-    )
-
-
 def writes_at_risk(group: VolumeGroup, now: Instant) -> str:
     """A line with the ages of a volume group's newest copy, backup and verification."""
     newest = next(iter(complete_copies(group)), None)
@@ -235,7 +205,8 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if missing := missing_secret(view, group_labels):
         yield Problem(missing)
     if group.candidates or group.incomplete:
-        yield Problem(volumes.unavailable_reason(view, group, has_subject=False))
+        reason = volumes.unavailable_reason(view, group, has_subject=False)
+        yield Problem(reason, sources.ways_to_data(view, group) if group.candidates else "")
     if not group.primary:
         return
     if group.empty:
@@ -245,6 +216,8 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
             yield from _primary_problems(view, group)
         return
     yield from _primary_problems(view, group)
+    if earlier := earlier_volume_problem(view, group):
+        yield earlier
     # A writer on the node of a copy would otherwise be noticed only when it blocks the failover.
     copy_nodes = (copy.node_id for copy in group.copies)
     # The default has promised no failover or restore, so there a writer matters only for a drain.
@@ -253,6 +226,20 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     yield from _copy_problems(view, group, wanted_copies)
     yield from _failed_operations(view, group)
     yield from _warnings_of_tasks(view, group)
+
+
+def earlier_volume_problem(view: StoreView, group: VolumeGroup) -> Problem | None:
+    """The problem that tasks run on a new volume, while backups have the data of an earlier one."""
+    earlier = group.earlier_backup
+    if earlier is None or not settings.is_usual_place(view, group, earlier.repository):
+        return None
+    name = earlier.name
+    return Problem(
+        f"volume {name} is new, and lacks the data of an earlier one with its name, whose last "
+        f"backup is of {format_time(earlier.data_at)}",
+        f"to go back to that data: swarmlet volume restore {name} --backup {earlier.backup_id[:8]}"
+        f"; to go on without it: swarmlet volume backup --anew {name}",
+    )
 
 
 def _failed_operations(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
@@ -333,7 +320,7 @@ def _primary_problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if group.outdated:
         yield Problem(
             f"node {node} has lost the data, or has older data in its place, so it is not copied",
-            recovery_advice(view, group),
+            sources.recovery_advice(view, group),
         )
         return
     # Without stamps, an empty or older volume of this name would overwrite the good copies.
@@ -357,7 +344,7 @@ def _how_node_returns(node: Node) -> str:
 
 def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
     """What to do about a lost primary. The way that loses the fewest writes comes first."""
-    advice = recovery_advice(view, group)
+    advice = sources.recovery_advice(view, group)
     primary = view.node(group.primary)
     op = group.operation
     if op and op.kind is Kind.FAILOVER and op.blocks_tasks and settings.is_ready(view, op.target):
@@ -545,7 +532,9 @@ def require_dispensable(view: StoreView, node_id: str) -> None:
     group, _ = lost[0]
     node = node_name(view, node_id)
     if settings.is_lost(view, group.primary):
-        remedy = f"start that node again, or {recovery_advice(view, group)}"
+        remedy = sources.recovery_advice(view, group)
+        if view.node(group.primary) and not settings.is_ready(view, group.found_on):
+            remedy = f"start that node again, or {remedy}"
     elif labels.COPIES.get(volumes.group_labels(view, group), 1) > 1:
         remedy = f"to make a last copy, run swarmlet node drain --wait {node} on a manager"
     else:

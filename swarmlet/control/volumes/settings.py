@@ -22,6 +22,7 @@ from swarmlet.model.volumes.records import (
     BackupSpec,
     OperationKind,
     VolumeGroup,
+    repository_key,
     slot_volumes,
 )
 from swarmlet.model.volumes.retention import Retention
@@ -397,3 +398,14 @@ def usual_backup_spec(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
         return backup_spec(view, group, {})
     except (InvalidInput, NotFound):
         return None
+
+
+def usual_place(view: StoreView, group: VolumeGroup) -> str:
+    """The repository that a request for a group means if it names none; "" without one."""
+    if usual := usual_backup_spec(view, group):
+        return usual.repository
+    return labels.REPOSITORY.get(group_labels(view, group), "")  # its secret is missing
+
+
+def is_usual_place(view: StoreView, group: VolumeGroup, repository: str) -> bool:
+    return repository_key(repository) == repository_key(usual_place(view, group))

@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes import grouping, operations, planner, protection, settings
+from swarmlet.control.volumes import grouping, operations, planner, protection, settings, sources
 from swarmlet.control.volumes.settings import is_lost
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import rehearsal
@@ -89,8 +89,8 @@ def move_from(
     if source == group.primary:
         return move(view, _accept_primary(view, group, choice), target, request_id)
     if source not in group.candidates:
-        copy = _copy_on(group, choice)
-        if copy is None and not _has_own_volumes(group, choice):
+        copy = sources.copy_on(group, source, choice.listed)
+        if copy is None and not sources.has_own_volumes(group, choice.listed):
             raise FailedPrecondition(
                 f"node {node_name(view, source)} has no data of {group.title}",
                 advice="swarmlet volume ls shows the nodes that have some",
@@ -109,7 +109,7 @@ def move_from(
 
 def _as_new_data(view: StoreView, group: VolumeGroup) -> VolumeGroup:
     """Reset a volume group's record after a user chose other data, so that it is copied anew."""
-    group = operations.without_backoff(group, Kind.BACKUP)
+    group = operations.as_chosen(operations.without_backoff(group, Kind.BACKUP), group.names)
     return replace(
         group,
         operation=None,
@@ -131,45 +131,16 @@ def _accept_primary(view: StoreView, group: VolumeGroup, choice: DataChoice) -> 
     if missing := set(group.names).difference(volume.name for volume in own):
         raise FailedPrecondition(
             f"node {node_name(view, group.primary)} does not list volume {min(missing)}",
-            advice=protection.recovery_advice(view, group),
+            advice=sources.recovery_advice(view, group),
         )
     if not any(volume.is_older_than(group.stamp) for volume in own):
         return group
     if group.copies and not choice.force:
         raise FailedPrecondition(
             f"the copies of {group.title} are newer than that data, and would be replaced by it",
-            advice=f"add --force if you want that; {protection.recovery_advice(view, group)}",
+            advice=f"add --force if you want that; {sources.recovery_advice(view, group)}",
         )
     return _as_new_data(view, group)
-
-
-def _has_own_volumes(group: VolumeGroup, choice: DataChoice) -> bool:
-    own = {v.name for v in choice.listed if not (v.storage or v.is_snapshot)}
-    return own.issuperset(group.names)
-
-
-def _copy_on(group: VolumeGroup, choice: DataChoice) -> VolumeCopy | None:
-    """The best copy of the volumes on the chosen node, even one unknown to the cluster.
-
-    None if there is none, or if the node's own volumes are to be used instead.
-    """
-    if known := [copy for copy in group.copies if copy.node_id == choice.node_id]:
-        # More volumes count before newer data: a missing one would start empty.
-        return max(known, key=lambda copy: (len(copy.names), copy.snapshot))
-    # Volumes that await a cleanup may be half installed. Otherwise they go before a snapshot, which
-    # may be a leftover from long before the node's last writes.
-    is_stale = any(stale.node_id == choice.node_id and stale.volumes for stale in group.stale)
-    if _has_own_volumes(group, choice) and not is_stale:
-        return None
-    listed = [volume for volume in choice.listed if volume.name in group.names]
-    whole = []
-    for volume in listed:
-        for number, completed_at in volume.snapshots.items():
-            # Snapshots with different numbers are of different instants, and do not fit together.
-            holding = [other for other in listed if number in other.snapshots]
-            if len(holding) == len(group.names):
-                whole.append(VolumeCopy(choice.node_id, group.names, number, completed_at))
-    return max(whole, key=lambda copy: copy.snapshot, default=None)
 
 
 def _require_no_newer_data(view: StoreView, group: VolumeGroup, choice: DataChoice) -> None:
@@ -187,7 +158,7 @@ def _fail_over(
     if copy.node_id != target.id:
         raise FailedPrecondition(
             "a copy can take over only on its own node",
-            advice=f"run {protection.takeover_command(view, group, copy.node_id)}, then move it",
+            advice=f"run {sources.takeover_command(view, group, copy.node_id)}, then move it",
         )
     _require_suitable(view, group, target)
     _require_no_writer(view, group.names, target.id)
@@ -246,15 +217,15 @@ def sources_for(
         # For example, a database's log would replace its tables.
         advice = f"swarmlet volume restore {origin} --from {source}" if origin != source else ""
         raise InvalidInput(f"volume {source} has the data of {origin}", advice=advice)
-    sources = {}
+    replacements = {}
     if origin == name:
         # The volumes of a group fit together only if they are of one instant. Restored alone, the
         # tables would meet a log from another time.
         for own, companion in _companion_names(group, name, source, listed).items():
             if own in group.names and companion in listed:
-                sources[own] = companion
-    sources[name] = source
-    return sources
+                replacements[own] = companion
+    replacements[name] = source
+    return replacements
 
 
 def _origin_of_data(source: NodeVolume, name: str) -> str:
@@ -379,7 +350,7 @@ def forget(view: StoreView, name: str, new_id: Callable[[], str]) -> list[AnyCom
     rest = grouping.part_of(group, set(group.names) - {name})
     # An empty record stays. Without one, the leader would look for the volume again, and bind the
     # tasks to the lost node on which it was last used.
-    groups = [VolumeGroup(names=(name,), by_default=group.by_default, apart=group.apart)]
+    groups = [replace(grouping.new_group(name), by_default=group.by_default, apart=group.apart)]
     if rest.names:
         groups.append(rest)
     lost = [task for task in tasks_of(view, name) if task.is_active and task.is_placed]
@@ -412,7 +383,8 @@ def _require_idle(group: VolumeGroup, replaces: Kind | None = None) -> None:
 
 def _require_data(view: StoreView, group: VolumeGroup) -> None:
     if group.incomplete or is_lost(view, group.primary):
-        advice = protection.recovery_advice(view, group) if group.copies or group.empty else ""
+        has_way = group.empty or sources.newest_first(view, group)
+        advice = sources.recovery_advice(view, group) if has_way else ""
         reason = unavailable_reason(view, group) or f"no node has {group.title}"
         raise FailedPrecondition(reason, advice=advice)
 

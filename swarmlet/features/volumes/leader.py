@@ -18,12 +18,14 @@ from swarmlet.control.volumes import (
     operations,
     planner,
     protection,
+    sources,
 )
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import PrefetchImages, VerifyBackup, error_reply
+from swarmlet.features.volumes.searches import DataSearch
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volumes.records import (
@@ -88,7 +90,6 @@ class VolumeController(LeaderTask):
         self._format_of = leader.format_of
         self._dirty: set[str] = set()
         self._has_dirty = Wakeup()
-        self._has_changed_nodes = Wakeup()
         self._has_changed_uses = Wakeup()
         self._wakeups: dict[str, Wakeup] = {}
         self._unlocated: set[str] = set()
@@ -96,6 +97,9 @@ class VolumeController(LeaderTask):
         #: By group and node of a copy: the inputs of its last check, and the checks in progress.
         self._checked: dict[str, dict[str, object]] = {}
         self._checking: set[tuple[str, str]] = set()
+        self._search = DataSearch(
+            lambda: self._replica.view, self._client, self._propose, self._recheck_copies
+        )
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         if self._lost_since:
@@ -106,8 +110,7 @@ class VolumeController(LeaderTask):
         if view.format >= formats.V0_2:
             if names := grouping.dirty_volumes(view, change):
                 self._mark_dirty(names)
-        if change.nodes and view.volumes and view.format >= formats.V0_4:
-            self._has_changed_nodes.set()
+            self._search.observe(view, change, names)
         if view.volume_uses:
             if change.of(view.volume_uses) or change.volumes or change.services or change.nodes:
                 self._has_changed_uses.set()
@@ -122,7 +125,7 @@ class VolumeController(LeaderTask):
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._find_lost_data)
+            nursery.start_soon(self._search.run)
             nursery.start_soon(self._check_left_data)
             while True:
                 await self._has_dirty.take()
@@ -191,22 +194,6 @@ class VolumeController(LeaderTask):
                 with trio.move_on_after(_LEFT_DATA_RECHECK):
                     await self._has_changed_uses.take()
             await trio.sleep(_LEFT_DATA_PAUSE)  # an update changes the record with each task
-
-    def _lost_groups(self) -> list[VolumeGroup]:
-        view = self._replica.view
-        return [g for g in view.volumes.ordered() if g.primary and is_lost(view, g.primary)]
-
-    async def _find_lost_data(self) -> None:
-        """Look for the volumes of lost primary nodes on the other nodes, whenever nodes change."""
-        while True:
-            await self._has_changed_nodes.take()
-            if self._lost_groups():
-                survey = await self._client.survey()
-                found = (grouping.with_found_data(g, survey.listings) for g in self._lost_groups())
-                writes = [operations.write(g) for g in found if g != self._group(g.id)]
-                if (writes and not await self._propose(*writes)) or survey.errors:
-                    await self._has_changed_nodes.wait_until(trio.current_time() + _SURVEY_RETRY)
-                    self._has_changed_nodes.set()
 
     def _plan(self, ident: str, attempts: list[_Attempt]) -> planner.VolumePlan:
         """Plan the next state changes of a group of volumes, and at most one operation to start."""
@@ -312,6 +299,10 @@ class VolumeController(LeaderTask):
             reply = await self._client.call(node_id, message, addrs)
         return reply
 
+    def _recheck_copies(self, ident: str) -> None:
+        self._checked.pop(ident, None)
+        self._mark_dirty([ident])
+
     def _start_copy_checks(self, nursery: trio.Nursery, ident: str) -> None:
         """Check the standby copies of a volume whose snapshot, images or node status changed."""
         view = self._replica.view
@@ -345,7 +336,7 @@ class VolumeController(LeaderTask):
         """A copy with its present obstacles; None if it is gone. Raises SwarmletError."""
         addrs = await self._client.addresses()
         listed = (await self._client.call(copy.node_id, ListVolumes(), addrs)).volumes
-        if not {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names):
+        if not sources.lists_copy(listed, copy):
             return None
         own = (volume for volume in listed if volume.name in copy.names)
         writers = (name for volume in own for name, runs in volume.writers.items() if runs)

@@ -78,6 +78,17 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     backup_id: str = ""
     #: Backups before this time are of another volume with the same name, and never expire.
     since: Instant = Instant(0)
+    #: The time of that backup's data; 0 if an older version of swarmlet has made this record.
+    data_at: Instant = Instant(0)
+
+
+class EarlierBackup(msgspec.Struct, frozen=True, kw_only=True):
+    """The last backup of a volume whose ``name`` a new volume has taken."""
+
+    name: str
+    repository: str
+    backup_id: str
+    data_at: Instant
 
 
 def repository_key(repository: str) -> str:
@@ -157,6 +168,29 @@ class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
         return ""
 
 
+class SourceKind(enum.StrEnum):
+    VOLUME = "volume"
+    COPY = "copy"
+    BACKUP = "backup"
+
+
+class DataSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Data that a group's tasks could start from: on a node, or in a repository."""
+
+    kind: SourceKind
+    #: The time of the data; 0 if it is unknown, or if the repository lists no backup.
+    data_at: Instant = Instant(0)
+    node_id: str = ""
+    #: The bytes of a volume, if its time is known.
+    size: int = 0
+    #: A volume of the group that a copy does not have.
+    lacks: str = ""
+    repository: str = ""
+    #: "" for the latest backup.
+    backup_id: str = ""
+    is_unreadable: bool = False
+
+
 class StaleData(msgspec.Struct, frozen=True):
     """Data to clean up on a node: unneeded snapshots, and the outdated ``volumes``.
 
@@ -226,6 +260,13 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: A user's last request, if it failed and left the volumes as safe as they were. It is not
     #: among the ``results``, where it would be a problem, and replace the failure of a schedule.
     refusal: OperationResult | None = None
+    #: While the group needs other data: what nodes and its repository list beyond this record.
+    found: tuple[DataSource, ...] = ()
+    #: The volumes whose data no user has restored or chosen, each with the time since which the
+    #: cluster knows it. Backups from before that time are of another volume.
+    new_since: dict[str, Instant] = {}
+    #: The last backup of such an earlier volume, in the group's own repository.
+    earlier_backup: EarlierBackup | None = None
 
     @property
     def id(self) -> str:

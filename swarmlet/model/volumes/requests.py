@@ -121,6 +121,8 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     verified_id: str = ""
     #: restic's ID of the repository, if that belongs to the cluster's backups.
     repository_id: str = ""
+    #: See :attr:`.VolumeGroup.new_since`.
+    new_since: dict[str, Instant] = {}
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -183,6 +185,10 @@ class ListedBackup(msgspec.Struct, frozen=True):
     id: str
     data_at: Instant
     names: tuple[str, ...]
+    #: It is of a volume that had taken an earlier one's name, and that no user had accepted yet.
+    is_of_new_volume: bool = False
+    #: The bytes of its files; None if the backup does not say.
+    size: int | None = None
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -208,3 +214,5 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: The backup that was made or fetched, and the result of :class:`ListBackups`.
     record: BackupRecord | None = None
     backups: tuple[ListedBackup, ...] = ()
+    #: The last backup of an earlier volume, if the one that was just made is marked as a new one's.
+    earlier: ListedBackup | None = None

@@ -269,7 +269,7 @@ class VolumeKeeper:
         backup = group.result(OperationKind.BACKUP)
         if re.search(r"its node \S+ was removed|has lost the data|several nodes", advice):
             await self._choose_data(advice, account)
-        elif "swarmlet volume backup --new-repository" in advice:
+        elif re.search("swarmlet volume backup --(new-repository|anew)", advice):
             self.world.volumes.restic.may_be_made = True
             await self.request("backup", {"NewRepository": True}, name)
         elif "the backup that was due" in advice and backup and backup.failures >= LONG_BACKOFF:
@@ -294,8 +294,9 @@ class VolumeKeeper:
             await self.request("move", {"Node": match[1], "Source": match[1]}, name)
         elif match := re.search(r"several nodes \((n\d)", advice):
             await self.choose(world.machines[match[1]], name)
-        elif "from the latest backup" in advice and world.volumes.restic.latest(name):
-            await self.request("restore", {"Node": other}, name)
+        elif re.search("from the (latest )?backup", advice) and world.volumes.restic.latest(name):
+            chosen = re.search(r"--backup (\w+)", advice)
+            await self.request("restore", {"Node": other, "Backup": chosen and chosen[1]}, name)
         else:
             await self.start_empty(name)
 

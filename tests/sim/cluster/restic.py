@@ -5,7 +5,9 @@ from itertools import count
 from pathlib import Path
 
 import trio
+from swarmlet.api.core.shapes import rfc3339
 from swarmlet.features.volumes.node.files import ProgramFailed
+from swarmlet.runtime import clock
 
 from tests.sim.cluster.engine import WRITES, read_writes
 
@@ -94,18 +96,16 @@ class Restic:
 
     def _add(self, snapshot: dict) -> str:
         ident = f"{next(self._numbers):08d}".ljust(64, "0")
-        self.snapshots[ident] = {
-            "time": f"2030-01-01T00:00:00.0{ident[:8]}Z",
-            **snapshot,
-            "id": ident,
-        }
+        self.snapshots[ident] = snapshot | {"id": ident}
         return ident
 
     def _backup(self, folders: list[str], flags: list, options: dict) -> dict:
         is_whole = not (folders and self.has_read_errors)
         writes = {Path(f).parts[0]: read_writes(options["cwd"] / f) * is_whole for f in folders}
         tags = [value for name, value in flags if name == "tag"]
-        ident = self._add({"tags": tags, "writes": writes, "is_whole": is_whole})
+        given = dict(flags).get("time")
+        time = f"{given.replace(' ', 'T')}Z" if given else rfc3339(clock.wall_clock())
+        ident = self._add({"time": time, "tags": tags, "writes": writes, "is_whole": is_whole})
         if not is_whole and 3 not in options.get("allowed", ()):
             raise ProgramFailed("restic ended with status 3: input/output error", 3)
         return {"snapshot_id": ident}

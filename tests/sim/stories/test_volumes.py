@@ -1,9 +1,12 @@
 """A database on a volume, through updates, lost nodes and disks, failovers and restores."""
 
+import re
+import shutil
 from unittest import mock
 
 import trio
 from swarmlet.agent.tasks.executor import TaskExecutor
+from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime.clock import SECOND, format_time
 
 from tests.sim.cluster.keeper import BACKUPS, COPIES, reader_spec, writer_spec
@@ -407,6 +410,47 @@ async def test_the_backup_of_a_volume_whose_disk_is_lost_is_restored_elsewhere(w
     world.nursery.start_soon(world.operator.run)
     await world.check_end()
     assert saved < account.expected
+
+
+async def volume_problem(world):
+    problems = await world.request("GET", "/swarmlet/problems")
+    return "".join(p["Reason"] for p in problems if p["Kind"] == "volume-unprotected")
+
+
+@story(workers=1)
+async def test_advice_stops_naming_a_copy_and_a_backup_that_are_gone(world, n1, n2):
+    labels = BACKUPS | COPIES | {"swarmlet.volumes.failover-after": "1h"}
+    account = await start_database(world, n2, labels)
+    assert await world.keeper.request("backup", {})
+    await wait_for_copy(world, account)
+    n2.power_off()
+    await world.until(lambda: account.group.found)
+    assert re.search("from the copy of .* or from the latest backup", await volume_problem(world))
+    with world.volumes.damaging(n1):
+        shutil.rmtree(n1.engine.root / SNAPSHOTS / "data")
+    await world.until(lambda: not account.group.copies)
+    assert "to start from the latest backup" in await volume_problem(world)
+    world.volumes.restic.snapshots.clear()
+    await trio.sleep(340)
+    assert "backup" not in await volume_problem(world)
+
+
+@story()
+async def test_a_service_that_starts_empty_beside_its_backups_is_a_problem_at_once(world, n1):
+    account = await start_database(world, n1, BACKUPS)
+    assert await world.keeper.request("backup", {})
+    (earlier,) = account.group.backups
+    await world.keeper.deploy("writes:1", "data", replicas=0)
+    await world.until(lambda: not n1.engine.running("store"))
+    await trio.sleep(5)
+    await world.keeper.start_empty()
+    await world.keeper.update()
+    await world.until(lambda: account.group and account.group.earlier_backup)
+    assert f"volume restore data --backup {earlier.backup_id[:8]}" in await volume_problem(world)
+    assert await world.keeper.request("backup", {})
+    assert not await world.keeper.request("restore", {})
+    assert await world.keeper.request("restore", {"Backup": earlier.backup_id})
+    assert await volume_problem(world) == ""
 
 
 @story(workers=2, breaks={"tokens-outlive-their-log": 8})

@@ -18,8 +18,15 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.commands import BackupCommands
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
-from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository, RepositoryMissing
+from swarmlet.features.volumes.node.restic import (
+    INCOMPLETE,
+    NEW_VOLUME,
+    Backup,
+    Repository,
+    RepositoryMissing,
+)
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volumes import earlier_volume
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.volumes.requests import BackUpVolumes, VolumeReply
@@ -121,16 +128,27 @@ class VolumeBackups:
         # Before the command and the pause, so that a wrong password or place disturbs no task.
         repository_id = await _open_as_before(repository, request)
         earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
+        last = _last_record(request, repository_id)
+        new_since = {} if spec.is_new else request.new_since
+        foreign = earlier_volume.earlier_backup([b.listed for b in earlier], new_since, last)
+        if foreign:
+            repository.marks = [NEW_VOLUME]
         warnings = list(await self._run_command(request))
         saved = await self._save(request, repository, earlier)
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
-        last = _last_record(request, repository_id)
-        if last:
+        if foreign:
+            rank = next(backup.rank for backup in earlier if backup.id == foreign.id)
+            since = Instant(max(rank + 1, last.since if last else 0))
+            warnings.append(
+                "this volume is new, and the backups of an earlier one with its name are kept, the "
+                f"last being {foreign.id[:8]} of {format_time(foreign.data_at)}; a restore needs "
+                "--backup until swarmlet volume backup --anew accepts the new volume"
+            )
+        elif last:
             since = last.since
         elif earlier and not request.inherits:
-            # For example, a new cluster has started the service empty. Its backups must not push
-            # out the ones with the real data.
+            # Its backups must not push out the ones with other data.
             since = Instant(earlier[-1].rank + 1)
             warnings.append(
                 f"the repository has {len(earlier)} earlier backups of another volume with this "
@@ -149,6 +167,7 @@ class VolumeBackups:
                 backup_id=ident,
                 since=since,
             ),
+            earlier=foreign,
         )
 
     async def _save(
@@ -285,6 +304,9 @@ def expired(
     """The IDs of the backups of these volumes that ``retention`` does not keep."""
     # Backups before ``since`` are of another volume with the same name, and never expire.
     own = [b for b in backups if b.rank >= since and not set(names).isdisjoint(b.names)]
+    if not since:
+        # A user has gone back to the earlier volume. The new one's backups must not push its out.
+        own = [backup for backup in own if not backup.is_of_new_volume]
     # Each volume's newest backup stays. A volume that has left the group gets no new ones, so it
     # would end up with none.
     newest = {name: backup.id for backup in backups for name in backup.names}

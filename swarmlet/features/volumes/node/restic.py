@@ -21,11 +21,15 @@ from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.model.volumes.labels import CA_KEY, parse_backup_secret
+from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: restic's exit status if some files could not be read.
 INCOMPLETE: Final = 3
+
+#: The tag of a backup whose volume has taken the name of an earlier one, without its data.
+NEW_VOLUME: Final = "new-volume"
 
 #: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
 FIRST_TIMEOUT: Final = 45.0
@@ -66,6 +70,7 @@ class SnapshotSummary(msgspec.Struct):
 
     snapshot_id: str
     total_files_processed: int = 0
+    total_bytes_processed: int = 0
 
     @classmethod
     def of(cls, output: bytes) -> "SnapshotSummary":
@@ -96,6 +101,12 @@ class Backup(NamedTuple):
     read: tuple[int, int] | None
     #: The later date that restic has for it, because the backup before it is dated in the future.
     postdated_to: Instant = Instant(0)
+    is_of_new_volume: bool = False
+    size: int | None = None
+
+    @property
+    def listed(self) -> ListedBackup:
+        return ListedBackup(self.id, self.data_at, self.names, self.is_of_new_volume, self.size)
 
     @property
     def rank(self) -> Instant:
@@ -128,8 +139,10 @@ class Repository:
         # restic reads --time as local time, in which one hour of the year comes twice.
         self._env = {**os.environ, **credentials, **settings, "TZ": "UTC"}
         self._snapshots: list[_Snapshot] = []
-        #: The tag with the true time of the snapshot that was saved last, if that is postdated.
-        self._time_tags: list[str] = []
+        #: Further tags for the snapshots that are saved.
+        self.marks: list[str] = []
+        #: The tags that the last snapshot gets when it is confirmed, besides its volumes.
+        self._lasting_tags: list[str] = []
 
     async def _run(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         if options.get("process_group") is None:  # else paused tasks would wait for its end
@@ -226,24 +239,26 @@ class Repository:
         """
         now = clock.wall_clock()
         postdating = time_options(after, now)
-        self._time_tags = [f"made:{now}"] if postdating else []
+        tags = [*self.marks, f"made:{now}"] if postdating else self.marks
         output = await self._run(
             *("backup", "--json", "--quiet"),
             f"--parent={parent}" if parent else "--force",
             *postdating,
-            *(f"--tag={tag}" for tag in self._time_tags),
+            *(f"--tag={tag}" for tag in tags),
             *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
             *files.relative_folders(folders),
             cwd=next(iter(folders)).parents[1],
             **options,
         )
-        return SnapshotSummary.of(output).snapshot_id
+        summary = SnapshotSummary.of(output)
+        self._lasting_tags = [*tags, f"size:{summary.total_bytes_processed}"]
+        return summary.snapshot_id
 
     async def confirm(
         self, ident: str, names: Iterable[str], read: tuple[int, int] | None
     ) -> list[Backup]:
         """Mark a snapshot as a complete backup. Returns all backups, this one last."""
-        tags = [f"volume:{name}" for name in names] + self._time_tags
+        tags = [f"volume:{name}" for name in names] + self._lasting_tags
         if read:
             tags.append(f"read:{read[0]}-{read[1]}")
         with suppress(FailedPrecondition):  # the lock of a lost node forbids it for 30 minutes
@@ -379,10 +394,17 @@ def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
 
 def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
     date = parse_instant(snapshot.time)
-    read = _read_times(snapshot)
-    if made := re.fullmatch(r"\d{1,19}", "".join(snapshot.values("made"))):
-        return Backup(snapshot.id, Instant(int(made[0])), names, read, postdated_to=date)
-    return Backup(snapshot.id, date, names, read)
+    is_of_new_volume = NEW_VOLUME in snapshot.tags
+    backup = Backup(snapshot.id, date, names, _read_times(snapshot))
+    backup = backup._replace(is_of_new_volume=is_of_new_volume, size=_number(snapshot, "size"))
+    if (made := _number(snapshot, "made")) is not None:
+        return backup._replace(data_at=Instant(made), postdated_to=date)
+    return backup
+
+
+def _number(snapshot: _Snapshot, kind: str) -> int | None:
+    match = re.fullmatch(r"\d{1,19}", "".join(snapshot.values(kind)))
+    return int(match[0]) if match else None
 
 
 def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:

@@ -1,6 +1,6 @@
 """Lists backups, and unpacks them into snapshots or into temporary volumes for verification."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volumes import earlier_volume
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.volumes.requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
@@ -46,7 +47,7 @@ class VolumeRestores:
             listed = [await _describe_archive(request.backup.repository)]
         else:
             backups = await (await self._repository(request)).backups()
-            listed = [ListedBackup(backup.id, backup.data_at, backup.names) for backup in backups]
+            listed = [backup.listed for backup in backups]
         return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
 
     async def fetch(self, request: FetchVolumes) -> VolumeReply:
@@ -105,9 +106,10 @@ class VolumeRestores:
             raise NotFound(
                 f"there is no such backup of volume {sources[0]}; the latest are: {known or 'none'}"
             )
+        if request.installs and not spec.backup_id:
+            _require_clear_latest([backup.listed for backup in backups])
         warnings = await repository.restore(chosen, sources, work)
-        listed = ListedBackup(chosen.id, chosen.data_at, chosen.names)
-        return _Unpacked(listed, warnings, chosen.postdated_to)
+        return _Unpacked(chosen.listed, warnings, chosen.postdated_to)
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""
@@ -120,6 +122,19 @@ class VolumeRestores:
             async with files.keeping_reserve(work):
                 await files.run("cp", "--archive", "--reflink=auto", folder, work / name / "_data")
         return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
+
+
+def _require_clear_latest(backups: Sequence[ListedBackup]) -> None:
+    """Refuse to guess whether a user wants a new volume's data, or that of the one before it."""
+    latest = backups[-1]
+    earlier = earlier_volume.last_unmarked(backups)
+    if latest.is_of_new_volume and earlier:
+        raise FailedPrecondition(
+            "the latest backup is of a new volume that has taken the name of an earlier one; "
+            f"add --backup {earlier.id[:8]} for the earlier one's data of "
+            f"{format_time(earlier.data_at)}, or --backup {latest.id[:8]} for the new one's of "
+            f"{format_time(latest.data_at)}"
+        )
 
 
 async def _describe_archive(path: str) -> ListedBackup:

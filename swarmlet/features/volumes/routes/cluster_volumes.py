@@ -13,11 +13,13 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.volumes import (
     default_policy,
+    grouping,
     left_data,
     notes,
     operations,
     protection,
     settings,
+    sources,
     user_requests,
 )
 from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound, SwarmletError
@@ -146,6 +148,8 @@ async def inspect_volume(call: ApiCall) -> ApiResponse:
     survey, view = await _survey_with_view(call, name, sizes=True)
     now = call.backend.now()
     group = view.volumes.get(name)
+    if group:
+        group = grouping.with_survey(view, group, survey.listings)
     entries = list(_listing_entries(view, survey, [name], now))
     if not entries and group is None:
         raise no_such_volume(name)
@@ -155,10 +159,25 @@ async def inspect_volume(call: ApiCall) -> ApiResponse:
             "Node": node_name(view, group.primary) if group else "",
             "Group": group.names if group else (),
             "Status": list(_status_lines(view, group, survey, now)) if group else [],
+            "Sources": _source_entries(view, group) if group else [],
             "Locations": entries,
             "Warnings": _unasked_nodes(view, survey),
         }
     )
+
+
+def _source_entries(view: StoreView, group: VolumeGroup) -> list[Json]:
+    """The data that could replace a lost primary's, the newest first."""
+    return [
+        {
+            "Kind": source.kind,
+            "Node": node_name(view, source.node_id) if source.node_id else "",
+            "DataAt": rfc3339(source.data_at) if source.data_at else "",
+            "Command": sources.command_for(view, group, source),
+        }
+        for source in sources.newest_first(view, group)
+        if sources.is_sought(view, group)
+    ]
 
 
 def _status_lines(
@@ -226,7 +245,7 @@ def _snapshot_role(
     if copy:
         return "copy", "", copy.data_at
     if volume.snapshots and group and settings.is_lost(view, group.primary):
-        status = f"to use it: {protection.takeover_command(view, group, node_id)}"
+        status = f"to use it: {sources.takeover_command(view, group, node_id)}"
         return "copy", status, volume.snapshots[max(volume.snapshots)]
     if group and any(stale.node_id == node_id for stale in group.stale):
         return "partial", "", volume.modified_at

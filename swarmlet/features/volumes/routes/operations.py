@@ -20,6 +20,7 @@ from swarmlet.control.access.ownership import Owners
 from swarmlet.control.planned_work import risk_warnings
 from swarmlet.control.volumes import grouping, notes, operations, refresh, settings, user_requests
 from swarmlet.control.volumes.node_requests import secret_of
+from swarmlet.control.volumes.sources import newer_than_backups
 from swarmlet.errors import (
     AlreadyExists,
     FailedPrecondition,
@@ -140,6 +141,8 @@ async def _submit(
     op = _open_request(group, ident)
     if op and op.kind is OperationKind.MOVE:
         warnings += risk_warnings(backend.view(), tasks_of(backend.view(), *group.names))
+    if op and op.kind is OperationKind.RESTORE and op.backup and not op.backup.sources:
+        warnings += filter(None, [newer_than_backups(backend.view(), group)])
     return ApiResponse({"ID": ident if op else "", "Warnings": warnings})
 
 
@@ -292,6 +295,8 @@ async def list_backups(call: ApiCall) -> ApiResponse:
             "ID": listed.id,
             "CreatedAt": rfc3339(listed.data_at),
             "Volumes": listed.names,
+            "Size": listed.size,
+            "OfNewVolume": listed.is_of_new_volume,
             "VerifiedAt": verified_at if listed.id == group.verified_id else "",
         }
         for listed in backups

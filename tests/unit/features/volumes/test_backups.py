@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 import trio
+from msgspec.structs import replace
 from swarmlet.agent.volumes import stamps
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition
@@ -18,7 +19,7 @@ from swarmlet.features.volumes.node import backups, files, quiesce, restic, stor
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.retention import Retention
-from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.clock import SECOND, wall_clock
 
 from tests.unit.features.volumes.test_server import FolderEngine, put, server_of
 
@@ -33,6 +34,7 @@ class Node:
         self.server = server_of(self.engine, try_service=self._try_service)
         self.file = self.engine.folder() / "file"
         self.last = None
+        self.new_since = {}
         self._attempts = count(1)
 
     async def _try_service(self, _request, volumes):
@@ -44,7 +46,7 @@ class Node:
 
     async def back_up(self, *, stamp=0, verified_id="", is_scheduled=False, **spec):
         stored = {"last": self.last, "inherits": False, "stamp": stamp, "verified_id": verified_id}
-        stored["is_scheduled"] = is_scheduled
+        stored |= {"is_scheduled": is_scheduled, "new_since": self.new_since}
         request = rpc.BackUpVolumes(container="", max_pause=60, **stored, **self._common(**spec))
         reply = await self.server.handle(request)
         self.last = reply.record
@@ -169,6 +171,58 @@ async def test_retention_spares_the_verified_backup_and_those_of_an_earlier_volu
     verified = reply.record.backup_id
     latest = (await node.back_up(pause=False, keep=1, verified_id=verified)).record.backup_id
     assert await node.listed() == [earlier, verified, latest]
+
+
+async def start_empty(node):
+    """Back the volume up, and replace it as a new cluster would. Returns that backup's ID."""
+    earlier = (await node.back_up(pause=False)).record.backup_id
+    node.last, node.new_since = None, {"data": wall_clock()}
+    put(node.file, "")
+    return earlier
+
+
+@needs_restic
+async def test_the_backups_of_a_new_volume_are_not_restored_on_a_guess_until_it_is_accepted(node):
+    earlier = await start_empty(node)
+    for _ in range(2):
+        reply = await node.back_up(pause=False, keep=1)
+        node.last = replace(node.last, data_at=wall_clock())
+        assert (reply.earlier.id, reply.earlier.size) == (earlier, 3)
+        assert earlier[:8] in reply.warnings[0]
+    with pytest.raises(FailedPrecondition, match=f"--backup {earlier[:8]} for the earlier one"):
+        await node.fetch()
+    assert ((await node.fetch(backup_id=earlier))[0]["data"] / "file").read_text() == "one"
+    accepted = await node.back_up(pause=False, keep=1, is_new=True)
+    assert (accepted.earlier, await node.restored()) == (None, "")
+    assert await node.listed() == [earlier, accepted.record.backup_id]
+
+
+@needs_restic
+async def test_the_backup_of_a_new_volume_is_marked_also_while_the_repository_is_locked(node):
+    async def locked(argv, run):
+        if argv[0] in {"tag", "forget"}:
+            raise files.ProgramFailed("repository is already locked", 1)
+        return await run()
+
+    await start_empty(node)
+    with with_restic(locked):
+        await node.back_up(pause=False)
+    with pytest.raises(FailedPrecondition, match="is of a new volume"):
+        await node.fetch()
+
+
+@needs_restic
+async def test_a_volume_that_is_made_anew_within_a_group_pushes_out_no_earlier_backup(node):
+    earlier = (await node.back_up(pause=False)).record.backup_id
+    node.new_since = {"data": wall_clock()}
+    latest = (await node.back_up(pause=False, keep=1)).record.backup_id
+    assert await node.listed() == [earlier, latest]
+
+
+def test_after_a_return_to_the_earlier_volume_the_new_ones_backups_push_out_none():
+    marks = [False, True, True, False]
+    listed = [restic.Backup(str(n), n, ("a",), None, 0, mark) for n, mark in enumerate(marks)]
+    assert backups.expired(listed, ["a"], Retention(last=2), 0) == set()
 
 
 @needs_restic

@@ -1,0 +1,274 @@
+"""Where the data of a volume group is when its primary cannot provide it, the newest first.
+
+The record alone may be wrong by then: a machine has joined again as another node, or the cluster
+was restored from an older state. So what nodes and the repository list now goes before it.
+"""
+
+import shlex
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control.volumes import settings
+from swarmlet.model.quantities import format_bytes
+from swarmlet.model.specs import Availability
+from swarmlet.model.volumes import earlier_volume
+from swarmlet.model.volumes.records import (
+    DataSource,
+    OperationKind,
+    SourceKind,
+    VolumeCopy,
+    VolumeGroup,
+    repository_key,
+)
+from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
+from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.state import formats
+from swarmlet.state.lookup import node_name
+from swarmlet.state.store import StoreView
+
+#: The limit of sources that advice names. ``volume inspect`` has all.
+_MAX_ADVISED: Final = 3
+
+
+def is_sought(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether the tasks of a group need data from somewhere else, or a choice among several."""
+    is_lost = bool(group.primary) and settings.is_lost(view, group.primary)
+    return is_lost or group.outdated or bool(group.candidates)
+
+
+# --- what nodes and repositories list -------------------------------------------------------------
+
+
+def has_own_volumes(group: VolumeGroup, listed: Collection[NodeVolume]) -> bool:
+    own = {v.name for v in listed if not (v.storage or v.is_snapshot)}
+    return own.issuperset(group.names)
+
+
+def lists_copy(listed: Collection[NodeVolume], copy: VolumeCopy) -> bool:
+    return {v.name for v in listed if copy.snapshot in v.snapshots}.issuperset(copy.names)
+
+
+def copy_on(group: VolumeGroup, node_id: str, listed: Collection[NodeVolume]) -> VolumeCopy | None:
+    """The best copy of the volumes on a node, even one unknown to the cluster.
+
+    None if there is none, or if the node's own volumes are to be used instead.
+    """
+    if known := [copy for copy in group.copies if copy.node_id == node_id]:
+        # More volumes count before newer data: a missing one would start empty.
+        return max(known, key=lambda copy: (len(copy.names), copy.snapshot))
+    # Volumes that await a cleanup may be half installed. Otherwise they go before a snapshot, which
+    # may be a leftover from long before the node's last writes.
+    is_stale = any(stale.node_id == node_id and stale.volumes for stale in group.stale)
+    if has_own_volumes(group, listed) and not is_stale:
+        return None
+    listed = [volume for volume in listed if volume.name in group.names]
+    whole = []
+    for volume in listed:
+        for number, completed_at in volume.snapshots.items():
+            # Snapshots with different numbers are of different instants, and do not fit together.
+            holding = [other for other in listed if number in other.snapshots]
+            if len(holding) == len(group.names):
+                whole.append(VolumeCopy(node_id, group.names, number, completed_at))
+    return max(whole, key=lambda copy: copy.snapshot, default=None)
+
+
+def with_listings(
+    group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
+) -> VolumeGroup:
+    """Record the data that nodes list, and of which the group has no other record."""
+    # What an operation has left may be half installed, or a fetched backup of any age.
+    known = {group.primary, *(each.node_id for each in (*group.copies, *group.stale))}
+    found = [source for source in group.found if source.kind is SourceKind.BACKUP]
+    for node_id in sorted(listings.keys() - known):
+        if copy := copy_on(group, node_id, listings[node_id]):
+            found.append(DataSource(kind=SourceKind.COPY, node_id=node_id, data_at=copy.data_at))
+        elif own := _own_volumes(group, node_id, listings[node_id]):
+            found.append(own)
+    return replace(group, found=tuple(found))
+
+
+def _own_volumes(
+    group: VolumeGroup, node_id: str, listed: Collection[NodeVolume]
+) -> DataSource | None:
+    """A node's volumes with a group's names, if they may have its data."""
+    own = [volume for volume in listed if volume.name in group.names and not volume.is_snapshot]
+    if not has_own_volumes(group, own) or all(volume.size == 0 for volume in own):
+        return None
+    if group.stamp:
+        return None  # only the stamp tells the data from another volume of its name: ``found_on``
+    source = DataSource(kind=SourceKind.VOLUME, node_id=node_id)
+    if any(volume.size is None for volume in own):  # it was not measured this time
+        before = (s for s in group.found if (s.kind, s.node_id) == (source.kind, node_id))
+        return next(before, source)
+    modified_at = max(volume.modified_at for volume in own)
+    return replace(source, data_at=modified_at, size=sum(volume.size or 0 for volume in own))
+
+
+def with_backups(
+    group: VolumeGroup, repository: str, backups: Sequence[ListedBackup] | None
+) -> VolumeGroup:
+    """Record what the group's repository lists now. ``backups`` is None if it cannot be read."""
+    source = DataSource(kind=SourceKind.BACKUP, repository=repository)
+    if backups is None:
+        source = replace(source, is_unreadable=True)
+    elif backups and backups[-1].is_of_new_volume:
+        # A restore asks for an ID then. Once the earlier volume is restored, its data counts again.
+        own = None if group.new_since else earlier_volume.last_unmarked(backups)
+        own = own or backups[-1]
+        source = replace(source, data_at=own.data_at, backup_id=own.id)
+    elif backups:
+        source = replace(source, data_at=backups[-1].data_at)
+    others = (other for other in group.found if other.kind is not SourceKind.BACKUP)
+    return replace(group, found=(source, *others))
+
+
+# --- the order ------------------------------------------------------------------------------------
+
+
+def newest_first(view: StoreView, group: VolumeGroup) -> list[DataSource]:
+    """The data that a group's tasks could start from now."""
+    on_nodes = [*_copies(group), *(s for s in group.found if s.kind is not SourceKind.BACKUP)]
+    sources = [source for source in on_nodes if settings.is_ready(view, source.node_id)]
+    if not group.candidates:  # a restore is refused until one of them is chosen
+        sources += _backups(view, group)
+    # What lacks a volume comes last, however new it is: that volume would start empty.
+    sources.sort(key=lambda source: (not source.lacks, source.data_at), reverse=True)
+    if settings.is_ready(view, group.found_on):
+        # It has the last confirmed stamp, so every copy and backup was made from it.
+        sources.insert(0, DataSource(kind=SourceKind.VOLUME, node_id=group.found_on))
+    return sources
+
+
+def _copies(group: VolumeGroup) -> Iterator[DataSource]:
+    for node_id in sorted({copy.node_id for copy in group.copies}):
+        if copy := copy_on(group, node_id, ()):
+            lacks = min(set(group.names) - set(copy.names), default="")
+            yield DataSource(
+                kind=SourceKind.COPY, node_id=node_id, data_at=copy.data_at, lacks=lacks
+            )
+
+
+def _backups(view: StoreView, group: VolumeGroup) -> list[DataSource]:
+    """The latest backup in each repository."""
+    times = {record.repository: record.data_at or group.backed_up_at for record in group.backups}
+    if view.format < formats.V0_3 and group.backed_up_at:  # this format has no records
+        times[settings.usual_place(view, group)] = group.backed_up_at
+    by_key = {
+        repository_key(place): DataSource(kind=SourceKind.BACKUP, repository=place, data_at=at)
+        for place, at in times.items()
+        if place
+    }
+    for listed in (source for source in group.found if source.kind is SourceKind.BACKUP):
+        key = repository_key(listed.repository)
+        recorded = by_key.pop(key, None)
+        if listed.data_at:
+            by_key[key] = listed
+        elif listed.is_unreadable and recorded:
+            by_key[key] = replace(recorded, is_unreadable=True)
+    return list(by_key.values())
+
+
+# --- advice ---------------------------------------------------------------------------------------
+
+
+def takeover_command(view: StoreView, group: VolumeGroup, node_id: str) -> str:
+    """The command line with which a user makes a node's data the primary."""
+    node = node_name(view, node_id)
+    command = f"swarmlet volume move {group.id} {node} --from {node}"
+    stored = view.node(node_id)
+    if stored and stored.spec.availability is not Availability.ACTIVE:
+        return f"swarmlet node activate {node} && {command}"
+    return command
+
+
+def restoring_node(view: StoreView, group: VolumeGroup) -> str:
+    """The node on which a backup would be restored; "" if none suits the tasks."""
+    if not settings.is_lost(view, group.primary):
+        return group.primary
+    return settings.choose_target(view, group, OperationKind.MOVE, lambda _: True)
+
+
+def command_for(view: StoreView, group: VolumeGroup, source: DataSource) -> str:
+    """The command line with which a user starts a group's tasks from a source."""
+    if source.kind is not SourceKind.BACKUP:
+        return takeover_command(view, group, source.node_id)
+    command = f"swarmlet volume restore {group.id}"
+    if settings.is_lost(view, group.primary):
+        node_id = restoring_node(view, group)
+        command += f" --node {node_name(view, node_id) if node_id else 'NODE'}"
+    if not settings.is_usual_place(view, group, source.repository):
+        command += f" --from {shlex.quote(source.repository)} --secret SECRET"
+    if source.backup_id:
+        command += f" --backup {source.backup_id[:8]}"
+    return command
+
+
+def title_of(view: StoreView, source: DataSource) -> str:
+    """A source in words, with the time of its data if that is known."""
+    time = format_time(source.data_at)
+    if source.kind is SourceKind.VOLUME:
+        title = f"the volume on {node_name(view, source.node_id)}"
+        if source.data_at:
+            title += f" ({format_bytes(source.size)}, last written at {time})"
+        return title
+    if source.kind is SourceKind.COPY or source.backup_id:
+        title = f"the {source.kind} of {time}"
+    else:
+        title = f"the latest backup, of {time}" if source.data_at else "the latest backup"
+    if source.lacks:
+        title += f", which lacks volume {source.lacks}"
+    if source.is_unreadable:
+        title += f", once {source.repository} can be read"
+    return title
+
+
+def ways_to_data(view: StoreView, group: VolumeGroup) -> str:
+    """The commands that start a group's tasks from its sources, the newest first; "" for none."""
+    if settings.is_ready(view, group.found_on):
+        command = takeover_command(view, group, group.found_on)
+        return f"to use the newest data, which is on {node_name(view, group.found_on)}: {command}"
+    ways = [
+        f"from {title_of(view, source)}: {command_for(view, group, source)}"
+        for source in newest_first(view, group)[:_MAX_ADVISED]
+    ]
+    return f"to start {'; or '.join(ways)}" if ways else ""
+
+
+def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
+    """Advice on how to recover when the primary's data is lost or bad."""
+    advice = ways_to_data(view, group) or (
+        "to use data that swarmlet volume ls shows: "
+        f"swarmlet volume move {group.id} NODE --from NODE; "
+        f"to start empty: swarmlet volume rm -f {group.id}"
+    )
+    if away := _newer_copy_away(view, group):
+        node = node_name(view, away.node_id)
+        advice = f"start {node}, which has {title_of(view, away)}; or {advice}"
+    return advice
+
+
+def _newer_copy_away(view: StoreView, group: VolumeGroup) -> DataSource | None:
+    """The newest copy, if its node is down and nothing at hand is as new."""
+    if settings.is_ready(view, group.found_on):
+        return None
+    at_hand = max((s.data_at for s in newest_first(view, group) if not s.lacks), default=Instant(0))
+    away = (
+        copy
+        for copy in _copies(group)
+        if copy.node_id in view.down_nodes() and copy.data_at > at_hand and not copy.lacks
+    )
+    return max(away, key=lambda copy: copy.data_at, default=None)
+
+
+def newer_than_backups(view: StoreView, group: VolumeGroup) -> str:
+    """A warning for a user who restores a backup although a node has newer data; else ""."""
+    ordered = newest_first(view, group) if is_sought(view, group) else []
+    if not any(source.kind is SourceKind.BACKUP for source in ordered):
+        return ""
+    best = ordered[0]
+    if best.kind is SourceKind.BACKUP:
+        return ""
+    command = command_for(view, group, best)
+    return f"{title_of(view, best)} is newer than the latest backup; to use it instead: {command}"

@@ -1,0 +1,178 @@
+"""Advice for a volume that needs other data names what exists, the newest first."""
+
+import re
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.volumes import grouping, operations, protection, sources, user_requests
+from swarmlet.control.volumes.settings import backup_spec
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.objects import NodeState
+from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeCopy
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
+from swarmlet.runtime.clock import SECOND, format_time
+
+from tests.fakes.volumes import VolumeWorld, with_volumes
+from tests.unit.control.volumes.cluster import change_group, deployed, exclude_node, lose, wait
+from tests.unit.control.volumes.test_protection import COPIES, backed_up, problems
+
+TO_COPY = "swarmlet volume move data host-n2 --from host-n2"
+TO_N3 = "swarmlet volume move data host-n3 --from host-n3"
+TO_BACKUP = "swarmlet volume restore data --node host-n2"
+
+
+def commands(world):
+    advice = sources.recovery_advice(world.store, world.group())
+    return re.findall(r"swarmlet volume (?:move|restore|rm) [^;]*", advice)
+
+
+def survey(world, **listings):
+    world.ok(operations.write(grouping.with_survey(world.store, world.group(), listings)))
+
+
+def list_backups(world, backups):
+    world.ok(operations.write(sources.with_backups(world.group(), "/b", backups)))
+
+
+def with_copy_and_backup(newer):
+    """Node n1 is down, and the copy on n2 or the backup is an hour newer than the other."""
+    world = backed_up(**COPIES)
+    world.failing = {Kind.COPY if newer == "backup" else Kind.BACKUP}
+    wait(world, 3600)
+    world.node_state("n1", NodeState.DOWN)
+    world.rest()
+    return world
+
+
+@pytest.mark.parametrize(
+    ("newer", "order"), [("copy", [TO_COPY, TO_BACKUP]), ("backup", [TO_BACKUP, TO_COPY])]
+)
+def test_the_newer_of_a_copy_and_a_backup_is_named_first(newer, order):
+    world = with_copy_and_backup(newer)
+    assert commands(world) == order
+    assert f" of {format_time(world.now)}: {order[0]}; or from " in problems(world)
+    warning = sources.newer_than_backups(world.store, world.group())
+    assert (TO_COPY in warning) is (newer == "copy")
+
+
+def test_a_newer_copy_that_lacks_a_volume_comes_after_a_whole_backup():
+    world = backed_up("data", "wal")
+    world.node_state("n1", NodeState.DOWN)
+    change_group(world, copies=(VolumeCopy("n2", ("data",), 1, world.now + SECOND),))
+    assert commands(world) == [TO_BACKUP, TO_COPY]
+    assert "which lacks volume wal" in problems(world)
+
+
+@pytest.mark.parametrize("newer", ["copy", "backup"])
+def test_a_copy_on_a_down_node_is_named_only_if_it_is_the_newest(newer):
+    world = with_copy_and_backup(newer)
+    world.node_state("n2", NodeState.DOWN)
+    assert ("start host-n2, which has the copy of" in problems(world)) is (newer == "copy")
+    assert commands(world) == ["swarmlet volume restore data --node host-n3"]
+
+
+def test_the_node_for_a_restore_suits_the_service():
+    world = backed_up()
+    exclude_node(world, "n2")
+    lose(world)
+    assert commands(world) == ["swarmlet volume restore data --node host-n3"]
+
+
+def test_a_newer_backup_in_another_repository_is_named_with_its_place():
+    world = backed_up()
+    world.pass_time(60)
+    spec = BackupSpec(repository="/other place")
+    world.ok(operations.write(user_requests.back_up(world.store, world.group(), spec, "r")))
+    world.rest()
+    world.node_state("n1", NodeState.DOWN)
+    assert commands(world) == [f"{TO_BACKUP} --from '/other place' --secret SECRET", TO_BACKUP]
+
+
+def test_a_tar_file_does_not_make_the_repositorys_backup_look_newer():
+    world = backed_up()
+    saved_at = world.now
+    world.pass_time(60)
+    spec = replace(backup_spec(world.store, world.group(), {}), repository="/a.tar")
+    world.ok(operations.write(user_requests.back_up(world.store, world.group(), spec, "r")))
+    lose(world)
+    assert f"the latest backup, of {format_time(saved_at)}" in problems(world)
+
+
+def test_a_backup_that_the_record_does_not_know_is_named_in_place_of_an_empty_start():
+    world = backed_up()
+    lose(world)
+    change_group(world, backups=(), backed_up_at=0)
+    assert "to start empty" in problems(world)
+    list_backups(world, [ListedBackup("1", world.now, ("data",))])
+    assert commands(world) == [TO_BACKUP]
+    assert "to start empty" not in problems(world)
+
+
+def test_a_backup_that_is_gone_is_not_named_and_one_that_cannot_be_read_says_so():
+    world = backed_up()
+    lose(world)
+    list_backups(world, None)
+    assert f"once /b can be read: {TO_BACKUP}" in problems(world)
+    list_backups(world, [])
+    assert "volume restore" not in problems(world)
+
+
+@pytest.mark.parametrize(("new_since", "chosen"), [({"data": 5}, "new"), ({}, "earlier")])
+def test_the_command_has_an_id_if_the_latest_backup_is_of_a_new_volume(new_since, chosen):
+    world = backed_up()
+    lose(world)
+    change_group(world, new_since=new_since)
+    backups = [ListedBackup("earlier", 1, ("data",)), ListedBackup("new", 9, ("data",), True)]
+    list_backups(world, backups)
+    assert commands(world) == [f"{TO_BACKUP} --backup {chosen}"]
+
+
+@pytest.mark.parametrize("is_of_an_operation", [False, True])
+def test_a_copy_that_the_record_does_not_know_is_named(is_of_an_operation):
+    world = backed_up()
+    lose(world)
+    change_group(world, stale=(StaleData("n3"),) if is_of_an_operation else ())
+    survey(world, n3=[NodeVolume(name="data", is_snapshot=True, snapshots={7: world.now})])
+    assert commands(world) == ([TO_BACKUP] if is_of_an_operation else [TO_N3, TO_BACKUP])
+
+
+def test_volumes_without_a_stamp_are_named_by_their_last_write_while_they_exist():
+    world = deployed()
+    lose(world)
+    change_group(world, stamp=0)
+    old, new = (NodeVolume(name="data", size=2048, modified_at=at * SECOND) for at in (1, 2))
+    survey(world, n2=[old], n3=[new])
+    assert commands(world) == [TO_N3, TO_COPY]
+    assert "the volume on host-n3 (2KiB, last written at" in problems(world)
+    survey(world, n2=[NodeVolume(name="data")], n3=[NodeVolume(name="data", size=0)])
+    assert [(s.node_id, s.data_at) for s in world.group().found] == [("n2", SECOND)]
+    world.node_state("n1", NodeState.READY)
+    world.rest()
+    assert world.group().found == ()
+
+
+def test_another_volume_with_the_name_of_a_stamped_one_is_not_named():
+    world = backed_up()
+    lose(world)
+    survey(world, n3=[NodeVolume(name="data", size=1, modified_at=world.now)])
+    assert commands(world) == [TO_BACKUP]
+
+
+def test_a_choice_among_several_nodes_names_the_one_that_was_written_last():
+    world = VolumeWorld()
+    world.disks["n2"].volumes["data"] = world.disks["n3"].volumes["data"] = ("rows",)
+    world.service(with_volumes("web", "data", volumes_policy="stay"))
+    world.rest()
+    old, new = (NodeVolume(name="data", size=1, modified_at=at * SECOND) for at in (1, 2))
+    survey(world, n2=[old], n3=[new])
+    assert problems(world).index(TO_N3) < problems(world).index(TO_COPY)
+
+
+def test_nobody_is_told_to_start_a_node_whose_machine_has_joined_again():
+    world = deployed()
+    lose(world)
+    change_group(world, found_on="n3")
+    with pytest.raises(FailedPrecondition) as refusal:
+        protection.require_dispensable(world.store, "n1")
+    assert refusal.value.advice.startswith("to use the newest data, which is on host-n3")
