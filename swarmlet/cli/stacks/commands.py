@@ -1,6 +1,6 @@
 """``stack ls``, ``ps``, ``services`` and ``rm``. A stack is the services that carry its label."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 import click
@@ -15,11 +15,11 @@ from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
-from swarmlet.cli.stacks import idempotent, networks, secrets
+from swarmlet.cli.stacks import data, idempotent, networks, secrets
 from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.volumes.reports import VolumeRemoval
+from swarmlet.model.volumes.reports import DataKind, StackData, VolumeRemoval
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
 _STATE: Final = Column("STATE", "State")
@@ -121,10 +121,12 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         fetch = list_stack_services if may_have_leftovers else require_stack_services
         stack_services = decode(fetch(app, name), list[ApiObject])
         count = count_of(len(stack_services), "service")
-        data = ", and all their data" if how["volumes"] else ""
-        question = f"This removes the stack {name} with {count} and all containers{data}."
+        with_data = ", and all their data" if how["volumes"] else ""
+        question = f"This removes the stack {name} with {count} and all containers{with_data}."
         secrets.warn_of_backup_secrets(app, files, stack_services)
         app.confirm(question, assume_yes=how["yes"])
+        # Only the services say which volumes are the stack's own, and which are external.
+        had = data.list_data(app, name) if how["volumes"] else []
         remove_services(app, stack_services)
         if how["wait"] or how["volumes"]:
             wait_for_removal(app, [service.id for service in stack_services], name, limit)
@@ -132,7 +134,7 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         secrets.remove_files(app, files)
         networks.remove_networks(app, nets)
         if how["volumes"]:
-            remove_volumes(app, name, limit)
+            _remove_data(app, name, limit, had)
             secrets.remove_files(app, memory)
         app.out(name)
 
@@ -170,7 +172,16 @@ VOLUME_REMOVAL_TIMEOUT: Final = 60.0
 _POLL: Final = 0.5
 
 
-def remove_volumes(app: App, stack: str, limit: float | None, *, only: str = "") -> None:
+def _remove_data(app: App, stack: str, limit: float | None, had: Sequence[StackData]) -> None:
+    """Remove a stack's volumes, and name what stays of the data that it ``had``."""
+    restored = sorted({each.name for each in had if each.kind is DataKind.RESTORED})
+    remove_volumes(app, stack, limit, restored=restored)
+    data.name_what_stays(app, had, data.list_data(app, stack))
+
+
+def remove_volumes(
+    app: App, stack: str, limit: float | None, *, only: str = "", restored: Sequence[str] = ()
+) -> None:
     """Remove a stack's volumes, or ``only`` one, on all nodes. Raises PartialFailure."""
     client = app.client_with_timeout(timeout=VOLUME_REMOVAL_TIMEOUT)
     path = f"/swarmlet/stacks/{quote_segment(stack)}/volumes"
@@ -178,10 +189,11 @@ def remove_volumes(app: App, stack: str, limit: float | None, *, only: str = "")
     if only:
         path += f"/{quote_segment(only)}"
         again = "repeat the command"
+    query = {"restored": ",".join(restored)} if restored else None
     deadline = app.monotonic() + (VOLUME_REMOVAL_TIMEOUT if limit is None else limit)
     while True:
         failed = []
-        for outcome in decode(client.delete(path), list[VolumeRemoval]):
+        for outcome in decode(client.delete(path, query), list[VolumeRemoval]):
             if outcome.error:
                 failed.append(outcome)
             else:

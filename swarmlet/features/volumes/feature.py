@@ -19,6 +19,7 @@ ROUTES: Final = routes(
     ("POST", "/volumes/prune", ADMIN, engine_volumes.prune_volumes),
     ("PUT", "/volumes/{name}", ADMIN, engine_volumes.refuse_csi),
     ("DELETE", "/volumes/{name}", ADMIN, engine_volumes.remove_volume),
+    ("GET", "/swarmlet/stacks/{name}/volumes", OPERATE, engine_volumes.list_stack_data),
     ("DELETE", "/swarmlet/stacks/{name}/volumes", OPERATE, engine_volumes.remove_stack_volumes),
     ("DELETE", "/swarmlet/stacks/{name}/volumes/{volume}", OPERATE, engine_volumes.remove_of_stack),
     ("POST", "/swarmlet/volumes/{name}/move", DEPLOY, operations.move_volume),

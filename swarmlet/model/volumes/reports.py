@@ -1,5 +1,7 @@
 """What the API reports about volumes, for the commands that decide by it."""
 
+import enum
+
 import msgspec
 
 
@@ -25,3 +27,27 @@ class VolumeRemoval(msgspec.Struct, frozen=True, rename="pascal"):
     node: str
     name: str
     error: str = ""
+
+
+class DataKind(enum.StrEnum):
+    #: A volume with the stack's label.
+    VOLUME = "volume"
+    #: The same, but its files are on a server, or in a folder, that outlasts it.
+    ON_STORAGE = "on-storage"
+    #: A volume that the stack's services have as their own, and that a restore has made.
+    RESTORED = "restored"
+    #: Any other volume that the stack has used, or that has its name as a prefix.
+    OTHER_VOLUME = "other-volume"
+    SET_ASIDE = "set-aside"
+    COPY = "copy"
+    #: The source of a writable bind mount.
+    FOLDER = "folder"
+    BACKUPS = "backups"
+
+
+class StackData(msgspec.Struct, frozen=True, rename="pascal"):
+    """Data of a stack. ``name`` is that of a volume on ``node``, or a folder, or a repository."""
+
+    kind: DataKind
+    name: str
+    node: str = ""

@@ -14,6 +14,8 @@ import msgspec
 from swarmlet.api.access import ownership
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.pruning import Pruner
+from swarmlet.control.volumes.stack_data import is_restored_for, stack_data
+from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import (
     Concealed,
     FailedPrecondition,
@@ -133,22 +135,39 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
 _ENGINE_TIMEOUT: Final = Seconds(30.0)
 
 
+async def list_stack_data(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/stacks/{name}/volumes``: a stack's volumes, copies, folders and backups."""
+    stack = call.params["name"]
+    await fresh_view(call)
+    ownership.require_own_stack(call.caller, stack)
+    survey = await cluster_volumes.survey_volumes(call)
+    found = stack_data(call.unfiltered.view(), stack, survey.listings)
+    return ApiResponse(msgspec.to_builtins(found))
+
+
 async def remove_stack_volumes(call: ApiCall) -> ApiResponse:
-    """``DELETE /swarmlet/stacks/{name}/volumes``: remove a stack's volumes on all nodes."""
-    return await _remove_on_all_nodes(call, call.params["name"], only="")
+    """``DELETE /swarmlet/stacks/{name}/volumes``: remove a stack's volumes on all nodes.
+
+    Those that a restore has made lack its label, and go only if ``restored`` names them.
+    """
+    restored = set(filter(None, call.query.get("restored", "").split(",")))
+    return await _remove_on_all_nodes(call, call.params["name"], restored, only="")
 
 
 async def remove_of_stack(call: ApiCall) -> ApiResponse:
     """``DELETE /swarmlet/stacks/{name}/volumes/{volume}``: remove one of them on all nodes."""
-    return await _remove_on_all_nodes(call, call.params["name"], only=call.params["volume"])
+    name = call.params["volume"]
+    return await _remove_on_all_nodes(call, call.params["name"], [name], only=name)
 
 
-async def _remove_on_all_nodes(call: ApiCall, stack: str, *, only: str) -> ApiResponse:
+async def _remove_on_all_nodes(
+    call: ApiCall, stack: str, restored: Collection[str], *, only: str
+) -> ApiResponse:
     view = await fresh_view(call)
     outcomes: list[VolumeRemoval] = []
 
     async def clear(node: Node) -> None:
-        outcomes.extend(await _remove_on_node(call, node, stack, only))
+        outcomes.extend(await _remove_on_node(call, node, stack, restored, only))
 
     if is_service_name(stack):
         await for_each_node(list(view.nodes()), clear)
@@ -156,41 +175,60 @@ async def _remove_on_all_nodes(call: ApiCall, stack: str, *, only: str) -> ApiRe
     return ApiResponse(msgspec.to_builtins(outcomes))
 
 
-async def _remove_on_node(call: ApiCall, node: Node, stack: str, only: str) -> list[VolumeRemoval]:
+async def _volumes_to_remove(
+    call: ApiCall, engine: EngineHttpClient, stack: str, restored: Collection[str]
+) -> dict[str, str]:
+    """The names of a stack's volumes on one engine, each with the stack in its label, if any."""
+
+    async def listed(**filters: list[str]) -> list[_Volume]:
+        query = urlencode({"filters": msgspec.json.encode(filters)})
+        answer = await engine.request("GET", f"/volumes?{query}", seconds=_ENGINE_TIMEOUT)
+        return msgspec.json.decode(answer.body, type=_Volumes).volumes or []
+
+    found = {volume.name: stack for volume in await listed(label=[f"{STACK_LABEL}={stack}"])}
+    for volume in await listed() if restored else ():
+        view = call.unfiltered.view()
+        if volume.name in restored and is_restored_for(
+            view, stack, volume.name, volume.labels or {}
+        ):
+            found[volume.name] = ""
+    return found
+
+
+async def _remove_on_node(
+    call: ApiCall, node: Node, stack: str, restored: Collection[str], only: str
+) -> list[VolumeRemoval]:
     name = node.description.hostname if node.description else node.id
     if node.status.state is not NodeState.READY:
         return [VolumeRemoval(name, "", f"the node is {node.status.state.value}")]
-    query = urlencode({"filters": msgspec.json.encode({"label": [f"{STACK_LABEL}={stack}"]})})
     try:
         engine = call.engine
         if node.id != call.backend.local_state().node_id:
             engine = await call.backend.engine_of(node.id)
-        answer = await engine.request("GET", f"/volumes?{query}", seconds=_ENGINE_TIMEOUT)
+        found = await _volumes_to_remove(call, engine, stack, restored)
     except SwarmletError as exc:
         return [VolumeRemoval(name, "", exc.message)]
     outcomes = []
-    for volume in msgspec.json.decode(answer.body, type=_Volumes).volumes or ():
-        if only and volume.name != only:
+    for volume, label in found.items():
+        if only and volume != only:
             continue
-        group = call.backend.view().volumes.get(volume.name)
+        group = call.backend.view().volumes.get(volume)
         try:
             if not call.caller.is_admin:
-                ownership.require_own_volume(
-                    call.unfiltered.view(), call.caller, volume.name, stack
-                )
-                ownership.require_unshared(call.unfiltered.view(), call.caller, VOLUME, volume.name)
+                ownership.require_own_volume(call.unfiltered.view(), call.caller, volume, label)
+                ownership.require_unshared(call.unfiltered.view(), call.caller, VOLUME, volume)
             if group and group.primary == node.id:
                 # Through the cluster: else its copies would stay, and the record would be wrong.
-                await cluster_volumes.remove_managed(call, group, volume.name, force=False)
+                await cluster_volumes.remove_managed(call, group, volume, force=False)
             else:
-                path = f"/volumes/{quote(volume.name, safe='')}"
+                path = f"/volumes/{quote(volume, safe='')}"
                 await engine.request("DELETE", path, seconds=_ENGINE_TIMEOUT)
-                await cluster_volumes.forget_uses(call, node.id, volume.name)
+                await cluster_volumes.forget_uses(call, node.id, volume)
         except SwarmletError as exc:
-            outcomes.append(VolumeRemoval(name, volume.name, exc.message))
+            outcomes.append(VolumeRemoval(name, volume, exc.message))
             if isinstance(exc, NotAllowed | Concealed):
-                call.record_step("volume.remove", volume.name, refused=True)
+                call.record_step("volume.remove", volume, refused=True)
         else:
-            call.record_step("volume.remove", volume.name)
-            outcomes.append(VolumeRemoval(name, volume.name))
+            call.record_step("volume.remove", volume)
+            outcomes.append(VolumeRemoval(name, volume))
     return outcomes

@@ -72,6 +72,7 @@ VERDICTS = {
         POST /swarmlet/services/{id}/run, POST /swarmlet/services/{id}/forward,
         POST /swarmlet/tasks/{id}/exec, DELETE /swarmlet/stacks/{name}/volumes/{volume},
         GET /swarmlet/volumes/{name}/archive,
+        GET /swarmlet/stacks/{name}/volumes,
     """,
 }
 

@@ -441,6 +441,7 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
     group = backed_up(**COPIES, backup_verify="true").group()
     assert set(formats.dropped_fields(group, 6)) == {
         "stamp",
+        "new_since",
         "backups",
         "data_at",
         "verified_id",

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 import trio
+from swarmlet.agent.volumes.stamps import write_stamp
 from swarmlet.api.backend import LocalState
 from swarmlet.cli.system.doctor import ALIVE_WITHIN
 from swarmlet.control.volumes import operations
@@ -17,7 +18,7 @@ from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
 from swarmlet.model.volumes.records import OperationKind, StaleData, VolumeGroup
-from swarmlet.model.volumes.requests import ASIDE_LABEL
+from swarmlet.model.volumes.requests import ASIDE_LABEL, RESTORED_LABEL
 from swarmlet.rpc.channel import ConnectionLost
 
 from tests.fakes.engine import VERSION
@@ -315,6 +316,41 @@ async def test_removing_one_volume_of_a_stack_spares_the_others(cluster, engine)
     await ask(cluster.api, "DELETE", "/swarmlet/stacks/shop/volumes/cache")
     removed = {visit.target for visit in engine.visits if visit.method == "DELETE"}
     assert {target.rpartition("/")[2] for target in removed} == {"cache"}
+
+
+@pytest.mark.parametrize(
+    ("target", "removed"),
+    [
+        ("", set()),
+        ("?restored=shop_data,shop_by_hand,bank_data", {"shop_data"}),
+        ("/shop_data", {"shop_data"}),
+        ("/shop_by_hand", set()),
+    ],
+)
+async def test_a_volume_without_the_stacks_label_goes_only_if_it_is_named_and_was_restored(
+    cluster, engine, target, removed
+):
+    async def listed(visit):
+        restored = {RESTORED_LABEL: "prod_data"}
+        names = {"shop_data": restored, "shop_old": restored, "bank_data": restored}
+        volumes = [{"Name": n, "Labels": own} for n, own in (names | {"shop_by_hand": {}}).items()]
+        is_by_label = "label" in visit.target
+        await visit.answer(200, msgspec.json.encode({"Volumes": [] if is_by_label else volumes}))
+
+    engine.scripts["/volumes"] = listed
+    reply_with(engine, "/volumes/shop_data", None)
+    await ask(cluster.api, "DELETE", f"/swarmlet/stacks/shop/volumes{target}")
+    targets = {visit.target for visit in engine.visits if visit.method == "DELETE"}
+    assert {target.rpartition("/")[2] for target in targets} == removed
+
+
+async def test_the_inspection_of_a_lost_volume_asks_the_nodes_for_its_sources(cluster):
+    await cluster.create("data", "n3")
+    await write_stamp(cluster.engines["n3"].folder(), cluster.world.group().stamp)
+    assert (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json["Sources"] == []
+    cluster.lose("n1")
+    sources = (await ask(cluster.api, "GET", "/swarmlet/volumes/data")).json["Sources"]
+    assert [(s["Kind"], s["Node"]) for s in sources] == [("volume", "host-n3"), ("copy", "host-n2")]
 
 
 async def test_removing_a_stacks_leftover_volume_spares_the_managed_one_on_another_node(

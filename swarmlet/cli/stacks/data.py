@@ -1,0 +1,47 @@
+"""What ``stack rm --volumes`` says about the data that it does not remove."""
+
+from collections.abc import Sequence
+from contextlib import closing
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import decode
+from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.client.api import quote_segment
+from swarmlet.model.volumes.reports import DataKind, StackData
+
+#: Timeout in seconds for all nodes to list their volumes.
+_LIST_TIMEOUT: Final = 60.0
+
+_ELSEWHERE: Final = {
+    DataKind.ON_STORAGE: "The files of volume {} stay in its storage",
+    DataKind.FOLDER: "The files in {} stay on the nodes",
+    DataKind.BACKUPS: "The backups in {} stay",
+}
+
+
+def list_data(app: App, stack: str) -> list[StackData]:
+    """A stack's data on all nodes that answer; nothing from a manager of an older release."""
+    if is_before_0_5(app):
+        return []
+    with closing(app.client_with_timeout(timeout=_LIST_TIMEOUT)) as client:
+        listed = client.find(f"/swarmlet/stacks/{quote_segment(stack)}/volumes")
+    return decode(listed or [], list[StackData])
+
+
+def name_what_stays(app: App, before: Sequence[StackData], after: Sequence[StackData]) -> None:
+    """Name all data that outlasts a stack, from the lists before and after its removal."""
+    volumes = {data.name for data in after if data.kind is not DataKind.COPY}
+    for data in after:
+        subject = f"volume {data.name} on {data.node}"
+        remove = f"to remove it: swarmlet volume rm --node {data.node} {data.name}"
+        if data.kind is DataKind.SET_ASIDE:
+            app.warn(f"{subject} stays, with data that was set aside; {remove}")
+        elif data.kind is DataKind.OTHER_VOLUME:
+            app.warn(f"{subject} stays, since the stack did not create it; {remove}")
+        elif data.kind is DataKind.COPY and data.name not in volumes:
+            app.warn(f"a copy of {subject} stays; to remove it: swarmlet volume rm -f {data.name}")
+    # The services and records that know of these are gone afterwards.
+    lines = (_ELSEWHERE[data.kind].format(data.name) for data in before if data.kind in _ELSEWHERE)
+    for line in dict.fromkeys(lines):
+        app.note(line)
