@@ -13,7 +13,7 @@ from swarmlet.state import formats
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.unit.control.volumes.cluster import deployed, operation
 from tests.unit.control.volumes.test_protection import ask_restore, backed_up, problems
-from tests.unit.control.volumes.test_volumes import move, notes
+from tests.unit.control.volumes.test_volumes import move
 
 COPIES = {"volumes_copies": "2"}
 BLOCKS = "service name-logs has volume data open for writing"
@@ -105,7 +105,7 @@ def test_a_request_beside_a_reader_on_an_older_node_fails_before_a_task_stops(
     monkeypatch.setattr(world, "format_of", lambda node: old.get(node, formats.NEWEST))
     before = world.running()
     request_it(world)
-    assert "which runs an older release of swarmlet; upgrade it" in notes(world)
+    assert "which runs an older release of swarmlet; upgrade it" in str(world.group().outcomes)
     assert world.running() == before
 
 
