@@ -433,6 +433,7 @@ async def test_advice_stops_naming_a_copy_and_a_backup_that_are_gone(world, n1, 
     world.volumes.restic.snapshots.clear()
     await trio.sleep(340)
     assert "backup" not in await volume_problem(world)
+    n2.power_on()
 
 
 @story()
