@@ -43,7 +43,9 @@ def _with_state(view: StoreView, node_id: str) -> str:
 
 def _ways_out(view: StoreView, left: LeftData) -> str:
     name = left.name
-    node = node_name(view, left.left_on[0])
+    # The uses are recorded in their order, so this is the newest of the data that was left.
+    newest = [use.node_id for use in view.volume_uses[name] if use.node_id in left.left_on][-1]
+    node = node_name(view, newest)
     group = view.volumes.get(name)
     if group and left.service.spec.name in group.apart:
         # A move or a removal would act on the data of the services that stay with the volume.

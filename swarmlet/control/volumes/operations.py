@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from swarmlet.control.volumes.protection import has_all_writes
 from swarmlet.control.volumes.settings import (
+    is_backed_up_to,
     is_lost,
     is_pending_since_failover,
-    is_usual_place,
     usual_backup_spec,
 )
 from swarmlet.model.problems import ClusterProblem, ProblemKind
@@ -347,7 +347,7 @@ def with_earlier_backup(
     view: StoreView, group: VolumeGroup, repository: str, earlier: ListedBackup | None
 ) -> VolumeGroup:
     """Note that a group's own repository has the backups of an earlier volume with its name."""
-    if earlier is None or not is_usual_place(view, group, repository):
+    if earlier is None or not is_backed_up_to(view, group, repository):
         return group
     names = (name for name in earlier.names if earlier.data_at < group.new_since.get(name, 0))
     name = min(names, default="")

@@ -407,5 +407,7 @@ def usual_place(view: StoreView, group: VolumeGroup) -> str:
     return labels.REPOSITORY.get(group_labels(view, group), "")  # its secret is missing
 
 
-def is_usual_place(view: StoreView, group: VolumeGroup, repository: str) -> bool:
-    return repository_key(repository) == repository_key(usual_place(view, group))
+def is_backed_up_to(view: StoreView, group: VolumeGroup, repository: str) -> bool:
+    """Whether a group's settings name a repository: not if its service is gone or has opted out."""
+    place = labels.REPOSITORY.get(group_labels(view, group), "")
+    return repository_key(repository) == repository_key(place)

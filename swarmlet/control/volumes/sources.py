@@ -198,7 +198,7 @@ def command_for(view: StoreView, group: VolumeGroup, source: DataSource) -> str:
     if settings.is_lost(view, group.primary):
         node_id = restoring_node(view, group)
         command += f" --node {node_name(view, node_id) if node_id else 'NODE'}"
-    if not settings.is_usual_place(view, group, source.repository):
+    if repository_key(source.repository) != repository_key(settings.usual_place(view, group)):
         command += f" --from {shlex.quote(source.repository)} --secret SECRET"
     if source.backup_id:
         command += f" --backup {source.backup_id[:8]}"

@@ -142,7 +142,7 @@ class DataSearch:
             return
         if sources.is_sought(view, group):
             await self._find_latest(group, spec)
-        else:
+        elif settings.is_backed_up_to(view, group, spec.repository):
             await self._find_earlier(group, spec)
 
     def _is_due(self, ident: str, inputs: object, period: float) -> bool:

@@ -6,9 +6,10 @@ since it may get real data. But they are marked until a user has chosen between 
 
 from collections.abc import Mapping, Sequence
 
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.volumes.requests import ListedBackup
-from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.clock import Instant, format_time
 
 
 def unchecked(new_since: Mapping[str, Instant], last: BackupRecord | None) -> dict[str, Instant]:
@@ -34,3 +35,16 @@ def earlier_backup(
 def last_unmarked(backups: Sequence[ListedBackup]) -> ListedBackup | None:
     """The latest backup that is not marked as a new volume's."""
     return next((backup for backup in reversed(backups) if not backup.is_of_new_volume), None)
+
+
+def require_clear_latest(backups: Sequence[ListedBackup]) -> None:
+    """Refuse to guess whether a user wants a new volume's data, or that of the one before it."""
+    latest = backups[-1]
+    earlier = last_unmarked(backups)
+    if latest.is_of_new_volume and earlier:
+        raise FailedPrecondition(
+            "the latest backup is of a new volume that has taken the name of an earlier one; "
+            f"use --backup {earlier.id[:8]} for the earlier one's data of "
+            f"{format_time(earlier.data_at)}, or --backup {latest.id[:8]} for the new one's of "
+            f"{format_time(latest.data_at)}"
+        )

@@ -11,6 +11,7 @@ from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.volumes import earlier_volume
 from swarmlet.model.volumes.labels import is_archive
 
 #: Bytes in one piece of an archive: what a pipe holds.
@@ -53,6 +54,8 @@ async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> No
             f"there is no such backup of volume {request.name}",
             advice=f"swarmlet volume backups {request.name} lists them",
         )
+    if not spec.backup_id:
+        earlier_volume.require_clear_latest([backup.listed for backup in own])
     await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
 
 

@@ -1,6 +1,6 @@
 """Lists backups, and unpacks them into snapshots or into temporary volumes for verification."""
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -107,7 +107,7 @@ class VolumeRestores:
                 f"there is no such backup of volume {sources[0]}; the latest are: {known or 'none'}"
             )
         if request.installs and not spec.backup_id:
-            _require_clear_latest([backup.listed for backup in backups])
+            earlier_volume.require_clear_latest([backup.listed for backup in backups])
         warnings = await repository.restore(chosen, sources, work)
         return _Unpacked(chosen.listed, warnings, chosen.postdated_to)
 
@@ -122,19 +122,6 @@ class VolumeRestores:
             async with files.keeping_reserve(work):
                 await files.run("cp", "--archive", "--reflink=auto", folder, work / name / "_data")
         return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
-
-
-def _require_clear_latest(backups: Sequence[ListedBackup]) -> None:
-    """Refuse to guess whether a user wants a new volume's data, or that of the one before it."""
-    latest = backups[-1]
-    earlier = earlier_volume.last_unmarked(backups)
-    if latest.is_of_new_volume and earlier:
-        raise FailedPrecondition(
-            "the latest backup is of a new volume that has taken the name of an earlier one; "
-            f"add --backup {earlier.id[:8]} for the earlier one's data of "
-            f"{format_time(earlier.data_at)}, or --backup {latest.id[:8]} for the new one's of "
-            f"{format_time(latest.data_at)}"
-        )
 
 
 async def _describe_archive(path: str) -> ListedBackup:

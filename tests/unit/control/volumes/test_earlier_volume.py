@@ -88,9 +88,10 @@ def test_the_problem_ends_with_a_users_choice(choice):
     assert ("is new" in problems(world), bool(sent_as_new(world))) == (has_failed, has_failed)
 
 
-def test_the_problem_ends_when_the_service_gets_another_repository():
+@pytest.mark.parametrize("labels", [BACKUPS | {"backup_to": "/other"}, {"backup_to": "none"}])
+def test_the_problem_ends_when_the_service_gets_another_repository_or_opts_out(labels):
     world = started_empty()
-    world.service(with_volumes("web", "data", **BACKUPS | {"backup_to": "/other"}))
+    world.service(with_volumes("web", "data", **labels))
     world.rest()
     assert problems(world) == ""
 

@@ -95,6 +95,15 @@ def stranded(**settings):
     return world, nodes_by_slot(world)[1]
 
 
+def test_the_way_back_leads_to_the_newest_data_that_was_left():
+    world = crowded(database())
+    drain(world, "n1")
+    second = nodes_by_slot(world)[1]
+    drain(world, second)
+    (problem,) = problems(world)
+    assert f"--from host-{second} --force" in problem.advice
+
+
 # The node with the data is preferred.
 
 
