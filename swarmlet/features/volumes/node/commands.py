@@ -36,6 +36,14 @@ _PIPE_UNCHECKED: Final = (
     "failed there; write to a file in place of the pipe"
 )
 
+#: A pipe that another shell runs, as in ``su postgres -c "pg_dump | gzip"``.
+_INNER_PIPE: Final = re.compile(r"""\b(sh|bash|su)\b[^|;\n]* -\w*c +["'][^"']*?""" + _PIPE.pattern)
+
+_INNER_PIPE_UNCHECKED: Final = (
+    "the command's inner shell overlooks a failure before its pipe (|); "
+    "move the pipe out of the quotes, or set pipefail there"
+)
+
 #: Docker closes even a detached command's output, 4 s after its end. A background process that
 #: printed to it would die of SIGPIPE. This line also marks a backup's command, of any release.
 _FIRST_LINE: Final = "exec >/dev/null 2>&1\n"
@@ -54,10 +62,11 @@ async def strict_shell(
     """The shell for a command. ``run`` runs a program in its container, and returns the status."""
     if not _PIPE.search(command):
         return Shell(("sh", "-e"))
+    has_inner_pipe = _INNER_PIPE.search(command) and "pipefail" not in command
     for argv in _PIPE_SHELLS:
         # Through sh: engines differ in how they report a program that does not exist.
         if await run(("sh", "-c", shlex.join((*argv, "-c", ":")))) == 0:
-            return Shell(argv)
+            return Shell(argv, (_INNER_PIPE_UNCHECKED,) if has_inner_pipe else ())
     return Shell(("sh", "-e"), (_PIPE_UNCHECKED,))
 
 

@@ -162,6 +162,20 @@ async def test_a_pipe_that_no_shell_of_the_image_can_check_gets_a_warning(node):
     assert "before a pipe" in await node.verify("no_query | cat")
 
 
+@pytest.mark.parametrize(
+    ("command", "is_warned"),
+    [
+        ("sh -c 'no_dump | cat'", True),
+        ("sh -c 'echo rows' | cat", False),
+        ("sh -c 'false || true' | cat", False),
+        ("bash -o pipefail -c 'echo rows | cat'", False),
+        ("echo -c 'a | b'", False),
+    ],
+)
+async def test_a_pipe_in_an_inner_shell_gets_a_warning(node, command, is_warned):
+    assert ("inner shell" in "".join((await node.back_up(command)).warnings)) is is_warned
+
+
 @pytest.mark.parametrize("after", ["a new leader", "a new daemon", "another replica"])
 async def test_a_dump_waits_for_the_one_that_an_abandoned_backup_has_left_running(node, after):
     async with trio.open_nursery() as abandoned:
