@@ -115,6 +115,7 @@ MEANINGS: Final = {
     "images-not-reconciled": "The leader could not update the copies of images this time.",
     "images-not-swept": "This node could not clean up its images this time.",
     "join-undone": "This node's join failed and was undone.",
+    "lack-of-leader-reported": "This manager has told a receiver that it has no leader.",
     "leader-position-not-read": "The saved position of this node's last leader is unreadable.",
     "leader-position-not-saved": "The position of this node's leader could not be written to disk.",
     "leadership": "This manager has learned of a new leader, or that there is none.",

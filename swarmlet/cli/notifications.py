@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Final
 
 import click
@@ -15,7 +15,7 @@ from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.secret import read_data
-from swarmlet.errors import NotFound, Unavailable
+from swarmlet.errors import NotFound, SwarmletError, Unavailable
 from swarmlet.model.json_types import Json
 from swarmlet.model.notifications.receiver_urls import RECEIVER_NAME, parse_receiver_url
 from swarmlet.runtime import console
@@ -98,6 +98,16 @@ def add(  # noqa: PLR0913 - its options
     if not (chosen or parsed.certain_form):
         app.note("it gets plain JSON; Mattermost needs --form slack, your own ntfy --form ntfy")
     app.note(f"to try it: swarmlet notify test {receiver['Name']}")
+    if not (heartbeat or _has_heartbeat(app)):
+        app.note(
+            "a dead cluster sends nothing; to notice that: swarmlet notify add --heartbeat URL"
+        )
+
+
+def _has_heartbeat(app: App) -> bool:
+    with suppress(SwarmletError):  # the receiver was added, so the command must not fail
+        return any(r["Form"] == "heartbeat" for r in app.client.get(STATUS_PATH)["Receivers"])
+    return False
 
 
 def _read_url(file: str) -> str:

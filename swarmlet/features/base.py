@@ -43,6 +43,9 @@ class NodePart:
     async def run(self) -> None:
         """Work until cancelled. An exception ends the daemon."""
 
+    async def run_as_manager(self, manager: Manager) -> None:
+        """Work while this node is a manager, with or without a leader."""
+
     async def metrics(self) -> Iterable[MetricSample]:
         return ()
 

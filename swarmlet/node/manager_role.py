@@ -339,6 +339,8 @@ class RoleManager:
                     nursery.start_soon(self._become_member, manager)
                     nursery.start_soon(self.addresses.announce, manager)
                     nursery.start_soon(self.addresses.find_nodes, manager)
+                    for part in self._features().parts:
+                        nursery.start_soon(part.run_as_manager, manager)
                     await manager.run(task_status=task_status)
             except* RolledBack as group:
                 self._halt(manager, first_of(group, RolledBack))

@@ -11,6 +11,7 @@ from swarmlet.api.routing import ADMIN, routes
 from swarmlet.control.notifications import heartbeat
 from swarmlet.errors import About, FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.base import Feature
+from swarmlet.features.notifications.leaderless import LeaderlessAlarm
 from swarmlet.features.notifications.node import ReceiverTester
 from swarmlet.model.cluster_name import name_in_messages, parse_name
 from swarmlet.model.json_types import Json
@@ -200,4 +201,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/silences/end", ADMIN, end_silence),
 )
 
-NOTIFICATIONS: Final = Feature(routes=ROUTES, parts=(ReceiverTester,))
+NOTIFICATIONS: Final = Feature(routes=ROUTES, parts=(ReceiverTester, LeaderlessAlarm))

@@ -56,6 +56,12 @@ async def send_message(
     return await send_request(receiver.url, request)
 
 
+def pause_after(result: DeliveryResult, backoff: Backoff) -> float:
+    """The seconds until the next request to the same receiver."""
+    pause = MESSAGE_PAUSE if result.ok else backoff.delay()
+    return max(pause, min(result.retry_after, MAX_RETRY_AFTER))
+
+
 class ReceiverSender:
     def __init__(
         self, leader: LeaderContext, receiver: NotificationReceiver, is_well: Callable[[], bool]
@@ -105,8 +111,7 @@ class ReceiverSender:
             await self._record_result(result, due[1].number)
             if result.ok:
                 backoff.reset()
-            pause = MESSAGE_PAUSE if result.ok else backoff.delay()
-            await trio.sleep(max(pause, min(result.retry_after, MAX_RETRY_AFTER)))
+            await trio.sleep(pause_after(result, backoff))
 
     async def _send_heartbeats(self) -> None:
         while True:
@@ -166,9 +171,12 @@ BODY_TIMEOUT: Final = 1.0
 _BODY_BYTES: Final = 4_096
 _SHOWN_BYTES: Final = 200
 
+#: Healthchecks answers so, with status 200, if a URL names no check. Nobody is watching then.
+_NO_SUCH_CHECK: Final = b"OK (not found)"
+
 
 async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryResult:
-    """Send a request. Any status from 200 to 299 is a success, whatever the body is."""
+    """Send a request. A status from 200 to 299 is a success, unless a monitor denies that."""
     url = parse_receiver_url(secret_url)
     address = f"{url.parts.scheme}://{url.authority}{url.target}"
     headers = dict(request.headers)
@@ -195,6 +203,6 @@ async def send_request(secret_url: str, request: ReceiverRequest) -> DeliveryRes
     if 300 <= status < 400:
         text = "a redirect is not followed; add the receiver with its final URL"
     answer = ": ".join(filter(None, (f"HTTP {status}", text)))
-    return DeliveryResult(
-        ok=200 <= status < 300, answer=answer, retry_after=retry_after, status=status
-    )
+    is_unwatched = request.method == "GET" and response.body.strip() == _NO_SUCH_CHECK
+    is_accepted = 200 <= status < 300 and not is_unwatched
+    return DeliveryResult(ok=is_accepted, answer=answer, retry_after=retry_after, status=status)

@@ -46,6 +46,10 @@ class NotificationReceiver(msgspec.Struct, frozen=True, kw_only=True, gc=False, 
     #: Messages that left the full outbox since the last delivery.
     dropped: int = 0
 
+    @property
+    def takes_messages(self) -> bool:
+        return self.form is not ReceiverForm.HEARTBEAT
+
     def keeps_failing(self, now: Instant) -> bool:
         return bool(self.error) and abs(now - self.failing_since) >= MAX_FAILING
 
@@ -121,7 +125,7 @@ class Notification(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_def
 
     def is_due_for(self, receiver: NotificationReceiver) -> bool:
         return (
-            receiver.form is not ReceiverForm.HEARTBEAT
+            receiver.takes_messages
             and receiver.delivered < self.number
             and self.only_for in {"", receiver.name}
         )

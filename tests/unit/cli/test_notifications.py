@@ -32,6 +32,12 @@ def test_add_takes_the_url_from_an_argument_a_file_or_stdin(cli, bodies, tmp_pat
     assert ["plain JSON" in result.err for result in results] == [True, False, False]
 
 
+def test_add_leads_to_a_heartbeat_until_there_is_one(api, cli, bodies):
+    assert "swarmlet notify add --heartbeat" in cli("notify", "add", URL).err
+    api.on("GET /swarmlet/notifications", {"Receivers": [RECEIVER | {"Form": "heartbeat"}]})
+    assert "--heartbeat" not in cli("notify", "add", URL).err
+
+
 @pytest.mark.parametrize(
     "words",
     [

@@ -64,6 +64,13 @@ async def test_the_status_decides_and_the_answer_has_no_secret(
     assert request.endswith(b"\r\n\r\nhello")
 
 
+@pytest.mark.parametrize(("body", "ok"), [(b"OK", True), (b"OK (not found)", False)])
+async def test_a_heartbeat_fails_if_its_monitor_knows_no_such_check(nursery, body, ok):
+    port, _ = await serve(nursery, b"HTTP/1.1 200 OK\r\n\r\n" + body)
+    result = await sender.send_request(f"http://127.0.0.1:{port}/", ReceiverRequest("GET"))
+    assert result.ok is ok
+
+
 @pytest.mark.parametrize("then", [b"x" * 1000, b""], ids=["endless", "silent"])
 async def test_a_body_that_never_ends_does_not_undo_a_success(nursery, monkeypatch, then):
     monkeypatch.setattr(sender, "BODY_TIMEOUT", 0.05)
