@@ -1,4 +1,4 @@
-"""``swarmlet status``: the cluster's problems, with an exit status for monitors."""
+"""``swarmlet status``: the cluster's problems, with an exit status for monitors, and its risks."""
 
 from typing import Final
 
@@ -10,28 +10,49 @@ from swarmlet.cli.common.older_managers import is_before_0_4
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of, print_objects
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems
+from swarmlet.cli.common.risks import change_accepted, print_risks
 from swarmlet.cli.common.services import list_services
-from swarmlet.cli.common.volume_default import risk_note
-from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.errors import BadValue, DidNotConverge
 from swarmlet.errors import NoQuorum, Unavailable
 from swarmlet.model import rehearsal
 from swarmlet.model.paths import name_first
+from swarmlet.model.risks import RiskKind
 
 #: The most stopped services that are named.
 _NAMED: Final = 10
 
+_RISK: Final = click.Choice([kind.value for kind in RiskKind])
 
-@click.command(epilog=example("swarmlet status", "swarmlet status --format json"))
+
+@click.command(
+    epilog=example(
+        "swarmlet status", "swarmlet status --format json", "swarmlet status --accept one-disk"
+    )
+)
+@click.option(
+    "--accept",
+    multiple=True,
+    type=_RISK,
+    metavar="RISK",
+    help="Stop showing this risk, for everybody and for good; repeatable.",
+)
+@click.option("--unaccept", multiple=True, type=_RISK, metavar="RISK", help="Show this risk again.")
 @FORMAT
 @pass_app
-def status(app: App) -> None:
+def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None:
     """List all problems of the cluster, the worst first. It needs a manager.
 
     The exit status is 0 without a problem, 9 with any, 5 without a quorum, and 6 if not everything
     could be checked. A deployer sees the problems of the nodes and of its own stacks.
 
+    Up to three risks follow on stderr: protection that is missing, such as backups. They change no
+    exit status.
+
     For one stack or service: swarmlet stack ps STACK, or swarmlet service why SERVICE.
     """
+    if accept or unaccept:
+        _accept(app, accept, unaccept)
+        return
     is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)
     if not (app.quiet or is_older) and app.is_rehearsal():
@@ -39,8 +60,9 @@ def status(app: App) -> None:
     _print(app, report)
     if app.style == "table" and not (app.quiet or is_older or report.doubt):
         # No problem: it was no different before the upgrade, and a monitor must not alarm.
-        for line in (*_stopped_note(app), *risk_note(app)):
+        for line in _stopped_note(app):
             app.out(line)
+        print_risks(app)
     if report.doubt:
         app.warn(f"this list may be old or incomplete: {report.doubt}")
     if is_older:
@@ -49,6 +71,19 @@ def status(app: App) -> None:
         raise click.exceptions.Exit(NoQuorum.exit_status)
     if report.found or report.doubt:
         raise click.exceptions.Exit((DidNotConverge if report.found else Unavailable).exit_status)
+
+
+def _accept(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None:
+    if both := set(accept) & set(unaccept):
+        raise BadValue(
+            f"--accept and --unaccept both name {min(both)}", advice="give only one of them"
+        )
+    change_accepted(app, accept, unaccept)
+    for kind in accept:
+        undo = f"swarmlet status --unaccept {kind}"
+        app.note(f"{kind} is accepted, also for what you deploy later; to undo that: {undo}")
+    for kind in unaccept:
+        app.note(f"{kind} is shown again whenever it applies")
 
 
 def _stopped_note(app: App) -> list[str]:

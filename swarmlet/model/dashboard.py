@@ -14,6 +14,7 @@ from msgspec.structs import astuple
 
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.problems import ClusterProblem
+from swarmlet.model.risks import Risk
 from swarmlet.model.specs import PortConfig
 from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
@@ -251,6 +252,8 @@ class ProblemList(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     found: tuple[ClusterProblem, ...] = ()
     is_complete: bool = False
+    #: The risks that nobody has accepted.
+    risks: tuple[Risk, ...] = ()
 
 
 class Board(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -20,6 +20,7 @@ from swarmlet.model import (
     prometheus,
     publish_addresses,
     releases,
+    risks,
     runtimes,
     serving,
     sidecars,
@@ -66,6 +67,7 @@ GROUPS: Final[tuple[LabelGroup, ...]] = (
     network_policy.GROUP,
     images.GROUP,
     log_settings.GROUP,
+    risks.GROUP,
 )
 
 #: The labels that have an effect at each place, by name.

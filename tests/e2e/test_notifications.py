@@ -54,10 +54,14 @@ def test_a_failing_service_is_reported_with_its_reason_and_no_url_is_shown(hosts
         messages = (request for request in received() if request != "heartbeat")
         return [p for m in messages for p in m["Problems"] if p["Kind"] != "disk-full"]
 
+    assert "nobody is told" in hosts.swarmlet("m2", "status", check=False).stderr
     notify("add", "--cluster-name", "prod", stdin=URL)
     hosts.swarmlet("m1", "service", "create", "-d", "--name=web", IMAGE, "sh", "-c", "exit 3")
     notify("add", "--name=gone", f"{URL}/gone")
     notify("add", "--heartbeat", f"{URL}/beat")
+
+    hosts.swarmlet("m1", "status", "--accept=no-backup")
+    assert "risk: " not in hosts.swarmlet("m2", "status", check=False).stderr
 
     tried = notify("test", "json", "gone", check=False)
     assert tried.stdout == "json has accepted the test: HTTP 204\n"

@@ -273,12 +273,12 @@ def test_an_upgraded_cluster_names_a_service_at_risk_and_protects_it_without_a_r
     cluster = mixed.cluster
     cluster.create("notes", "--mount=src=notes,dst=/notes", "--stop-signal=KILL")
     [before] = cluster.wait_running("notes", 1)
-    assert "an empty volume: notes\n" in cluster.swarmlet("m1", "status", check=False).stdout
+    assert "notes can start on another" in cluster.swarmlet("m1", "status", check=False).stderr
 
     choice = ("m1", "update", "--default-volume-policy", "move")
     eventually(lambda: not cluster.swarmlet(*choice, check=False).returncode, "the format is new")
     eventually(lambda: cluster.get("m1", "/swarmlet/volumes/notes")["Node"], "it has a node")
-    assert "an empty volume" not in cluster.swarmlet("m1", "status", check=False).stdout
+    assert "an empty volume" not in cluster.swarmlet("m1", "status", check=False).stderr
     assert [task["ID"] for task in cluster.wait_running("notes", 1)] == [before["ID"]]
     cluster.remove("notes")
 

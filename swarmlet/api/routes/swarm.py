@@ -13,7 +13,7 @@ from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster, require_unedited
 from swarmlet.control import connectivity
 from swarmlet.errors import InvalidInput
-from swarmlet.model import daemon_ports
+from swarmlet.model import daemon_ports, risks
 from swarmlet.model.encryption import LABEL, encryption_of
 from swarmlet.model.field_errors import raise_problems
 from swarmlet.model.naming import docker_name
@@ -28,7 +28,8 @@ from swarmlet.state import commands, formats
 
 # The labels that stay if an update of the cluster omits them.
 _KEPT_LABELS: Final = frozenset(
-    label.name for label in (LABEL, *default_policy.GROUP.labels, *daemon_ports.GROUP.labels)
+    label.name
+    for label in (LABEL, risks.ACCEPTED, *default_policy.GROUP.labels, *daemon_ports.GROUP.labels)
 )
 
 

@@ -16,6 +16,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems, fetch_problems_or_doubt
+from swarmlet.cli.common.risks import RISKS_PATH
 from swarmlet.cli.common.table import TableRow, render_table
 from swarmlet.cli.diagnostics import (
     COLUMNS,
@@ -55,6 +56,7 @@ from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFai
 from swarmlet.host.repair import FIXES
 from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind
+from swarmlet.model.risks import Risk
 from swarmlet.runtime import systemd
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.runtime.plain_text import one_line
@@ -81,8 +83,11 @@ _CHECK_BY_KIND: Final[dict[str, str]] = {
 #: The check for a manager whose state differs from the others', which the leader detects.
 _STATE: Final = "state"
 
+#: The check for missing protection. Its findings are notes, which change no exit status.
+_RISKS: Final = "risks"
+
 #: The checks that ask a manager, also without ``--cluster``.
-_OF_MANAGERS: Final = frozenset({_PROBLEMS, _STATE, PROXY_CHECK, *_CHECK_BY_KIND.values()})
+_OF_MANAGERS: Final = frozenset({_PROBLEMS, _RISKS, _STATE, PROXY_CHECK, *_CHECK_BY_KIND.values()})
 
 #: The checks that ``--cluster`` replaces with checks between pairs of nodes.
 _BY_PAIRS: Final = frozenset({"firewall", "peers"})
@@ -310,6 +315,8 @@ def _manager_findings(
         yield from route_findings(app, listed, cluster=cluster)
     if _NOTIFICATIONS in wanted:
         yield from _notification_findings(app)
+    if _RISKS in wanted:
+        yield from _risk_findings(app)
 
 
 def _fetch_optional(app: App, path: str) -> Json:
@@ -330,6 +337,14 @@ def _notification_findings(app: App) -> Iterator[CheckResult]:
         yield CheckResult("cluster", _NOTIFICATIONS, NOTE if fault else OK, detail, fix)
     for silence in status["Silences"]:
         yield CheckResult("cluster", _NOTIFICATIONS, OK, describe_silence(silence))
+
+
+def _risk_findings(app: App) -> Iterator[CheckResult]:
+    for risk in msgspec.convert(_fetch_optional(app, RISKS_PATH) or (), list[Risk]):
+        if risk.is_accepted:
+            yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}, accepted: {risk.title}")
+        else:
+            yield CheckResult("cluster", _RISKS, NOTE, f"{risk.kind}: {risk.title}", risk.advice)
 
 
 def _volume_findings(app: App) -> Iterator[CheckResult]:

@@ -27,6 +27,7 @@ from swarmlet.api.handler import (
     stale_reason,
 )
 from swarmlet.api.routing import ADMIN, VIEW, routes
+from swarmlet.control.problems.risks import find_risks
 from swarmlet.control.problems.subjects import is_known_in
 from swarmlet.features.base import Feature
 from swarmlet.features.dashboard import usage_routes
@@ -136,7 +137,7 @@ class _BoardStream:
         self._event_position = 0
         self._raft: RaftStatus | None = None
         self._route_facts = NO_FACTS
-        self._problems = ProblemWatch(call.backend) if call.flag("problems") else None
+        self._problems = ProblemWatch(call) if call.flag("problems") else None
         self._sent_problems: ProblemList | None = None
 
     async def run(self) -> None:
@@ -274,9 +275,9 @@ _PAUSE_FACTOR: Final = 10
 class ProblemWatch:
     """Searches the state for problems, less often in a cluster where that takes long."""
 
-    def __init__(self, backend: Backend) -> None:
-        self._backend = backend
-        self._finder = backend.part(ProblemFinder)
+    def __init__(self, call: ApiCall) -> None:
+        self._call = call
+        self._finder = call.backend.part(ProblemFinder)
         self._is_complete = False
         self._latest = ProblemList()
         self._due_at = float("-inf")
@@ -288,11 +289,14 @@ class ProblemWatch:
             await trio.sleep(REFRESH_EVERY if self._is_complete else 1)
 
     async def current(self) -> ProblemList:
-        """The problems that the dashboard's caller sees."""
+        """The problems and risks that the dashboard's caller sees."""
         started_at = trio.current_time()
         if started_at >= self._due_at:
-            found = tuple(await self._finder.find(self._backend.view()))
-            self._latest = ProblemList(found=found, is_complete=self._is_complete)
+            call = self._call
+            found = tuple(await self._finder.find(call.backend.view()))
+            risks = find_risks(call.unfiltered.view(), call.caller, call.backend.now())
+            unaccepted = tuple(risk for risk in risks if not risk.is_accepted)
+            self._latest = ProblemList(found=found, is_complete=self._is_complete, risks=unaccepted)
             self._due_at = started_at + min(_PAUSE_FACTOR * (trio.current_time() - started_at), 5)
         return self._latest
 

@@ -1,10 +1,13 @@
-"""``/swarmlet/problems``: the present problems of the cluster."""
+"""``/swarmlet/problems`` and ``/swarmlet/risks``: what is broken, and what is unprotected."""
 
 from typing import Final
+
+import msgspec
 
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import VIEW, routes
+from swarmlet.control.problems.risks import find_risks
 from swarmlet.errors import Unavailable
 from swarmlet.features.base import Feature
 from swarmlet.features.problems.metrics import ProblemMetrics
@@ -58,6 +61,16 @@ def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
     return causes.of_node(node.status) if node else None
 
 
-ROUTES: Final = routes(("GET", "/swarmlet/problems", VIEW, list_problems))
+async def list_risks(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/risks``: the protection that the cluster lacks, also if that is accepted."""
+    await fresh_view(call)
+    risks = find_risks(call.unfiltered.view(), call.caller, call.backend.now())
+    return ApiResponse(msgspec.to_builtins(risks))
+
+
+ROUTES: Final = routes(
+    ("GET", "/swarmlet/problems", VIEW, list_problems),
+    ("GET", "/swarmlet/risks", VIEW, list_risks),
+)
 
 PROBLEMS: Final = Feature(routes=ROUTES, parts=(ProblemFinder, ProblemMetrics))

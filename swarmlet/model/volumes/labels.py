@@ -364,8 +364,12 @@ def is_stable(source: str) -> bool:
 
 def is_pinned(spec: ServiceSpec) -> bool:
     """Whether a constraint names the one node on which a service can run."""
-    rules = (rule.replace(" ", "") for rule in spec.task_template.effective_placement.constraints)
-    return any(rule.startswith(("node.hostname==", "node.id==")) for rule in rules)
+    return bool(pinning_constraints(spec))
+
+
+def pinning_constraints(spec: ServiceSpec) -> list[str]:
+    rules = spec.task_template.effective_placement.constraints
+    return [r for r in rules if r.replace(" ", "").startswith(("node.hostname==", "node.id=="))]
 
 
 def unmanaged_warnings(spec: ServiceSpec) -> Iterator[str]:

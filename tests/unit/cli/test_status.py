@@ -68,16 +68,6 @@ def test_a_second_outage_is_listed_before_the_warnings_of_the_first(api, cli):
     ]
 
 
-def test_status_names_the_services_at_risk_and_the_command_without_an_alarm(api, cli):
-    listing(api)
-    api.on("GET /swarmlet/services-at-risk", ["app_db", "app_files"])
-    done = cli("status")
-    assert done.status == 0
-    assert "with an empty volume: app_db, app_files\n" in done.out
-    assert "swarmlet update --default-volume-policy move\n" in done.out
-    assert cli("status", "--format", "json") == (0, "", "")
-
-
 def test_the_default_volume_policy_is_refused_for_a_manager_that_would_ignore_it(cli):
     done = cli("update", "--default-volume-policy", "move")
     assert done.status

@@ -10,7 +10,7 @@ from swarmlet.model.specs import Role
 from tests.unit.api.http_client import ask
 
 OF_MANAGERS = {"certificates", "grants", "jobs", "rebalance", "receivers", "volume-protection"}
-OF_MANAGERS |= {"services-at-risk"}
+OF_MANAGERS |= {"risks", "services-at-risk"}
 
 
 @pytest.mark.parametrize("resource", sorted(OF_MANAGERS))

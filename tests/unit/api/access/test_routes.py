@@ -30,7 +30,7 @@ VERDICTS = {
         GET /networks, GET /networks/{id},
         GET /swarmlet/routes/logs,
         GET /swarmlet/routes, GET /swarmlet/proxy, GET /swarmlet/certificates,
-        GET /swarmlet/certificates/root, GET /swarmlet/problems,
+        GET /swarmlet/certificates/root, GET /swarmlet/problems, GET /swarmlet/risks,
         GET /swarmlet/web-sessions, DELETE /swarmlet/web-sessions,
         POST /swarmlet/web-sessions/create, POST /swarmlet/web-sessions/{id}/login,
         DELETE /swarmlet/web-sessions/{id},

@@ -6,8 +6,10 @@ from swarmlet.control.problems.subjects import node_problem
 from swarmlet.features.problems.node import ProblemFinder
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
+from swarmlet.model.risks import ACCEPTED
 
-from tests.unit.api.http_client import ask
+from tests.unit.api.access.stacks import DEPLOYER, VIEWER_OF_ALL
+from tests.unit.api.http_client import ask, ask_as
 from tests.unit.features.web.rig import FakeFinder
 
 
@@ -44,3 +46,22 @@ async def test_the_list_is_stale_without_the_leaders_report_or_a_quorum(api, bac
     assert "not reported" in (await ask(api, "GET", "/swarmlet/problems")).headers["swarmlet-stale"]
     backend.behind = "no leader"
     assert (await ask(api, "GET", "/swarmlet/problems")).headers["swarmlet-stale"] == "no leader"
+
+
+async def test_an_acceptance_outlasts_a_client_that_sends_the_spec_without_labels(api):
+    async def accepted_after(labels):
+        swarm = (await ask(api, "GET", "/swarm")).json
+        path = f"/swarm/update?version={swarm['Version']['Index']}"
+        assert (await ask(api, "POST", path, swarm["Spec"] | {"Labels": labels})).status == 200
+        risks = (await ask(api, "GET", "/swarmlet/risks")).json
+        return [risk["Kind"] for risk in risks if risk["Accepted"]]
+
+    assert await accepted_after({ACCEPTED.name: "no-backup"}) == ["no-backup"]
+    assert await accepted_after({}) == ["no-backup"]
+    assert await accepted_after({ACCEPTED.name: ""}) == []
+
+
+@pytest.mark.parametrize("caller", [DEPLOYER, VIEWER_OF_ALL])
+async def test_only_admins_learn_that_the_cluster_lacks_a_backup_or_a_receiver(api, caller):
+    assert len((await ask(api, "GET", "/swarmlet/risks")).json) == 2
+    assert (await ask_as(api, caller, "GET", "/swarmlet/risks")).json == []

@@ -120,6 +120,12 @@ async def test_tabs_share_one_stream_and_their_number_is_limited(browser, backen
         assert len(backend._watches) <= 1
 
 
+async def test_the_overview_shows_the_risks_with_their_commands(browser):
+    await browser.log_in()
+    async with browser.tab() as tab:
+        await tab.view("/", "swarmlet status --accept no-backup")
+
+
 def test_the_daemon_imports_no_library_of_the_page_while_it_is_off():
     code = "import sys, swarmlet.daemon; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()

@@ -1,0 +1,50 @@
+"""Fetches the cluster's risks, prints them, and accepts them."""
+
+from collections.abc import Collection
+from typing import Final
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.polling import retry_on_conflict
+from swarmlet.errors import SwarmletError
+from swarmlet.model.risks import ACCEPTED, MAX_SHOWN, Risk
+from swarmlet.runtime import console
+from swarmlet.runtime.plain_text import one_line
+
+RISKS_PATH: Final = "/swarmlet/risks"
+
+
+def print_risks(app: App) -> None:
+    """Print the risks that nobody has accepted. Raises nothing: they change no exit status.
+
+    They go to stderr, because scripts compare the output of ``status`` with "No problems."
+    """
+    try:
+        listed = [] if is_before_0_5(app) else app.client.get(RISKS_PATH)
+    except SwarmletError as error:
+        app.warn(f"the risks were not checked: {error.message}")
+        return
+    risks = [risk for risk in msgspec.convert(listed, list[Risk]) if not risk.is_accepted]
+    for number, risk in enumerate(risks[:MAX_SHOWN], 1):
+        text = f": {risk.title}; fix: {risk.advice}"
+        if risk.acceptance:
+            text += f"; or: {risk.acceptance}"
+        if number == MAX_SHOWN < len(risks):
+            text += f"; {len(risks) - MAX_SHOWN} more in: swarmlet doctor --only risks"
+        app.note(console.join(app.colorize("risk", "yellow", err=True), one_line(text)))
+
+
+def change_accepted(app: App, add: Collection[str], remove: Collection[str]) -> None:
+    """Change the kinds of risks that the cluster has accepted, and keep the others."""
+
+    def write() -> None:
+        swarm = app.client.get("/swarm")
+        labels = swarm["Spec"].get("Labels") or {}
+        kinds = ACCEPTED.get(labels, frozenset()).union(add).difference(remove)
+        # The label stays if it is empty: a manager keeps its value when a spec comes without it.
+        swarm["Spec"]["Labels"] = labels | {ACCEPTED.name: ",".join(sorted(kinds))}
+        app.update_cluster(swarm)
+
+    retry_on_conflict(write)

@@ -1,0 +1,272 @@
+"""Finds the protection that a cluster lacks although nothing is broken.
+
+What was asked for and does not work is a problem (:mod:`.listing`), and is not repeated here.
+"""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes import default_policy, settings
+from swarmlet.control.volumes.unmanaged import unmanaged_mounts
+from swarmlet.model import budgets
+from swarmlet.model.access.roles import Caller
+from swarmlet.model.notifications.receiver_urls import parse_receiver_url
+from swarmlet.model.notifications.records import NotificationReceiver
+from swarmlet.model.objects import Node, Service
+from swarmlet.model.paths import name_first
+from swarmlet.model.risks import ACCEPTED, Risk, RiskKind
+from swarmlet.model.specs import Mount, Role
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.anchors import is_anchor
+from swarmlet.model.volumes.default_policy import SETTING as DEFAULT_POLICY
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.runtime.clock import Instant
+from swarmlet.state import volumes
+from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.store import StoreView
+
+#: The most names in one line.
+_NAMED: Final = 3
+
+_ENABLE_BACKUPS: Final = "swarmlet backup enable PLACE"
+_BACK_UP_ALL: Final = "swarmlet backup now"
+
+
+class _Data(NamedTuple):
+    """A volume group that is in use, with its services and the settings that apply to it."""
+
+    group: VolumeGroup
+    services: list[Service]
+    labels: dict[str, str]
+
+    @property
+    def names(self) -> list[str]:
+        return [name for name in self.group.names if not is_anchor(name)]
+
+    @property
+    def owners(self) -> list[Service]:
+        """The services whose settings apply, by name; without any, all that use the volumes."""
+        owners = [service for service in self.services if service.id in dict(self.group.owners)]
+        return sorted(owners or self.services, key=lambda service: service.spec.name)
+
+
+def find_risks(view: StoreView, caller: Caller, now: Instant) -> list[Risk]:
+    """The risks that a caller may know of, also the accepted ones. ``view`` must be unfiltered.
+
+    A caller's own view hides receivers and settings, which would then seem to be missing.
+    """
+    if view.is_rehearsal:
+        return []  # it is meant to be lost, and refuses every remedy
+    data = [d for d in _data_in_use(view) if all(caller.sees(s.spec.labels) for s in d.services)]
+    services = [service for service in view.services() if caller.sees(service.spec.labels)]
+    services.sort(key=lambda service: service.spec.name)
+    at_risk = set(default_policy.services_at_risk(view))
+    found = (
+        _no_backup(view, data, is_admin=caller.is_admin),
+        _nobody_told(view, now) if caller.is_admin else None,
+        _empty_volume([s.spec.name for s in services if s.spec.name in at_risk]),
+        _one_disk(view, data),
+        _unmanaged(view, [s for s in services if s.spec.name not in at_risk]),
+    )
+    accepted = ACCEPTED.get(view.cluster_labels, frozenset())
+    return [
+        replace(
+            risk,
+            is_accepted=risk.kind in accepted,
+            acceptance=f"swarmlet status --accept {risk.kind}" if caller.is_admin else "",
+        )
+        for risk in filter(None, found)
+    ]
+
+
+def _data_in_use(view: StoreView) -> Iterator[_Data]:
+    for group in view.volumes.ordered():
+        services = [] if group.shared else settings.services_of(view, group)
+        data = _Data(group, services, volumes.group_labels(view, group))
+        if services and data.names:
+            yield data
+
+
+def _volumes(data: Sequence[_Data], one: str, several: str) -> str:
+    """The names of volumes, followed by the right form of a verb."""
+    names = [name for each in data for name in each.names]
+    if len(names) == 1:
+        return f"volume {names[0]} {one}"
+    return f"volumes {name_first(names, _NAMED)} {several}"
+
+
+def _update(service: Service, options: str) -> str:
+    command = f"swarmlet service update {options} {service.spec.name}"
+    # The next deployment undoes a change by hand.
+    return f"in its stack file, or with {command}" if stack_of(service.spec) else command
+
+
+# --- backups --------------------------------------------------------------------------------------
+
+
+def _no_backup(view: StoreView, data: Sequence[_Data], *, is_admin: bool) -> Risk | None:
+    progress = progress_of(view)
+    lacks_state = is_admin and not (progress.saved_at or progress.failures)
+    lacking = [each for each in data if _lacks_backups(view, each)]
+    costs = [_state_without_backup(view)] if lacks_state else []
+    if never := [each for each in lacking if not each.group.backed_up_at]:
+        costs.append(f"{_volumes(never, 'has', 'have')} no backup")
+    if by_hand := [each for each in lacking if each.group.backed_up_at]:
+        costs.append(f"{_volumes(by_hand, 'has', 'have')} no scheduled backup")
+    if not costs:
+        return None
+    if lacks_state:
+        advice = _BACK_UP_ALL if view.cluster_backups else _ENABLE_BACKUPS
+    else:
+        advice = _backup_advice(view, [*never, *by_hand][0], is_admin=is_admin)
+    return Risk(kind=RiskKind.NO_BACKUP, title="; ".join(costs), advice=advice)
+
+
+def _lacks_backups(view: StoreView, data: _Data) -> bool:
+    if not data.labels.keys() >= {labels.REPOSITORY.name, labels.SCHEDULE.name}:
+        return not all(labels.wants_no_backup(service.spec.labels) for service in data.owners)
+    last = data.group.result(OperationKind.BACKUP)
+    is_problem = bool(last and last.failures) or settings.is_lost(view, data.group.primary)
+    return not (data.group.backed_up_at or is_problem)
+
+
+def _backup_advice(view: StoreView, data: _Data, *, is_admin: bool) -> str:
+    if labels.REPOSITORY.name not in data.labels:
+        return _ENABLE_BACKUPS
+    if labels.SCHEDULE.name not in data.labels:
+        return _update(data.owners[0], f"{labels.SCHEDULE.flag} @daily")
+    if is_admin and view.cluster_backups:
+        return _BACK_UP_ALL
+    return f"swarmlet volume backup {data.group.id}"
+
+
+def _state_without_backup(view: StoreView) -> str:
+    cost = "the cluster's secrets and stacks have no backup"
+    managers = [node for node in view.nodes() if node.role is Role.MANAGER]
+    if len(managers) == 1:
+        return f"{cost}, and would be lost with {managers[0].display_name}"
+    return cost
+
+
+# --- messages -------------------------------------------------------------------------------------
+
+
+def _nobody_told(view: StoreView, now: Instant) -> Risk | None:
+    """A heartbeat alone is enough: it stops during any problem."""
+    add_heartbeat = "swarmlet notify add --heartbeat URL"
+    if not view.receivers:
+        return Risk(
+            kind=RiskKind.NO_RECEIVER,
+            title="nobody is told of a problem, and no heartbeat shows that the cluster is dead",
+            advice=f"swarmlet notify add URL, and {add_heartbeat}",
+        )
+    cost = "nobody is told if the whole cluster is dead"
+    heartbeats = [r for r in view.receivers.ordered().values() if not r.takes_messages]
+    outside = [receiver for receiver in heartbeats if not _is_own_route(view, receiver)]
+    if not heartbeats:
+        title = f"{cost}: it has no heartbeat"
+        return Risk(kind=RiskKind.NO_HEARTBEAT, title=title, advice=add_heartbeat)
+    if not outside:
+        title = f"{cost}: the monitor of its heartbeat runs in the cluster itself"
+        return Risk(kind=RiskKind.NO_HEARTBEAT, title=title, advice=add_heartbeat)
+    # A monitor that has never got a heartbeat, as with a mistyped URL, does not miss it.
+    if all(receiver.keeps_failing(now) for receiver in outside):
+        title = f"no monitor accepts the heartbeat, so perhaps {cost}"
+        advice = f"swarmlet notify test {outside[0].name}"
+        return Risk(kind=RiskKind.NO_HEARTBEAT, title=title, advice=advice)
+    return None
+
+
+def _is_own_route(view: StoreView, receiver: NotificationReceiver) -> bool:
+    return bool(view.routes.of_host(parse_receiver_url(receiver.url).host))
+
+
+# --- disks ----------------------------------------------------------------------------------------
+
+
+def _empty_volume(services: Sequence[str]) -> Risk | None:
+    if not services:
+        return None
+    return Risk(
+        kind=RiskKind.EMPTY_VOLUME,
+        title=f"{name_first(services, _NAMED)} can start on another node with an empty volume",
+        advice=f"swarmlet update {DEFAULT_POLICY.flag} move",
+    )
+
+
+def _one_disk(view: StoreView, data: Sequence[_Data]) -> Risk | None:
+    single = [each for each in data if _lacks_copies(view, each)]
+    if not single:
+        return None
+    single.sort(key=lambda each: bool(each.group.backed_up_at))  # a total loss is named first
+    cost = "the writes since the last backup" if single[0].group.backed_up_at else "that data"
+    title = f"{_volumes(single, 'is', 'are')} on one disk only, whose loss costs {cost}"
+    return Risk(kind=RiskKind.ONE_DISK, title=title, advice=_copy_advice(view, single))
+
+
+def _lacks_copies(view: StoreView, data: _Data) -> bool:
+    if labels.COPIES.name in data.labels:
+        return False  # 1 is a choice, and a copy that is missing is a problem
+    if budgets.MIN_AVAILABLE.name in data.labels:
+        return False  # members copy their data themselves, and must not start from an old copy
+    return not settings.is_lost(view, data.group.primary)  # that is a problem already
+
+
+def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
+    """Copies are advised only where a node can take one. Otherwise they would be a problem."""
+    for data in single:
+        if any(_could_have_copy(view, data, node) for node in view.nodes()):
+            options = f"{labels.COPIES.flag} 2"
+            if labels.POLICY.name not in data.labels:
+                # Any setting ends the default policy, and the next drain would stop the service.
+                policy = volumes.group_policy(view, data.group)
+                options = f"{labels.POLICY.flag} {policy} {options}"
+            return _update(data.owners[0], options)
+    owner = single[0].owners[0]
+    # No new node would help a service that names its node.
+    pins = labels.pinning_constraints(owner.spec)
+    if pins and len(view.nodes()) > 1:
+        return _update(owner, f"--constraint-rm {shlex.quote(pins[0])}")
+    return "a second node that suits the service, with swarmlet node add USER@HOST"
+
+
+def _could_have_copy(view: StoreView, data: _Data, node: Node) -> bool:
+    if node.id == data.group.primary or not settings.can_receive(view, data.group, node):
+        return False
+    return all(suits_group(view, service, node) for service in data.services)
+
+
+def _unmanaged(view: StoreView, services: Sequence[Service]) -> Risk | None:
+    found = [(s, m) for s in services if _may_matter(s) for m in unmanaged_mounts(view, s)]
+    if not found:
+        return None
+    names = [f"{mount.source} of {service.spec.name}" for service, mount in found]
+    title = f"swarmlet neither copies nor backs up {name_first(names, _NAMED)}"
+    return Risk(kind=RiskKind.UNMANAGED_DATA, title=title, advice=_managing_advice(view, found))
+
+
+def _may_matter(service: Service) -> bool:
+    """Whether a service's data should last. What a job writes is usually a dump of other data."""
+    spec = service.spec
+    has_opted_out = labels.is_opted_out(spec.labels) or labels.wants_no_backup(spec.labels)
+    return not (spec.is_job or has_opted_out)
+
+
+def _managing_advice(view: StoreView, found: Sequence[tuple[Service, Mount]]) -> str:
+    for service, mount in found:
+        # With a policy, all tasks that have one name for their volumes would get one of them.
+        is_own = mount.source in labels.exclusive_sources(service.spec)
+        is_shared = service.spec.is_global or view.volumes.get(mount.source) is not None
+        if is_own and not is_shared and labels.is_stable(mount.source):
+            return _update(service, f"{labels.POLICY.flag} stay")
+    advice = "keep it in a named volume of a service with one replica"
+    service, _ = found[0]
+    if volumes.policy_of(view, service) or view.volumes.related(service.id):
+        return advice  # to opt out would also end the backups of its managed volumes
+    opt_out = _update(service, f"{labels.REPOSITORY.flag} {labels.NO_BACKUP}")
+    return f"{advice}; if it needs no backup: {opt_out}"

@@ -1,0 +1,340 @@
+"""Protection that nobody has asked for is a risk, with a command that ends it."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.problems.listing import find_problems
+from swarmlet.control.problems.risks import find_risks
+from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, ClientRole
+from swarmlet.model.cluster_backups.settings import ROW, BackupProgress
+from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.notifications.records import NotificationReceiver, ReceiverForm
+from swarmlet.model.objects import NodeState
+from swarmlet.model.risks import ACCEPTED
+from swarmlet.model.specs import ClusterSpec, Driver, Mount, Role, ServiceMode, VolumeOptions
+from swarmlet.model.volumes.records import OperationKind
+from swarmlet.state import commands, volumes
+
+from tests.fakes.cluster_backups import BACKUPS
+from tests.fakes.world import a_network, a_node, a_secret, result_of
+from tests.unit.control.volumes.cluster import wait
+from tests.unit.control.volumes.test_default_policy import (
+    choose,
+    cluster,
+    deploy,
+    service,
+    with_database,
+)
+
+BY_HAND = {"backup_to": "/b", "backup_secret": "key"}
+HOURLY = BY_HAND | {"backup_schedule": "@hourly"}
+SHOP = Caller(role=ClientRole.DEPLOYER, stacks=("shop",))
+
+
+def risks(world, caller=LOCAL_ADMIN):
+    return {risk.kind: risk for risk in find_risks(world.store, caller, world.now)}
+
+
+def labelled(made, labels):
+    return replace(made, spec=replace(made.spec, labels=made.spec.labels | labels))
+
+
+def mounting(made, *mounts):
+    template = made.spec.task_template
+    template = replace(template, container_spec=replace(template.container, mounts=mounts))
+    return replace(made, spec=replace(made.spec, task_template=template))
+
+
+def change_cluster(world, **fields):
+    old = world.store.cluster
+    world.ok(commands.PutCluster(cluster=replace(old, **fields), expect=old.version))
+
+
+def test_a_database_without_settings_has_three_risks_and_no_problem():
+    world, _ = with_database()
+    assert [(risk.kind, risk.title) for risk in risks(world).values()] == [
+        ("no-backup", "the cluster's secrets and stacks have no backup; volume data has no backup"),
+        (
+            "no-receiver",
+            "nobody is told of a problem, and no heartbeat shows that the cluster is dead",
+        ),
+        ("one-disk", "volume data is on one disk only, whose loss costs that data"),
+    ]
+    assert result_of(find_problems(world.store, world.now)) == []
+
+
+def test_an_accepted_risk_is_marked_and_a_kind_of_a_later_release_does_no_harm():
+    world, _ = with_database()
+    change_cluster(world, spec=ClusterSpec(labels={ACCEPTED.name: "one-disk,of-the-future"}))
+    assert [kind for kind, risk in risks(world).items() if risk.is_accepted] == ["one-disk"]
+
+
+def test_a_rehearsal_has_no_risks():
+    world, _ = with_database()
+    change_cluster(world, is_rehearsal=True)
+    assert not risks(world)
+
+
+def test_a_deployer_learns_only_of_its_own_data():
+    world = cluster()
+    folder = Mount(type="bind", source="/srv/vault", target="/v")
+    deploy(
+        world,
+        labelled(service("db", "shop_data"), {STACK_LABEL: "shop"}),
+        labelled(service("bank", "bank_data"), {STACK_LABEL: "bank"}),
+        labelled(mounting(service("vault"), folder), {STACK_LABEL: "bank"}),
+    )
+    found = risks(world, SHOP)
+    assert [risk.title for risk in found.values()] == [
+        "volume shop_data has no backup",
+        "volume shop_data is on one disk only, whose loss costs that data",
+    ]
+    assert not any(risk.acceptance for risk in found.values())
+    assert found["one-disk"].advice.startswith("in its stack file, or with swarmlet service update")
+    choose(world, "none")
+    change_cluster(world, spec=ClusterSpec(), volume_policy="none")
+    deploy(world, labelled(service("late", "bank_late"), {STACK_LABEL: "bank"}))
+    assert "late" in risks(world)["empty-volume"].title
+    assert "late" not in str(risks(world, SHOP))
+
+
+# --- backups --------------------------------------------------------------------------------------
+
+
+def enable_backups(world):
+    world.ok(commands.SetClusterBackups(settings=BACKUPS))
+
+
+def note_progress(world, **fields):
+    world.store.put(world.store.backup_progress, ROW, BackupProgress(**fields))
+
+
+def test_backups_count_once_they_are_made_and_until_they_are_disabled():
+    world, _ = with_database()
+    enable_backups(world)
+    assert risks(world)["no-backup"].advice == "swarmlet backup now"
+    note_progress(world, saved_at=world.now)
+    risk = risks(world)["no-backup"]
+    assert (risk.title, risk.advice) == ("volume data has no backup", "swarmlet backup now")
+    world.rest()
+    wait(world, 3600)
+    assert "no-backup" not in risks(world)
+    world.ok(commands.SetClusterBackups(settings=None))
+    risk = risks(world)["no-backup"]
+    assert risk.title.endswith("have no backup; volume data has no scheduled backup")
+    assert risk.advice == "swarmlet backup enable PLACE"
+
+
+def test_backups_of_volumes_do_not_pass_for_one_of_the_secrets():
+    world = cluster()
+    world.nodes(a_node("m1", role=Role.MANAGER))
+    world.secrets(a_secret())
+    deploy(world, service("db", on="n1", **HOURLY))
+    wait(world, 3600)
+    title = risks(world)["no-backup"].title
+    assert title.startswith(
+        "the cluster's secrets and stacks have no backup, and would be lost with"
+    )
+    assert "volume" not in title
+
+
+def test_a_place_without_a_schedule_is_a_risk_also_with_the_clusters_backups():
+    world, _ = with_database(**BY_HAND)
+    enable_backups(world)
+    note_progress(world, saved_at=world.now)
+    advice = risks(world)["no-backup"].advice
+    assert advice == "swarmlet service update --backup-schedule @daily name-db"
+
+
+def test_a_volume_is_left_out_only_if_all_its_services_opt_out():
+    world, _ = with_database(backup_to="none")
+    assert "volume" not in risks(world)["no-backup"].title
+    deploy(world, service("web"))
+    assert "volume data" in risks(world)["no-backup"].title
+
+
+def test_a_backup_that_fails_is_a_problem_and_not_repeated_as_a_risk():
+    world, _ = with_database()
+    enable_backups(world)
+    world.failing.add(OperationKind.BACKUP)
+    world.rest()
+    wait(world, 3600)
+    note_progress(world, failures=1, error="no bucket")
+    assert "no-backup" not in risks(world)
+    problems = result_of(find_problems(world.store, world.now))
+    assert "volume-unprotected" in [problem.kind for problem in problems]
+
+
+# --- one disk -------------------------------------------------------------------------------------
+
+
+def test_the_advised_copies_end_the_risk_and_keep_the_policy():
+    world, _ = with_database()
+    advice = risks(world)["one-disk"].advice
+    assert advice == "swarmlet service update --volume-policy move --volume-copies 2 name-db"
+    deploy(world, service("db", volumes_policy="move", volumes_copies="2"))
+    assert "one-disk" not in risks(world)
+    assert (volumes.group_policy(world.store, world.group()), len(world.group().copies)) == (
+        "move",
+        1,
+    )
+
+
+def test_no_copy_is_advised_that_no_node_could_take():
+    world, _ = with_database(on="n1")
+    advice = risks(world)["one-disk"].advice
+    assert advice == "swarmlet service update --constraint-rm node.id==n1 name-db"
+    for node_id in ("n2", "n3"):
+        world.store.delete_node(node_id)
+    assert risks(world)["one-disk"].advice.endswith("swarmlet node add USER@HOST")
+
+
+@pytest.mark.parametrize(
+    "labels",
+    [
+        {"swarmlet.volumes.copies": "1"},
+        {"swarmlet.volumes.policy": "none"},
+        {"swarmlet.volumes.policy": "stay", "swarmlet.min-available": "majority"},
+    ],
+    ids=["one copy is chosen", "cache", "member of clustered software"],
+)
+def test_a_services_own_choice_is_no_risk_of_its_disk(labels):
+    world = cluster()
+    deploy(world, labelled(service("db"), labels))
+    assert not {"one-disk", "unmanaged-data"} & risks(world).keys()
+
+
+def test_a_volume_whose_node_is_down_is_a_problem_and_no_risk_of_its_disk():
+    world, home = with_database()
+    world.node_state(home, NodeState.DOWN)
+    assert "one-disk" not in risks(world)
+
+
+def test_a_volume_is_at_risk_while_its_service_rests_but_not_after_its_removal():
+    world, _ = with_database()
+    deploy(world, service("db", replicas=0))
+    assert "volume data" in risks(world)["one-disk"].title
+    world.ok(commands.DeleteService(id="db"))
+    wait(world, 60)
+    assert "volume data" not in str(risks(world))
+
+
+def test_a_volume_without_a_backup_is_named_before_one_that_would_lose_only_writes():
+    world = cluster()
+    world.secrets(a_secret())
+    deploy(world, service("db", "a", **HOURLY))
+    wait(world, 3600)
+    assert risks(world)["one-disk"].title.endswith("costs the writes since the last backup")
+    deploy(world, *(service(name, name) for name in "wxyz"))
+    title = risks(world)["one-disk"].title
+    assert title == "volumes w, x, y and 2 more are on one disk only, whose loss costs that data"
+
+
+# --- data that swarmlet does not manage -----------------------------------------------------------
+
+NFS = VolumeOptions(driver_config=Driver(name="local", options={"type": "nfs"}))
+
+
+@pytest.mark.parametrize(
+    ("mount", "is_named"),
+    [
+        (Mount(type="bind", source="/srv/pg", target="/d"), True),
+        (Mount(type="bind", source="/runner/data", target="/d"), True),
+        (Mount(type="bind", source="/srv/pg", target="/d", read_only=True), False),
+        (Mount(type="bind", source="/var/run/docker.sock", target="/d"), False),
+        (Mount(type="bind", source="/etc/localtime", target="/d"), False),
+        (Mount(type="bind", source="/proc/", target="/d"), False),
+        (Mount(type="volume", source="files", target="/d", volume_options=NFS), False),
+        (Mount(type="tmpfs", target="/d"), False),
+    ],
+)
+def test_a_folder_of_the_host_is_named_if_it_may_hold_data(mount, is_named):
+    world = cluster()
+    deploy(world, mounting(service("db"), mount))
+    titles = [risk.title for risk in risks(world).values() if risk.kind == "unmanaged-data"]
+    assert titles == [f"swarmlet neither copies nor backs up {mount.source} of name-db"] * is_named
+
+
+def test_a_policy_is_advised_only_for_replicas_that_have_a_volume_each():
+    world = cluster()
+    deploy(world, service("many", replicas=2))
+    assert "--volume-policy" not in risks(world)["unmanaged-data"].advice
+    deploy(world, service("slots", "d{{.Task.Slot}}", replicas=2))
+    advice = risks(world)["unmanaged-data"].advice
+    assert advice == "swarmlet service update --volume-policy stay name-slots"
+
+
+def test_opting_out_is_advised_only_where_it_ends_no_backups():
+    world = cluster()
+    folder = Mount(type="bind", source="/srv/files", target="/f")
+    deploy(world, mounting(service("db"), folder))
+    assert risks(world)["unmanaged-data"].advice.endswith("--backup-to none name-db")
+    deploy(world, mounting(service("db"), folder, Mount(type="volume", source="data", target="/d")))
+    assert "--backup-to" not in risks(world)["unmanaged-data"].advice
+    deploy(world, mounting(service("db", backup_to="none"), folder))
+    assert "unmanaged-data" not in risks(world)
+
+
+def test_a_volume_becomes_unmanaged_when_its_service_gets_a_second_replica():
+    world, _ = with_database()
+    deploy(world, service("db", replicas=2))
+    assert "data of name-db" in risks(world)["unmanaged-data"].title
+
+
+def test_a_service_that_follows_a_managed_volume_is_not_named_but_a_global_one_is():
+    world, _ = with_database()
+    deploy(world, service("workers", replicas=2))
+    assert "unmanaged-data" not in risks(world)
+    agent = service("agent")
+    deploy(world, replace(agent, spec=replace(agent.spec, mode=ServiceMode(global_={}))))
+    assert risks(world)["unmanaged-data"].title.endswith("data of name-agent")
+
+
+def test_an_upgraded_cluster_is_led_to_the_default_policy_and_is_not_called_safe_without_it():
+    world, _ = with_database("none")
+    found = risks(world)
+    assert found["empty-volume"].title == "name-db can start on another node with an empty volume"
+    assert found["empty-volume"].advice == "swarmlet update --default-volume-policy move"
+    assert "unmanaged-data" not in found
+    choose(world, "none")
+    assert list(risks(world))[2:] == ["unmanaged-data"]
+
+
+# --- messages -------------------------------------------------------------------------------------
+
+
+def with_receivers(*forms, url="https://monitor.test/"):
+    world = cluster()
+    for form in forms:
+        receiver = NotificationReceiver(name=form, url=url + form, form=ReceiverForm(form))
+        world.ok(commands.AddReceiver(receiver=receiver))
+    return world
+
+
+@pytest.mark.parametrize(
+    ("forms", "kinds"),
+    [
+        ((), ["no-receiver"]),
+        (("slack",), ["no-heartbeat"]),
+        (("heartbeat",), []),
+        (("slack", "heartbeat"), []),
+    ],
+)
+def test_only_a_heartbeat_tells_of_a_dead_cluster(forms, kinds):
+    assert list(risks(with_receivers(*forms)))[1:] == kinds
+
+
+def test_a_heartbeat_that_keeps_failing_does_not_count():
+    world = with_receivers("heartbeat")
+    version = world.store.receivers["heartbeat"].version
+    world.ok(commands.RecordDelivery(name="heartbeat", expect=version, error="HTTP 404"))
+    assert "no-heartbeat" not in risks(world)
+    world.pass_time(301)
+    assert risks(world)["no-heartbeat"].advice == "swarmlet notify test heartbeat"
+
+
+def test_a_monitor_behind_one_of_the_clusters_own_routes_does_not_count():
+    world = with_receivers("heartbeat", url="https://Kuma.Example.com/api/push/")
+    world.networks(a_network("ingress"))
+    route = {"swarmlet.http.hosts": "kuma.example.com", "swarmlet.http.port": "3001"}
+    deploy(world, labelled(service("kuma"), route))
+    assert "runs in the cluster itself" in risks(world)["no-heartbeat"].title
