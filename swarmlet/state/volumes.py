@@ -13,6 +13,7 @@ from swarmlet.model.reboots import turn_of
 from swarmlet.model.specs import Availability, ServiceSpec
 from swarmlet.model.volumes import default_policy
 from swarmlet.model.volumes import labels as volume_labels
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.records import VolumeGroup, slot_volumes, task_volumes
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
@@ -197,9 +198,11 @@ def group_labels(view: StoreView, group: VolumeGroup) -> dict[str, str]:
     }
     if view.cluster_backups is None or volume_labels.REPOSITORY.name in merged:
         return merged
+    if group.shared or all(map(is_anchor, group.names)):
+        return merged  # there is nothing to save, and tasks would be paused for it
     # One service must not leave the data of another without backups, so all have to opt out.
     users = specs or _specs_of_followers(view, group)
-    if group.shared or all(volume_labels.wants_no_backup(spec.labels) for spec in users):
+    if all(volume_labels.wants_no_backup(spec.labels) for spec in users):
         return merged
     return view.cluster_backups.volume_labels | merged
 

@@ -55,7 +55,6 @@ SHARED: Final = (
 HIDDEN: Final = (
     *("_epochs", "_containers", "_containers_by_node", "_nodes_by_key", "_cronjob_tools"),
     *("receivers", "silences", "outbox", "web_sessions", "claims", "tables"),
-    "backup_progress",
 )
 
 
@@ -165,6 +164,7 @@ class ScopedView(StoreView):
             "backup_settings": lambda _, settings: replace(
                 settings, secret=b"", volumes_secret=b""
             ),
+            "backup_progress": lambda _, row: row if self._caller.sees_all_stacks else None,
             "reported_problems": self._reported_problem,
             "volume_uses": lambda name, uses: (
                 uses if sees_volume(self._owners, self._caller, name) else None

@@ -115,7 +115,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
     limit = parse_timeout(options["timeout"])
     # Not from the environment: all nodes would get keys that a user has there for something else.
     secret = read_env_file(env_file) if env_file else b""
-    _overview(app)
+    before = _overview(app)
     body = {
         "Place": place,
         "Secret": base64.b64encode(secret).decode(),
@@ -129,7 +129,16 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
     for warning in (*enabled["Warnings"], step_warning(schedule), _password_warning(secret)):
         if warning:
             app.warn(warning)
-    _back_up_all(app, limit, detach=detach)
+    # Who changes the schedule, or looks up the password, does not expect tasks to be paused.
+    if enabled["IsNew"] or _lacks_backups(before):
+        _back_up_all(app, limit, detach=detach)
+    else:
+        _note_next(app, _overview(app))
+
+
+def _lacks_backups(overview: Json) -> bool:
+    volumes = (volume for volume in overview["Volumes"] if volume["HasPlace"])
+    return not all(part["BackedUpAt"] for part in (overview["State"], *volumes))
 
 
 def _password_warning(secret: bytes) -> str:
@@ -196,6 +205,10 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
             f"the backup of {name_first(run.failed)} has failed",
             advice="mend the cause, then run swarmlet backup now",
         )
+    _note_next(app, overview)
+
+
+def _note_next(app: App, overview: Json) -> None:
     if next_at := overview.get("State", {}).get("NextAt"):
         app.note(f"The next scheduled backup is at {next_at[:19].replace('T', ' ')} UTC.")
 

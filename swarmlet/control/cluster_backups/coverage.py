@@ -32,10 +32,12 @@ class VolumeCoverage(NamedTuple):
 
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
     for group in contents.volumes_with_data(view):
+        repository = contents.repository_of(view, group)
         yield VolumeCoverage(
             names=group.names,
-            repository=contents.repository_of(view, group),
-            backed_up_at=group.backed_up_at,
+            repository=repository,
+            # Its last backup may have gone to a file, or to a place that was given up.
+            backed_up_at=group.backed_up_at if group.backup_record(repository) else Instant(0),
             has_place=labels.REPOSITORY.name in group_labels(view, group),
             status=_status(view, group, now),
         )
@@ -70,6 +72,11 @@ def left_out(view: StoreView) -> Iterator[str]:
             by_remedy[_remedy(view, service, mount)].append(
                 f"{mount.source} of {service.spec.name}"
             )
+        image = service.spec.task_template.container.image
+        # An image that a registry was found to have is pinned to its digest.
+        if "@" not in image and view.images.resolve(image) is None:
+            remedy = "unless a registry has it, run swarmlet image push IMAGE"
+            by_remedy[remedy].append(f"image {image} of {service.spec.name}")
     for remedy, names in by_remedy.items():
         yield f"not backed up: {name_first(names)}; {remedy}"
     unscheduled = [

@@ -83,7 +83,7 @@ def expired(settings: ClusterBackups, times: Sequence[Instant]) -> list[int]:
 
 
 def backup_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:
-    """Why the state is not saved as the cluster's backups ask. Only an admin's view shows it."""
+    """Why the state is not saved as the cluster's backups ask. A view of some stacks has none."""
     settings = view.cluster_backups
     progress = progress_of(view)
     if settings is None or is_paused(view) or not progress.scheduled_at:

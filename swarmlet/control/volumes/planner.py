@@ -17,6 +17,7 @@ from swarmlet.model.defaults import update_policy
 from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
     BackupRecord,
     OperationResult,
     StaleData,
@@ -404,6 +405,8 @@ class _Planner:
         if op.kind is Kind.BACKUP and self._is_requested(Kind.RESTORE):
             # It saves the damaged data. A restore that waited for it would take it for the latest.
             return False
+        if op.kind is Kind.BACKUP and self._holds_up_restore(op):
+            return False
         # Between its phases, the operation gives way to a task that has begun to start meanwhile.
         is_under_way = bool(op.attempt)
         return is_under_way or not self._awaits_start()
@@ -418,10 +421,22 @@ class _Planner:
         self._delays.append(REPOSITORY_RECHECK)
         return self._has_queued_request(op.repository)
 
-    def _has_queued_request(self, repository: str) -> bool:
-        """Whether a user's request for a repository has yet to begin."""
+    def _holds_up_restore(self, op: VolumeOperation) -> bool:
+        """Whether a scheduled backup to the cluster's place keeps another volume's restore waiting.
+
+        All volumes share that repository. A database must not stay down for hours because of the
+        first upload of an archive, which begins anew afterwards.
+        """
+        if op.backup is None or op.backup.secret_id != CLUSTER_KEY:
+            return False
+        self._delays.append(REPOSITORY_RECHECK)
+        return self._has_queued_request(op.repository, Kind.RESTORE)
+
+    def _has_queued_request(self, repository: str, kind: Kind | None = None) -> bool:
+        """Whether a user's request for a repository, of any or of one kind, has yet to begin."""
         return any(
             user.requested
+            and kind in {None, user.requested.kind}
             and user.requested.repository == repository
             and not any(other.request_id for other in user.operations)
             for user in volumes.related_groups(self._view, repository)

@@ -7,7 +7,7 @@ import msgspec
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, routes
-from swarmlet.control.cluster_backups import contents, coverage, timing
+from swarmlet.control.cluster_backups import coverage, timing
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
@@ -80,7 +80,7 @@ async def show_backups(call: ApiCall) -> ApiResponse:
         "NextAt": ""
         if timing.is_paused(view)
         else _time(timing.next_scheduled(settings, progress)),
-        "Images": len(contents.images_in_use(view)),
+        "Images": progress.images,
         "Answered": progress.answered,
         "Error": progress.error,
         "Problems": [problem.reason for problem in problems],
@@ -124,7 +124,14 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
     _require_writable(await fresh_view(call))
     request = EnableBackups(place=place, secret=body.secret, schedule=body.schedule, keep=body.keep)
     reply = await call.backend.part(BackupPlace).enable(request)
-    return ApiResponse({"Place": place, "Password": reply.password, "Warnings": reply.warnings})
+    return ApiResponse(
+        {
+            "Place": place,
+            "Password": reply.password,
+            "IsNew": reply.is_new,
+            "Warnings": reply.warnings,
+        }
+    )
 
 
 async def request_backup(call: ApiCall) -> ApiResponse:
@@ -134,6 +141,11 @@ async def request_backup(call: ApiCall) -> ApiResponse:
         view = await fresh_view(call)
         _require_writable(view)
         _require_on(view)
+        if timing.is_paused(view):  # the request would wait for ever
+            raise FailedPrecondition(
+                "the cluster is being restored, and saves no state until that has ended",
+                advice="swarmlet status shows what it waits for",
+            )
         number = progress_of(view).requested + 1
         await call.backend.propose(RequestClusterBackup(number=number))
         return number

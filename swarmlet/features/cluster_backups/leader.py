@@ -155,7 +155,14 @@ class StateSaver(LeaderTask):
             ident = await repository.save_state(state, manifest, needed, work=work, after=after)
         log.info("cluster-backed-up", backup=ident[:8])
         is_scheduled = timing.is_scheduled(settings, progress, now)
-        saved = replace(progress, saved_at=now, backup_id=ident, contents=digest, warning=warning)
+        saved = replace(
+            progress,
+            saved_at=now,
+            backup_id=ident,
+            images=len(needed),
+            contents=digest,
+            warning=warning,
+        )
         if is_scheduled:
             saved = replace(saved, scheduled_at=now)
         if lacking:

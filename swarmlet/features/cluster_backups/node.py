@@ -52,6 +52,8 @@ class EnableBackups(msgspec.Struct, frozen=True, kw_only=True):
 class BackupsEnabled(msgspec.Struct, frozen=True, kw_only=True):
     #: The password of the place, unless the admin has named it.
     password: str = ""
+    #: The repositories or their keys are new, so nothing has shown yet that backups succeed.
+    is_new: bool = True
     warnings: tuple[str, ...] = ()
 
 
@@ -99,7 +101,8 @@ class BackupPlace(NodePart):
             warnings = [*self._place_warnings(new, old), *await self._check_nodes(new)]
             await manager.proposer.propose(SetClusterBackups(settings=new))
         password = "" if labels.password_in(request.secret) else new.password
-        return BackupsEnabled(password=password, warnings=tuple(warnings))
+        is_new = old is None or new != replace(old, schedule=new.schedule, keep=new.keep)
+        return BackupsEnabled(password=password, is_new=is_new, warnings=tuple(warnings))
 
     def _view(self) -> StoreView:
         return self._context.leading()[0].replica.view

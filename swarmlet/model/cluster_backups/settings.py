@@ -87,6 +87,8 @@ class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     #: The time of the state that was saved last, and restic's snapshot of it; 0 and "" at first.
     saved_at: Instant = Instant(0)
     backup_id: str = ""
+    #: How many images that state has with it.
+    images: int = 0
     #: A digest of what must be saved soon after it changes, as that state had it.
     contents: str = ""
     #: The next scheduled backup is the first one after this time.

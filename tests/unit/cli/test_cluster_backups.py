@@ -26,7 +26,8 @@ def cluster(api):
     overview |= {"Volumes": volumes, "LeftOut": []}
     result = {"State": "done", "Message": "backed up as 4f2a91c7"}
     cluster = SimpleNamespace(overview=overview, state=state, result=result, sent=[])
-    enabled = {"Place": PLACE, "Password": "generated", "Warnings": []}
+    enabled = {"Place": PLACE, "Password": "generated", "IsNew": True, "Warnings": []}
+    cluster.enabled = enabled
     api.on(f"GET {PATH}", lambda _: overview)
     api.on(f"POST {PATH}/enable", lambda request: cluster.sent.append(request.body) or enabled)
     api.on("GET /info", {})
@@ -52,6 +53,16 @@ def test_enable_takes_no_keys_from_the_environment(cli, cluster, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "for something else")
     cli("backup", "enable", PLACE)
     assert cluster.sent[0]["Secret"] == ""
+
+
+@pytest.mark.parametrize("backed_up_at", ["2020-01-01T00:00:00Z", ""])
+def test_a_new_schedule_pauses_no_tasks_unless_a_first_backup_is_missing(
+    cli, cluster, backed_up_at
+):
+    cluster.enabled["IsNew"] = False
+    cluster.overview["Volumes"][0]["BackedUpAt"] = backed_up_at
+    result = cli("backup", "enable", "--schedule", "@hourly", PLACE)
+    assert (result.status, "backed up as" in result.err) == (0, not backed_up_at)
 
 
 def test_the_password_is_printed_although_the_first_backup_fails(cli, cluster):

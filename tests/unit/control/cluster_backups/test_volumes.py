@@ -4,14 +4,15 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.cluster_backups import coverage
-from swarmlet.control.volumes import node_requests, protection, settings
+from swarmlet.control.volumes import node_requests, operations, protection, settings, user_requests
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import service_labels
 from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.model.objects import StoredImage
 from swarmlet.model.volumes.records import BackupRecord, OperationKind, VolumeGroup
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.state import formats, volumes
-from swarmlet.state.commands import SetClusterBackups
+from swarmlet.state.commands import PutImage, SetClusterBackups
 
 from tests.fakes.cluster_backups import BACKUPS, found_with_backups
 from tests.fakes.volumes import VolumeWorld, with_volumes
@@ -189,6 +190,9 @@ def test_opting_out_waits_until_all_managers_know_it(world):
 
 def test_data_that_no_backup_has_is_named_until_its_service_opts_out(world):
     deploy(world)
+    (line,) = coverage.left_out(world.store)
+    assert line.startswith("not backed up: image app:1 of name-web; unless a registry has it")
+    world.ok(PutImage(image=StoredImage(id="app@sha256:1", blobs={}, tags=("1",))))
     assert list(coverage.left_out(world.store)) == []
     deploy(world, replicas=2)  # the record of the first replica's volume stays
     (line,) = coverage.left_out(world.store)
@@ -200,5 +204,28 @@ def test_data_that_no_backup_has_is_named_until_its_service_opts_out(world):
 def test_a_cluster_from_before_the_default_policy_is_told_to_turn_it_on(world):
     world.store.cluster = replace(world.store.cluster, volume_policy="none")
     deploy(world)
-    (line,) = coverage.left_out(world.store)
+    line = next(coverage.left_out(world.store))
     assert line.endswith("swarmlet update --default-volume-policy move")
+
+
+def test_an_anchor_alone_gets_no_backups(world):
+    deploy(world, "web", "srv.anchor", volumes_policy="stay")
+    wait(world, HOUR)
+    assert world.backups == []
+
+
+def test_the_scheduled_backup_of_another_volume_gives_way_to_a_restore(world):
+    deploy(world)
+    wait(world, HOUR)
+    deploy(world, "files", "archive")
+    change_group(world, scheduled_at=world.now + 600 * 10**9)
+    change_group(world, "archive", scheduled_at=1)
+    world.hanging = {OperationKind.BACKUP}
+    world.rest()
+    assert world.group("archive").background.kind is OperationKind.BACKUP
+    restore = operation(OperationKind.RESTORE, "", request_id="r1")
+    restore = replace(restore, backup=settings.cluster_spec(world.store))
+    world.ok(operations.write(user_requests.restore(world.store, world.group(), restore)))
+    world.rest()
+    assert world.group().result(OperationKind.RESTORE).message.startswith("restored")
+    assert world.group("archive").background.kind is OperationKind.BACKUP

@@ -175,6 +175,7 @@ async def test_a_refused_try_changes_nothing_and_the_next_has_the_same_generated
     first = await cluster.enable(b"", schedule="@hourly")
     assert any("restic is not installed" in warning for warning in first.warnings)
     again = await cluster.enable(b"", keep="3")
+    assert (first.is_new, again.is_new) == (True, False)
     settings = cluster.view.cluster_backups
     assert (again.password, settings.schedule, settings.keep) == (first.password, "@hourly", "3")
     assert len(list(await trio.Path(settings.volumes_repository, "keys").iterdir())) == 2
