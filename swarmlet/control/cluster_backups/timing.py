@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 from swarmlet.control.volumes.protection import is_misdated, missed_backup
 from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
-from swarmlet.model.cron import parse_cron
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.clock import SECOND, Instant, format_time
@@ -58,7 +57,7 @@ def _remaining(since: Instant, period: int, now: Instant) -> int:
 
 
 def next_scheduled(settings: ClusterBackups, progress: BackupProgress) -> Instant:
-    return Instant(parse_cron(settings.schedule).next_after(progress.scheduled_at))
+    return Instant(settings.times.next_after(progress.scheduled_at))
 
 
 def is_scheduled(settings: ClusterBackups, progress: BackupProgress, now: Instant) -> bool:
@@ -88,9 +87,7 @@ def backup_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:
     progress = progress_of(view)
     if settings is None or is_paused(view) or not progress.scheduled_at:
         return
-    reason = progress.error or missed_backup(
-        parse_cron(settings.schedule), progress.scheduled_at, now
-    )
+    reason = progress.error or missed_backup(settings.times, progress.scheduled_at, now)
     if reason:
         latest = f"is of {format_time(progress.saved_at)}" if progress.saved_at else "is missing"
         reason = f"{reason}; the latest backup of the state {latest}"

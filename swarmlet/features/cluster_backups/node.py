@@ -212,19 +212,30 @@ def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBacku
         raise InvalidInput(
             str(exc), advice="name a file with these lines: --env-file FILE"
         ) from None
-    is_new = old is None or old.password != values[PASSWORD]
-    if is_new and (name := contents.secret_with_password(view, values[PASSWORD])):
-        raise InvalidInput(
-            f"secret {name} has this password too, so nodes and deployers could read all secrets "
-            "from the backups",
-            advice=f"choose another, or leave out the line {PASSWORD}, and one is generated",
-        )
+    if old is None or old.password != values[PASSWORD]:
+        _require_suitable(view, values[PASSWORD])
     return ClusterBackups(
         place=request.place,
         schedule=request.schedule or (old.schedule if old else DEFAULT_SCHEDULE),
         keep=request.keep or (old.keep if old else DEFAULT_KEEP),
         secret=labels.format_backup_secret(values),
     )
+
+
+def _require_suitable(view: StoreView, password: str) -> None:
+    advice = f"choose another, or leave out the line {PASSWORD}, and one is generated"
+    # A shell would drop them, and nobody would type them for plain restic on the worst day.
+    if password != password.strip(" '\"") or not password.isprintable():
+        raise InvalidInput(
+            "the password has quotes or spaces around it, or a character that cannot be typed",
+            advice=advice,
+        )
+    if name := contents.secret_with_password(view, password):
+        raise InvalidInput(
+            f"secret {name} has this password too, so nodes and deployers could read all secrets "
+            "from the backups",
+            advice=advice,
+        )
 
 
 def _generated_password(ca_key: str, place: str) -> str:

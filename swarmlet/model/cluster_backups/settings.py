@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.model.cluster_backups import layout
+from swarmlet.model.cron import CronSchedule, parse_cron
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import repository_key
 from swarmlet.runtime.clock import Instant
@@ -40,6 +41,11 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     @property
     def volumes_repository(self) -> str:
         return layout.volumes_repository(self.place)
+
+    @property
+    def times(self) -> CronSchedule:
+        """The schedule. A manager that lacks its time zone goes by the default."""
+        return labels.SCHEDULE.get(self.volume_labels, parse_cron(DEFAULT_SCHEDULE))
 
     @property
     def volume_labels(self) -> dict[str, str]:

@@ -188,6 +188,12 @@ async def test_a_password_that_a_secret_has_is_refused(cluster):
     assert not await trio.Path(cluster.place).exists()
 
 
+@pytest.mark.parametrize("password", [b'"quoted"', b"space ", b"\xe4 in Latin-1"])
+async def test_a_password_that_plain_restic_would_not_get_is_refused(cluster, password):
+    with pytest.raises(InvalidInput, match="quotes or spaces"):
+        await cluster.enable(b"RESTIC_PASSWORD=" + password)
+
+
 async def test_a_new_secret_is_saved_without_a_request_and_an_image_only_once(cluster):
     (cluster.root / DIGEST).write_text("layer")
     await cluster.deploy_image()
