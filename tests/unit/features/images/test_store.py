@@ -285,6 +285,20 @@ def has_layer(rig, name):
     return name in holders(rig) and (rig.store(name) / "blobs" / DIGEST).exists()
 
 
+async def test_a_backup_reads_the_verified_blobs_of_an_image_that_another_node_holds(rig):
+    await rig.push(LAYER)
+    image = rig.view.images.find("app", "1")
+    name = next(name for name in NODES if name not in {"m1", *image.holders})
+    reader = rig.nodes[name]
+    (rig.store(name) / "blobs" / DIGEST).write_bytes(b"rotten")
+    async with reader.on_disk(image) as folder:
+        await reader.sweep()
+        assert all((folder / digest).exists() for digest in image.blobs)
+        assert (folder / DIGEST).read_bytes() == LAYER
+    await reader.sweep()
+    assert rig.files(name) == set()
+
+
 async def test_an_image_survives_when_its_nodes_leave_one_after_the_other(rig):
     await rig.push(LAYER)
     for _ in NODES[1:]:
