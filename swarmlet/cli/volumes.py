@@ -25,7 +25,7 @@ from swarmlet.cli.common.output import print_objects
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import CliError, DidNotConverge, UsageError
+from swarmlet.cli.errors import CliError, DidNotConverge, InvalidSpec, UsageError
 from swarmlet.cli.volume_backups import CALL_TIMEOUT, WHICH, backup_id, volume_route
 from swarmlet.cli.volume_upload import open_upload, uploaded
 from swarmlet.model.json_types import Json
@@ -322,6 +322,11 @@ def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
         if flag in given and (clash := given.intersection(others)):
             raise UsageError(f"{flag} does not go with {min(clash)}", advice="leave one out")
     source = str(options["repository"])
+    if source.startswith("."):
+        raise InvalidSpec(
+            f"invalid place for backups: nodes do not see {source}",
+            advice="for a folder or an archive of this machine, use --upload",
+        )
     if re.fullmatch(VOLUME_NAME, source) and "--backup" in given:
         raise UsageError(
             f"--from {source} copies that volume as it is now, not a backup",

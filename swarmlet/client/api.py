@@ -6,6 +6,7 @@ trio stays on the daemon's side (docs/design/cli.md).
 
 import json
 import socket
+import ssl
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from http.client import HTTPResponse
@@ -261,7 +262,7 @@ class Client:
             with self.connection_errors():
                 connection.sock.settimeout(None)  # the other end waits for its disk
                 # A refusal does not wait for the body, and says more than the broken pipe.
-                with suppress(BrokenPipeError, ConnectionResetError):
+                with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
                     connection.request("PUT", target, archive, {"Content-Type": _TAR})
                 return self._decode(self._check_response(connection.getresponse()).read())
         finally:

@@ -42,7 +42,7 @@ SECRET_KEYS: Final = (
 )
 
 _CERTIFICATE: Final = re.compile(
-    rb"(?:\xef\xbb\xbf)?-----BEGIN CERTIFICATE-----\s+([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----"
+    rb"(?:\xef\xbb\xbf)?-----BEGIN CERTIFICATE-----\s([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----"
 )
 
 _NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})

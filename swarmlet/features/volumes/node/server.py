@@ -87,7 +87,7 @@ class VolumeServer(NodePart):
     async def run(self) -> None:
         """Remove the previous daemon's unfinished work, if this node has worked on volumes."""
         await self._agent.wait_started()
-        if self._ledger.attempts:
+        if self._ledger.attempts or rpc.SNAPSHOTS in self._ledger.protected:
             await self.sweep()
 
     async def sweep(self) -> None:
@@ -127,6 +127,9 @@ class VolumeServer(NodePart):
         """Send files of a backup to a manager, or take an upload from it."""
         stream = ArchiveStream(connection, caller.host)
         try:
+            # By this mark, the next daemon looks for the work folder that a crash leaves behind.
+            self._ledger.protected.add(rpc.SNAPSHOTS)
+            await self._ledger.save()
             if isinstance(request, ReadFiles):
                 await send_files(self._storage, request, stream)
             else:

@@ -33,7 +33,7 @@ _PIECE_TIMEOUT: Final = 120.0
 
 async def read_files(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/archive``: the file or folder ``path`` of a backup."""
-    name, backup, node_id = await backup_to_read(call)
+    name, backup, node_id = await backup_to_read(call, unpacks=True)
     text = call.query.get("path", "")
     path = _inner_path(text)
     request = ReadFiles(

@@ -272,7 +272,7 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
 # --- backups and restores -------------------------------------------------------------------------
 
 
-async def backup_to_read(call: ApiCall) -> tuple[str, BackupSpec, str]:
+async def backup_to_read(call: ApiCall, *, unpacks: bool) -> tuple[str, BackupSpec, str]:
     """The volume of a GET request, the backups that its query means, and the node to read them."""
     name = await volume_name(call)
     view = await fresh_view(call)
@@ -281,12 +281,16 @@ async def backup_to_read(call: ApiCall) -> tuple[str, BackupSpec, str]:
     body = _BackupBody(repository=repository, secret=secret, backup=backup, node=node)
     _require_allowed(call, name, body=body)
     group = view.volumes.get(name) or VolumeGroup(names=(name,))
-    return name, _backup_spec(view, group, body), _reading_node(call, group, body)
+    spec = _backup_spec(view, group, body)
+    reader = _reading_node(call, group, body)
+    if unpacks and reader != group.primary:  # as in a restore, a deployer's files avoid managers
+        _require_allowed(call, name, op=_restore_operation(reader, [name], spec, ""))
+    return name, spec, reader
 
 
 async def list_backups(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes/{name}/backups``: the complete backups, the oldest first."""
-    name, backup, reader = await backup_to_read(call)
+    name, backup, reader = await backup_to_read(call, unpacks=False)
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
     backups = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT)
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
@@ -494,6 +498,16 @@ async def plan_upload(call: ApiCall) -> tuple[VolumeGroup, str]:
         node_id = _receiving_node(call, group, call.backend.local_state().node_id)
     operation = _restore_operation(node_id, [name], BackupSpec(repository=""), "")
     user_requests.restore(view, group, operation)
+    # The whole group would follow the upload, and its other volumes would start empty there.
+    if (
+        len(group.names) > 1
+        and node_id != group.primary
+        and not settings.is_lost(view, group.primary)
+    ):
+        raise FailedPrecondition(
+            f"{group.title} is on node {node_name(view, group.primary)}, and stays together",
+            advice="leave out --node; swarmlet volume move changes the node afterwards",
+        )
     return group, node_id
 
 
@@ -517,7 +531,8 @@ async def _restore_from_volume(
     if not holders:
         raise InvalidInput(
             f"invalid place for backups: no node has another volume {source}",
-            advice="give an absolute path, an s3: address, or a name from swarmlet volume ls",
+            advice="give an absolute path, an s3: address, or a name from swarmlet volume ls; "
+            "for a file of this machine, use --upload",
         )
     if len(holders) > 1:
         nodes = ", ".join(sorted(node_name(view, ident) for ident in holders))

@@ -17,13 +17,14 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
 from swarmlet.state import snapshot
-from swarmlet.state.commands import SetClusterBackups
+from swarmlet.state.commands import PutNode, SetClusterBackups
 
 from tests.fakes.cluster_backups import BACKUPS
 from tests.fakes.deployers import (
     BLOG,
     DEPLOYER,
     SHOP,
+    current_node,
     grant,
     limits,
     replicas,
@@ -446,6 +447,16 @@ async def test_a_restore_into_another_volume_touches_no_foreign_one(
     reply = await shop.send("POST", f"/swarmlet/volumes/{source}/restore", body)
     assert reply.status in {403, 404}
     assert shop.store.index == index
+
+
+async def test_a_deployer_has_no_manager_unpack_files_of_a_backup(shop, volumes):
+    shop.backend.apply(PutNode(node=current_node("w9"), expect=0))
+    group = replace(shop.store.volumes.get("shop_data"), primary="w9")
+    shop.backend.apply(operations.write(group))
+    query = f"repository=/srv/shop/a.tar&node={shop.backend.local_state().node_id}"
+    assert "is a manager" in await shop.refused(
+        "GET", f"/swarmlet/volumes/shop_data/archive?{query}"
+    )
 
 
 async def test_a_restore_does_not_replace_a_volume_that_has_a_foreign_label(

@@ -25,7 +25,7 @@ from tests.fakes.world import a_secret
 from tests.unit.api.http_client import ask, connected
 from tests.unit.features.volumes.test_backups import needs_restic
 from tests.unit.features.volumes.test_route_guards import cluster
-from tests.unit.features.volumes.test_server import needs_root, put
+from tests.unit.features.volumes.test_server import needs_root, put, server_of
 
 __all__ = ["cluster"]
 
@@ -274,6 +274,21 @@ async def test_an_upload_that_could_not_be_restored_is_refused_before_it_is_sent
     cluster.lose("n1")
     assert (await upload(cluster, WHOLE)).json["advice"] == "name a node with --node"
     assert (await upload(cluster, WHOLE, node="n3")).json["NodeID"] == "n3"
+
+
+async def test_an_upload_does_not_take_a_volume_away_from_those_mounted_with_it(cluster):
+    cluster.world.service(with_volumes("web", "data", "wal", volumes_policy="stay"))
+    cluster.world.rest()
+    assert "stays together" in (await upload(cluster, WHOLE, node="n3")).message
+
+
+async def test_the_next_daemon_removes_what_an_upload_has_left_in_a_crash(cluster):
+    engine = cluster.engines["n3"]
+    await upload(cluster, b"no archive", node="n3")
+    put(engine.root / SNAPSHOTS / ".work/0/half", "of the files")
+    node = server_of(engine)
+    await node.run()
+    assert not work_folders(cluster)
 
 
 async def test_a_new_volume_is_not_made_on_a_drained_manager(cluster):
