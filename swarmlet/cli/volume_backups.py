@@ -10,7 +10,8 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, CliError, InvalidSpec, NoSuchObject
-from swarmlet.client.api import if_route_is_unknown, quote_segment
+from swarmlet.client.api import RemoteError, if_route_is_unknown, quote_segment
+from swarmlet.errors import About, InvalidInput, SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes.labels import name_in_slot
@@ -48,16 +49,13 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
     """Look a backup up, say which one it is, and return its ID. Raises NoSuchObject."""
     is_id = bool(_ID.fullmatch(text))
     end = None if is_id or text == LATEST else end_of(text, dt.datetime.now(dt.UTC))
-    with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
-        backups = client.get(f"{volume_route(volume)}/backups", place)["Backups"]
+    backups = _list_backups(app, volume, place)
     fitting = [
         backup
         for backup in backups
         if (not is_id or backup["ID"].startswith(text)) and (end is None or _made_at(backup) <= end)
     ]
     advice = f"swarmlet volume backups {volume} lists them"
-    if not backups:
-        raise NoSuchObject(f"volume {volume} has no backup", advice="check the name and the place")
     if not fitting and end is not None:
         oldest = format_time(min(map(_made_at, backups)) * SECOND)
         raise NoSuchObject(f"the oldest backup of volume {volume} is of {oldest}", advice=advice)
@@ -72,6 +70,30 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
     else:
         app.note(line)
     return str(chosen["ID"])
+
+
+def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> list[Json]:
+    """The backups of a volume, at least one. Raises SwarmletError."""
+    route = volume_route(volume)
+    with closing(app.client_with_timeout(timeout=CALL_TIMEOUT)) as client:
+        failure: SwarmletError = NoSuchObject(
+            f"volume {volume} has no backup", advice=f"swarmlet volume backup {volume} makes one"
+        )
+        try:
+            if backups := client.get(f"{route}/backups", place)["Backups"]:
+                return list(backups)
+        except RemoteError as error:
+            if error.remote_code != InvalidInput.code:  # as for a volume without a place
+                raise
+            failure = error
+        # A removed volume may have backups, so the name is in doubt only now.
+        if not place.get("repository") and client.find(route) is None:
+            raise NoSuchObject(
+                f"there is no volume {volume}, and no backup of one",
+                advice="swarmlet volume ls lists the volumes; for a removed one, add --from",
+                about=About("volume", (volume,)),
+            )
+    raise failure
 
 
 def _made_at(backup: Json) -> int:

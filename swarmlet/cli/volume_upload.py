@@ -1,7 +1,6 @@
 """Copies a folder, a tar archive or a file of this machine into temporary volumes of a node."""
 
 import os
-import re
 import stat
 import sys
 from collections.abc import Generator, Iterator, Mapping
@@ -17,6 +16,7 @@ from swarmlet.cli.volume_backups import volume_route
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.duplex import CHUNK
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.volumes.labels import is_tar_name
 
 STDIN: Final = "-"
 
@@ -36,10 +36,6 @@ class Uploaded(NamedTuple):
     node_id: str
 
 
-def is_archive_name(path: str) -> bool:
-    return bool(re.search(r"\.(tar(\.(gz|xz|bz2|zst))?|tgz|txz|tbz2?)$", path, re.IGNORECASE))
-
-
 def open_upload(app: App, source: str, *, unpacks: bool) -> Upload:
     """Check a path of this machine. Nothing is read before the archive is."""
     if source == STDIN:
@@ -55,7 +51,7 @@ def open_upload(app: App, source: str, *, unpacks: bool) -> Upload:
         return Upload(f"the contents of the folder {source}", pack("."))
     if not stat.S_ISREG(mode):
         raise CliError(f"{source} is no file or folder", advice="- reads an archive from stdin")
-    if unpacks and is_archive_name(source):
+    if unpacks and is_tar_name(source):
         return Upload(f"the files of the archive {source}", _read(path))
     return Upload(f"the one file {source}", pack(Path(source).name))
 

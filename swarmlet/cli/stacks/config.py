@@ -28,13 +28,13 @@ from swarmlet.cli.stacks import packing
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.compose_facts import gather_facts, with_path_options, with_volumes_of_tags
 from swarmlet.cli.stacks.secrets import DesiredFile
-from swarmlet.cli.volume_upload import is_archive_name
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import VERSION_LABEL
 from swarmlet.model.notices import SpecNotice
 from swarmlet.model.specs import ConfigSpec, Driver, SecretSpec
 from swarmlet.model.validate.secrets import config_problems, secret_problems
+from swarmlet.model.volumes.labels import is_tar_name
 from swarmlet.runtime import console
 from swarmlet.stack.builds import ImageBuild, extract_builds, name_unbuilt
 from swarmlet.stack.compose import memory
@@ -368,7 +368,7 @@ def _placed_archives(stack: Stack) -> set[str]:
 
 def _way_for_data(path: str, volume: str) -> str:
     typed = shlex.quote(os.path.relpath(path))
-    as_it_is = "--no-unpack " if is_archive_name(path) else ""
+    as_it_is = "--no-unpack " if is_tar_name(path) else ""
     return (
         f"; if it is data, deploy with --no-send {typed}; to copy it to the cluster, first run: "
         f"swarmlet volume restore {as_it_is}--upload {typed} {volume}"

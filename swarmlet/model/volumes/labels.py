@@ -159,6 +159,11 @@ def is_archive(repository: str) -> bool:
     return repository.startswith("/") and repository.endswith(".tar")
 
 
+def is_tar_name(path: str) -> bool:
+    """Whether a user's file is named as a tar archive, perhaps a compressed one."""
+    return bool(re.search(r"\.(tar(\.(gz|xz|bz2|zst))?|tgz|txz|tbz2?)$", path, re.IGNORECASE))
+
+
 POLICY: Final = Label(
     "swarmlet.volumes.policy",
     one_of("stay", "move", "none"),

@@ -146,6 +146,13 @@ def test_a_path_outside_the_volumes_is_not_looked_for_in_them(api, cli):
         assert (result.status, "its volumes are at /srv\n" in result.err) == (3, True)
 
 
+def test_a_mistyped_name_is_not_taken_for_a_volume_without_backups(api, cli):
+    for name in ("shop_data", "shop_dta"):
+        api.refuse(f"GET /swarmlet/volumes/{name}/backups", 400, "no place", code="invalid")
+    assert "no place" in cli("cp", "--backup", "latest", "shop_data:a", ".").err
+    assert "there is no volume shop_dta" in cli("cp", "--backup", "latest", "shop_dta:a", ".").err
+
+
 def test_a_copy_fails_if_the_node_fails_after_the_archives_end(api, cli, tmp_path):
     api.on(f"GET {DATA}/archive", Pieces([tar_of({"a": "old"})], cut=True))
     assert cli("cp", "--backup", "latest", "shop_data:a", str(tmp_path)).status

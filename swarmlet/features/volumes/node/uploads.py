@@ -45,7 +45,7 @@ async def take_upload(storage: VolumeStorage, request: TakeUpload, stream: Archi
             await _extract(stream, top)
         folders, warnings = await files.in_own_thread(lambda: _find_volumes(request, top, present))
         warnings += await _mend_owners(folders[request.name], present, began_at)
-        volumes = []
+        volumes: list[str] = []
         for name, folder in folders.items():
             volume = request.temporary
             if name != request.name:
