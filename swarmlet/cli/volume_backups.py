@@ -69,6 +69,12 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
         app.warn(f"{line}; there is none from the 24 hours before the time that you named")
     else:
         app.note(line)
+    earlier = [backup["ID"] for backup in fitting if not backup.get("OfNewVolume")]
+    if chosen.get("OfNewVolume") and earlier:
+        app.warn(
+            "it is of a new volume that has taken the name of an earlier one, and may be empty; "
+            f"for the earlier one's data, use --backup {earlier[-1][:8]}"
+        )
     return str(chosen["ID"])
 
 

@@ -79,6 +79,12 @@ def test_a_restore_takes_the_last_backup_by_a_time_and_names_it(api, cli, text, 
     assert api.sent(f"POST {DATA}/restore")[0].body["Backup"] == ident
 
 
+def test_a_day_does_not_quietly_mean_the_backup_of_a_volume_that_started_empty(api, cli):
+    api.routes[f"GET {DATA}/backups"]["Backups"][1]["OfNewVolume"] = True
+    result = cli("volume", "restore", "--backup", "2026-01-20", "shop_data")
+    assert "for the earlier one's data, use --backup aaaaaaaa" in result.err
+
+
 def test_a_day_before_all_backups_restores_nothing(api, cli):
     result = cli("volume", "restore", "-y", "--backup", "2026-01-18", "shop_data")
     assert (result.status, api.sent(f"POST {DATA}/restore")) == (3, [])
