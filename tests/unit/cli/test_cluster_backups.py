@@ -45,6 +45,7 @@ def test_enable_sends_the_file_with_its_ca_and_prints_only_the_password_as_data(
     result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
     assert (result.status, result.out) == (0, "RESTIC_PASSWORD=generated\n")
     assert base64.b64decode(cluster.sent[0]["Secret"]).endswith(b"ca.pem\n" + CA)
+    assert "- the certificate of the S3 server's CA" in result.err
     assert f"setup --restore {PLACE}" in result.err
     assert "volume data: backed up as 4f2a91c7" in result.err
 
