@@ -1,4 +1,4 @@
-# The application of docs/tutorial.md: a guestbook with PostgreSQL, HTTPS and backups.
+# The application of docs/tutorial.md: a guestbook with PostgreSQL and HTTPS.
 x-swarmlet:
   atomic: true  # if one service fails, the whole deployment is taken back
 
@@ -35,11 +35,6 @@ services:
     deploy:
       x-swarmlet:
         volumes: {policy: move, copies: 2}  # a second node has a copy, and can take over
-        backup:
-          to: ${BACKUPS:?set it to a folder or an s3 address}
-          secret: guestbook_backup
-          schedule: "0 3 * * *"
-          keep: 7d,4w,12m
 
 volumes:
   data:

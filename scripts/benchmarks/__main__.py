@@ -82,6 +82,7 @@ BENCHES = (
     Bench(
         "volumes", _late("volumes", "pauses"), 5, "namespace"
     ),  # it makes hosts on each file system
+    Bench("recovery", _late("recovery", "measure"), 3, "namespace"),
     Bench("small-hosts", footprint.small_hosts, 1, "namespace"),
     Bench("idle-disk", footprint.idle_disk, 1),
     Bench("autoscaler", steady.autoscaler, 3),

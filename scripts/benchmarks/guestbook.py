@@ -19,7 +19,7 @@ class Guestbook:
     """The application with its PostgreSQL, HTTPS route and volume copies."""
 
     def __init__(self, playground: Playground, stack_file: Path = STACK_FILE) -> None:
-        """Load the images on all hosts, and create the secrets."""
+        """Load the images on all hosts, and create the secret."""
         self._playground = playground
         self._stack_file = stack_file
         archive = playground.layout.data_dir / "image.tar"
@@ -28,20 +28,26 @@ class Guestbook:
             playground.load_image(archive)
         inspected = playground.run("m1", "docker", "inspect", "--format={{.Id}}", images.POSTGRES)
         self._postgres = inspected.stdout.strip()  # no registry is needed for an image's ID
-        for name, prefix in (("db_password", ""), ("backup", "RESTIC_PASSWORD=")):
-            data = b64encode(f"{prefix}{secrets.token_hex()}".encode()).decode()
-            spec = {"Name": f"guestbook_{name}", "Data": data}
-            playground.client("m1").post("/secrets/create", spec)
+        spec = {
+            "Name": "guestbook_db_password",
+            "Data": b64encode(secrets.token_hex().encode()).decode(),
+        }
+        playground.client("m1").post("/secrets/create", spec)
 
     def deploy(self, host: str, version: int) -> None:
         """Build and deploy a version from a host, and wait until it runs."""
         folder = self._playground.layout.data_dir
         override = folder / "version.yml"
         override.write_text(f"services: {{web: {{environment: {{VERSION: '{version}'}}}}}}")
-        variables = (f"DOMAIN={DOMAIN}", f"BACKUPS={folder}/backups")
         try:
             self._playground.run(
-                *(host, "env", *variables, f"POSTGRES_IMAGE={self._postgres}", sys.executable),
+                *(
+                    host,
+                    "env",
+                    f"DOMAIN={DOMAIN}",
+                    f"POSTGRES_IMAGE={self._postgres}",
+                    sys.executable,
+                ),
                 *("-m", "swarmlet", "stack", "deploy", "--build", "--resolve-image=never"),
                 *("-c", str(self._stack_file), "-c", str(override), "guestbook"),
             )

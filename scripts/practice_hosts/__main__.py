@@ -23,7 +23,7 @@ _UNSET: Final = "SWARMLET_HOST SWARMLET_CONTEXT SWARMLET_CREDENTIAL DOCKER_CONTE
 
 def prepare(playground: Playground) -> dict[str, str]:
     """Add the stand-ins to a playground with empty hosts, and return the shell's variables."""
-    first = playground.status()[0]
+    first, *_, spare = playground.status()
     docker = ["docker", "--host", f"unix://{first.engine_socket}"]
     with playground.progress.step("loaded images of Python and PostgreSQL"):
         with tempfile.TemporaryDirectory(dir=playground.layout.data_dir) as folder:
@@ -38,7 +38,9 @@ def prepare(playground: Playground) -> dict[str, str]:
 
     home = playground.layout.data_dir / "home"  # keeps the user's own contexts out of the way
     home.mkdir()
-    (home / ".curlrc").write_text(f"resolve = {DOMAIN}:443:{first.address}\nnoproxy = *\n")
+    # The spare machine refuses connections until it has the cluster, and curl then tries the next.
+    addresses = f"{spare.address},{first.address}"
+    (home / ".curlrc").write_text(f"resolve = {DOMAIN}:443:{addresses}\nnoproxy = *\n")
     os.chown(home, int(os.environ.get("SUDO_UID", "0")), -1)
     return {
         "DOMAIN": DOMAIN,
@@ -56,7 +58,7 @@ def main() -> None:
     name = parser.parse_args().name
     images.require_programs()
     options, progress = PlaygroundOptions(ssh=True), ConsoleStepReporter()
-    playground = Playground.create(name, managers=3, workers=0, options=options, progress=progress)
+    playground = Playground.create(name, managers=4, workers=0, options=options, progress=progress)
     try:
         variables = prepare(playground)
     except BaseException:
@@ -68,7 +70,7 @@ def main() -> None:
     for variable, value in variables.items():
         print(f"export {variable}={shlex.quote(value)};")
     print(
-        "\nThe machines a, b and c are up, and empty. Continue with docs/tutorial.md:\n\n"
+        "\nThe machines a, b, c and d are up, and empty. Continue with docs/tutorial.md:\n\n"
         "    swarmlet setup root@a root@b root@c\n\n"
         f"To remove them: sudo {programs}/swarmlet playground down --name {name}",
         file=sys.stderr,

@@ -34,10 +34,7 @@ _VISIT: Final = (
 )
 
 #: Two tasks serve three nodes, so at least one node must pass all its clients on.
-_PUBLISH: Final = (
-    "unset SWARMLET_CREDENTIAL",
-    "swarmlet --quiet service update --publish-add 8080:8080 guestbook_web",
-)
+_PUBLISH: Final = "swarmlet --quiet service update --publish-add 8080:8080 guestbook_web"
 #: A node refuses clients until it has heard of the port. From then on, none may fail.
 _AWAIT_PORT: Final = 'curl -q -fs --noproxy "*" -m 5 --retry 5 --retry-connrefused {}:8080/health'
 _CONNECT: Final = (
@@ -60,7 +57,9 @@ class _OtherSystem(Playground):
     """A playground whose hosts have no engine at first."""
 
     def _start_engine(self, name: str) -> None:
-        empty_hosts.boot(self.layout, self.record, self._find(name)[0], _SYSTEMS[name])
+        # The spare host needs an engine before its setup, for the stand-in of PostgreSQL's image.
+        system = _SYSTEMS.get(name, "/")
+        empty_hosts.boot(self.layout, self.record, self._find(name)[0], system)
 
     def _load_busybox(self, names: Sequence[str]) -> None:
         pass
@@ -87,10 +86,10 @@ def _run(commands: Sequence[str], environ: Mapping[str, str], folder: str) -> No
 
 def main() -> None:
     page = (_CHECKOUT / "docs/tutorial.md").read_text()
-    _practice, setup, *others = re.findall(r"^\$ (.*)", page, re.MULTILINE)
+    _practice, setup, *others, _loss, recovery = re.findall(r"^\$ (.*)", page, re.MULTILINE)
     options = PlaygroundOptions(ssh=True)
     with (
-        _OtherSystem.up("empty-system", managers=3, workers=0, options=options) as playground,
+        _OtherSystem.up("empty-system", managers=4, workers=0, options=options) as playground,
         tempfile.TemporaryDirectory() as home,
     ):
         for host, system in _SYSTEMS.items():
@@ -103,12 +102,14 @@ def main() -> None:
         own = {"XDG_CONFIG_HOME": home, "XDG_STATE_HOME": home}
         _run([setup, _TOLERATE_LOAD], environ | own, home)
         environ |= prepare(playground) | own
-        addresses = [host.address for host in playground.status()]
-        commands = [*others, *map(_VISIT.format, addresses), *_PUBLISH]
+        *addresses, spare = (host.address for host in playground.status())
+        commands = [*others, *map(_VISIT.format, addresses), _PUBLISH]
         commands += [*map(_AWAIT_PORT.format, addresses), *map(_CONNECT.format, addresses)]
         _run([*commands, _OPEN_FILES, "swarmlet network doctor", _TASKS], environ, home)
         for host in _SYSTEMS:
             print(f"{host}: {playground.run(host, 'sh', '-c', _VERSIONS).stdout}")
+        playground.kill(*_SYSTEMS)
+        _run([recovery, _VISIT.format(spare)], environ, home)
     print(f"The tutorial works on {_SYSTEMS}.")
 
 

@@ -105,6 +105,7 @@ MEANINGS: Final = {
     "health-checked-by-agent": "The node runs a task's health check in place of the engine.",
     "image-deleted": "An image was deleted from the cluster's store.",
     "image-not-copied": "An image could not be copied to a node; it is tried again later.",
+    "image-not-recovered": "A recovery could not load an image from the cluster's backups.",
     "image-port-unavailable": "The image store cannot listen at a local port, and tries the next.",
     "image-pulled": "The engine has pulled the image of a task.",
     "image-removed": "An image that the cluster had pulled is no longer needed, and left the engine.",

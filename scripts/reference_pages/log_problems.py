@@ -90,6 +90,7 @@ LISTED_AS: Final[dict[str, Fault | Kind | Unlisted]] = {
     "handler-failed": Unlisted.ANSWERED,
     "handover-failed": Unlisted.MENDED,
     "image-not-copied": Fault.IMAGE_COPIES,
+    "image-not-recovered": Kind.IMAGE_LOST,
     "image-port-unavailable": Unlisted.MENDED,
     "image-store-failed": Fault.IMAGE_STORE,
     "image-store-unavailable": Fault.IMAGE_STORE,

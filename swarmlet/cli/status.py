@@ -16,6 +16,7 @@ from swarmlet.cli.errors import BadValue, DidNotConverge
 from swarmlet.errors import NoQuorum, Unavailable
 from swarmlet.model import rehearsal
 from swarmlet.model.paths import name_first
+from swarmlet.model.problems import ProblemKind
 from swarmlet.model.risks import RiskKind
 
 #: The most stopped services that are named.
@@ -60,7 +61,7 @@ def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None
     _print(app, report)
     if app.style == "table" and not (app.quiet or is_older or report.doubt):
         # No problem: it was no different before the upgrade, and a monitor must not alarm.
-        for line in _stopped_note(app):
+        for line in _stopped_note(app, report):
             app.out(line)
         print_risks(app)
     if report.doubt:
@@ -86,10 +87,12 @@ def _accept(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> Non
         app.note(f"{kind} is shown again whenever it applies")
 
 
-def _stopped_note(app: App) -> list[str]:
+def _stopped_note(app: App, report: ProblemReport) -> list[str]:
     """A line that names the stopped services, so that none is forgotten."""
-    names = [service.spec.name for service in list_services(app) if service.stopped]
-    if not names:
+    held = {p.service for p in report.found if p.kind == ProblemKind.RECOVERY_UNFINISHED}
+    stopped = (service.spec.name for service in list_services(app) if service.stopped)
+    names = [name for name in stopped if name not in held]
+    if not names or "" in held:  # a recovery has stopped them, or all services
         return []
     return [f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)"]
 

@@ -17,6 +17,7 @@ from swarmlet.features.network_policies.feature import NETWORK_POLICIES
 from swarmlet.features.notifications.feature import NOTIFICATIONS
 from swarmlet.features.placement.feature import PLACEMENT
 from swarmlet.features.problems.feature import PROBLEMS
+from swarmlet.features.recovery.feature import RECOVERY
 from swarmlet.features.schedules.feature import SCHEDULES
 from swarmlet.features.stacks.feature import STACKS
 from swarmlet.features.volumes.feature import VOLUMES
@@ -38,6 +39,7 @@ FEATURES: Final = (
     NOTIFICATIONS,
     PLACEMENT,
     PROBLEMS,
+    RECOVERY,
     HTTPS,
     SCHEDULES,
     STACKS,

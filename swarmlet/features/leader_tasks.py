@@ -7,6 +7,7 @@ from swarmlet.features.https.certificates.leader import CertificateLeader
 from swarmlet.features.images.node import ImageLeaderTask
 from swarmlet.features.notifications.leader import NotificationLeader
 from swarmlet.features.placement.leader import UsageRecorder
+from swarmlet.features.recovery.leader import RecoveryLeader
 from swarmlet.features.releases.leader import ReleaseMonitor
 from swarmlet.features.schedules.leader import JobLogCollector
 from swarmlet.features.stacks.leader import deployment_loop
@@ -22,6 +23,7 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         ImageLeaderTask(leader, node),
         NotificationLeader(leader, node),
         UsageRecorder(leader, node),
+        RecoveryLeader(leader, node),
         ReleaseMonitor(leader, node),
         JobLogCollector(leader, node),
         deployment_loop(leader, node),

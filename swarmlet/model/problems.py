@@ -26,6 +26,7 @@ class ProblemKind(enum.StrEnum):
     RESTART_NEEDED = "restart-needed"
     POLICY_UNENFORCED = "policy-unenforced"
     PROXY_FAILED = "proxy-failed"
+    RECOVERY_UNFINISHED = "recovery-unfinished"
     SERVICE_UNHEALTHY = "service-unhealthy"
     ROUTE_UNSERVED = "route-unserved"
     ROUTE_FAILING = "route-failing"
@@ -84,6 +85,11 @@ KINDS_SINCE_0_5: Final = {
     ),
     ProblemKind.NETWORK_BROKEN: (_DEGRADED, "the network of node {} is broken", _DOCTOR),
     ProblemKind.DAEMON_FAULT: (_WARNING, "a part of the daemon of node {} does not work", _DOCTOR),
+    ProblemKind.RECOVERY_UNFINISHED: (
+        _OUTAGE,
+        "{} has not come back from its backup",
+        "swarmlet volume ls",
+    ),
     ProblemKind.DATA_LEFT_BEHIND: (
         _DEGRADED,
         "data of volume {} was left behind",

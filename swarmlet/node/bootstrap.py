@@ -4,7 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarmlet.api.backend import FormerNode, InitRequest
-from swarmlet.errors import Damaged, FailedPrecondition, InvalidInput
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model import defaults, ids
 from swarmlet.model.networks import DEFAULT_POOLS, INGRESS, NODE_POOL, NetworkSpec
 from swarmlet.model.objects import Cluster, Network, Node, NodeStatus
@@ -98,20 +98,6 @@ def _with_default_name(spec: ClusterSpec) -> ClusterSpec:
 # A restored cluster has the saved state, CA and tokens, one new manager, and a new ID. So its nodes
 # and those of the original, which may still run, refuse each other (node/transport.py). Old nodes
 # must join again; until then their tasks run elsewhere. See docs/design/security.md.
-
-
-def read_backup(state: bytes) -> Store:
-    """The state in a backup. Raises InvalidInput for one that this version cannot use."""
-    try:
-        store = snapshot.restore_store(state)
-    except Damaged as exc:
-        raise InvalidInput(
-            f"this backup cannot be restored: {exc.message}",
-            advice="use the version of swarmlet that wrote it, or a later one",
-        ) from exc
-    if store.cluster is None:
-        raise InvalidInput("this backup cannot be restored: it contains no cluster")
-    return store
 
 
 async def require_cluster_lost(store: Store, *, besides: str = "") -> None:

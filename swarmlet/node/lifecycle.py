@@ -138,7 +138,7 @@ class MembershipOperations:
             if survivor is None or request.rehearsal:
                 self._require_no_cluster()
             await load_manager()
-            store = manager_modules.bootstrap.read_backup(request.state)
+            store = manager_modules.snapshot.read_backup(request.state)
             assert store.cluster is not None, "read refuses a state without one"
             former_id = survivor.identity.node_id if survivor else ""
             if survivor:

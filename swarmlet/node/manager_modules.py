@@ -5,6 +5,7 @@ from swarmlet.consensus.core import storage
 from swarmlet.features.leader_tasks import build_tasks
 from swarmlet.manager import lineage, manager, replica
 from swarmlet.node import autolock, bootstrap
+from swarmlet.state import snapshot
 
 __all__ = [
     "autolock",
@@ -14,5 +15,6 @@ __all__ = [
     "lineage",
     "manager",
     "replica",
+    "snapshot",
     "storage",
 ]

@@ -36,6 +36,7 @@ from swarmlet.model.objects import (
     TaskStatus,
     UpdateStatus,
 )
+from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
 from swarmlet.model.stacks import Deployment, DeploymentState
@@ -533,6 +534,12 @@ class NoteClusterBackup(Command, frozen=True, kw_only=True):
 
     repository_id: str
     progress: BackupProgress
+
+
+class PutRecovery(Command, frozen=True, kw_only=True):
+    """Write the record of a recovery, if its ``version`` is the stored one. Since format 9."""
+
+    recovery: Recovery
 
 
 if TYPE_CHECKING:

@@ -77,6 +77,7 @@ V0_4: Final = 8
 #: A restore may delete the data that it replaces.
 #: A volume group knows which of its volumes are new, where its data is found when its primary is
 #: lost, and which request it has refused.
+#: A cluster remembers its recovery on new machines.
 V0_5: Final = 9
 #: The newest format that this version reads.
 NEWEST: Final = V0_5

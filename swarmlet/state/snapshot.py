@@ -11,7 +11,7 @@ import msgpack
 import msgspec
 from msgspec.structs import replace
 
-from swarmlet.errors import Damaged
+from swarmlet.errors import Damaged, InvalidInput
 from swarmlet.model.objects import AttachedContainer, Cluster, Network, Node, Service, Task
 from swarmlet.runtime.checkpoints import checkpoint
 from swarmlet.state import formats
@@ -188,4 +188,18 @@ def restore_store(data: bytes) -> Store:
         store.put_task(task)
     for container in snapshot.containers:
         store.put_container(container)
+    return store
+
+
+def read_backup(state: bytes) -> Store:
+    """The state in a backup. Raises InvalidInput for one that this version cannot use."""
+    try:
+        store = restore_store(state)
+    except Damaged as exc:
+        raise InvalidInput(
+            f"this backup cannot be restored: {exc.message}",
+            advice="use the version of swarmlet that wrote it, or a later one",
+        ) from exc
+    if store.cluster is None:
+        raise InvalidInput("this backup cannot be restored: it contains no cluster")
     return store

@@ -14,3 +14,15 @@ def is_stopped(view: StoreView, service: Service) -> bool:
     if not view.stopped:
         return False
     return (main_of(view, service) or service).id in view.stopped
+
+
+def is_held(view: StoreView, service: Service) -> bool:
+    """Whether a recovery has stopped a service, and nobody has started or stopped it since."""
+    recovery = view.recovery
+    return recovery is not None and view.stopped.get(service.id) == recovery.began_at
+
+
+def held_services(view: StoreView) -> list[Service]:
+    services = filter(None, map(view.service, view.stopped))
+    held = (service for service in services if is_held(view, service))
+    return sorted(held, key=lambda service: service.spec.name)

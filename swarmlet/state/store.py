@@ -37,6 +37,7 @@ from swarmlet.model.objects import (
     Task,
     TaskState,
 )
+from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.labels import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.schedules.runs import ScheduleStatus
 from swarmlet.model.sidecars import main_name
@@ -179,6 +180,8 @@ class StoreView:
         #: The settings of the cluster's own backups, and how far these are. Each has one row.
         self.backup_settings = KeyedTable(ClusterBackups, since=formats.V0_5)
         self.backup_progress = KeyedTable(BackupProgress, since=formats.V0_5)
+        #: One row, if this cluster has come back from a backup on new machines.
+        self.recoveries = KeyedTable(Recovery, since=formats.V0_5)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -233,6 +236,18 @@ class StoreView:
     def cluster_backups(self) -> ClusterBackups | None:
         """The settings of the cluster's own backups; None while these are off."""
         return self.backup_settings.get(ROW)
+
+    @property
+    def recovery(self) -> Recovery | None:
+        return self.recoveries.get(ROW)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether a backup of this state would lack images that its own backup still has."""
+        recovery = self.recovery
+        if recovery is None:
+            return False
+        return not recovery.has_tried_images or bool(recovery.image_error)
 
     @property
     def epochs(self) -> tuple[Epoch, ...]:

@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.json_types import Json
-from swarmlet.node.bootstrap import read_backup
 from swarmlet.runtime.clock import Nanos, wall_clock
 from swarmlet.runtime.durable import TEMPORARY
 from swarmlet.security import ca
 from swarmlet.security.backups import open_state
 from swarmlet.security.identity import IdentityFiles
+from swarmlet.state.snapshot import read_backup
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 

@@ -38,14 +38,15 @@ class Step(NamedTuple):
 #: Other tests share the processors, and must not make a node look lost.
 TOLERATE_LOAD = Step("swarmlet update --suspect-after 20s --down-after 60s", [])
 
-#: Run after the page's commands: the bad release has done no harm, and the shell was no admin.
-CHECKS = (
+#: Run after the bad release: it has done no harm, it is reported, and the pipeline is no admin.
+AFTER_RELEASE = (
     Step('curl -fsS --cacert <(swarmlet certificate root) "https://$DOMAIN"', ["Hello, cluster"]),
-    Step("stat -c %a backup.env", ["600"]),
-    Step("swarmlet client whoami", ["deployer"]),
-    Step("swarmlet volume backups -q guestbook_data | grep .", []),
-    *(Step(f'ssh root@{host} ls "$BACKUPS"', ["snapshots"]) for host in "abc"),
+    Step('curl -fsS "$WEBHOOK"', ["tutorial: stack guestbook was rolled back"]),
+    Step("SWARMLET_CREDENTIAL=$PIPELINE swarmlet client whoami", ["deployer"]),
 )
+
+#: Run after the recovery.
+AT_THE_END = (AFTER_RELEASE[0], Step("stat -c %a backup.env", ["600"]))
 
 
 def read_steps():
@@ -74,16 +75,20 @@ def practice_settings(capable):
     name = unique_name()
     command = [sys.executable, "-m", "scripts.practice_hosts", "--name", name]
     done = subprocess.run(command, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=True)
-    yield done.stdout
+    yield name, done.stdout
     Playground.open(name).down()
 
 
-@pytest.mark.timeout(1800)  # 150 s alone, and five times that beside other tests
+@pytest.mark.timeout(1800)  # 200 s alone, and five times that beside other tests
 def test_tutorial_works_as_written(practice_settings, tmp_path):
     (tmp_path / "examples").symlink_to(CHECKOUT / "examples")
-    _practice, setup, *others = read_steps()
-    steps = [setup, TOLERATE_LOAD, *others, *CHECKS]
-    script = practice_settings + "set -o pipefail\n"
+    name, settings = practice_settings
+    _practice, setup, *others, backup, loss, recovery = read_steps()
+    # The test is root already, and its playground has another name.
+    own = loss.command.replace("sudo .venv/bin/", "").replace("--name practice", f"--name {name}")
+    steps = [setup, TOLERATE_LOAD, *others, *AFTER_RELEASE, backup, Step(own, []), recovery]
+    steps += AT_THE_END
+    script = settings + "set -o pipefail\n"
     for step in steps:
         status = 9 if "bad-release" in step.command else 0
         script += (

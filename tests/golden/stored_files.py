@@ -18,9 +18,9 @@ from pathlib import Path
 
 import trustme
 from swarmlet.agent.volumes import stamps
-from swarmlet.node.bootstrap import read_backup
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.runtime.clock import wall_clock
+from swarmlet.state.snapshot import read_backup
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
 from tests.fakes.images import image_blobs, oci_archive, tar_of

@@ -28,11 +28,11 @@ from swarmlet.features.all import FEATURE_ROUTES
 from swarmlet.features.https.proxy.certificate_file import CertificateFile
 from swarmlet.manager.replica import Replica
 from swarmlet.model.logs.lines import REQUESTS
-from swarmlet.node.bootstrap import read_backup
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs.audit_entry import AuditQuery
 from swarmlet.security import backups
 from swarmlet.state import claims, snapshot
+from swarmlet.state.snapshot import read_backup
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import fake_engine

@@ -40,6 +40,7 @@ from swarmlet.model.objects import (
     UpdateStatus,
 )
 from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import (
     Availability,
@@ -91,6 +92,7 @@ from swarmlet.state.commands import (
     PutImage,
     PutNetwork,
     PutNode,
+    PutRecovery,
     PutSecret,
     PutService,
     PutSilence,
@@ -461,6 +463,12 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             SetClusterBackups,
             settings=st.sampled_from(
                 [None, *(ClusterBackups(place="/b", cluster_repository_id=i) for i in "ab")]
+            ),
+        ),
+        st.builds(
+            PutRecovery,
+            recovery=st.builds(
+                Recovery, version=expects, source=st.just("/b"), taken_at=expects, began_at=expects
             ),
         ),
         st.builds(RequestClusterBackup, number=st.integers(0, 2)),

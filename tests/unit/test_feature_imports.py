@@ -16,11 +16,14 @@ LISTED: Final = Path(__file__).with_name("feature_imports.txt")
 #: These decide whether and where a task runs or stops, so they count as core.
 ORCHESTRATION: Final = {"access", "budgets", "placement", "sidecars", "volumes"}
 
-#: Modules whose job is to name all features, packages that show all of them, and the import
-#: of a Compose project, which deploys a stack with its images.
+#: Modules whose job is to name all features, packages that show all of them, the import of a
+#: Compose project, which deploys a stack with its images, and the setup that restores them all.
 MAY_IMPORT_ANY: Final = (
     "swarmlet.api.routes.admission",
     "swarmlet.api.routes.table",
+    "swarmlet.cli.machines.restore",
+    "swarmlet.cli.machines.restore_ending",
+    "swarmlet.cli.machines.setup",
     "swarmlet.cli.swarm_import.project_definition",
     "swarmlet.cli.swarm_import.project_ending",
     "swarmlet.cli.swarm_import.project_images",

@@ -165,6 +165,7 @@ class ScopedView(StoreView):
                 settings, secret=b"", volumes_secret=b""
             ),
             "backup_progress": lambda _, row: row if self._caller.sees_all_stacks else None,
+            "recoveries": lambda _, recovery: recovery,  # only rows of own services are shown
             "reported_problems": self._reported_problem,
             "volume_uses": lambda name, uses: (
                 uses if sees_volume(self._owners, self._caller, name) else None

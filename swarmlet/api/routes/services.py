@@ -38,7 +38,7 @@ from swarmlet.state import formats
 from swarmlet.state.commands import DeleteService, PutService, SetStopped
 from swarmlet.state.lookup import find_service, network_by_name
 from swarmlet.state.sidecars import main_of
-from swarmlet.state.stopping import is_stopped
+from swarmlet.state.stopping import is_held, is_stopped
 from swarmlet.state.store import StoreView
 
 # Attempts of an update: the progress of a running update may conflict with the write.
@@ -265,6 +265,10 @@ async def _set_stopped(call: ApiCall, *, stops: bool) -> ApiResponse:
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     policy.require_changeable(call, service)
+    if stops and is_held(view, service):
+        # A recovery starts what it has stopped itself, and knows that by the time of the stop.
+        start = SetStopped(id=service.id, is_stopped=False)
+        await call.backend.propose(start, replace(start, is_stopped=True))
     if is_stopped(view, service) == stops:
         return ApiResponse()
     if view.format < formats.V0_5:

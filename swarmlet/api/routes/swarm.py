@@ -230,9 +230,14 @@ async def create_backup(call: ApiCall) -> ApiResponse:
     return ApiResponse(headers=[(b"Content-Type", b"application/json")], stream=send)
 
 
+async def read_state_body(call: ApiCall) -> bytes:
+    """The body of a request that may hold a cluster's whole state."""
+    return await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
+
+
 async def restore_backup(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/restore``: make this node the only manager of a cluster from a backup."""
-    raw = await call.exchange.read_body(limit=STATE_BYTES, seconds=_STATE_SECONDS)
+    raw = await read_state_body(call)
     result = await call.backend.lifecycle.restore(bodies.decode_body(raw, RestoreRequest))
     body = {"NodeID": result.node_id, "Former": result.former, "Volumes": result.volumes}
     return ApiResponse(body)

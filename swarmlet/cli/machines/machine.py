@@ -82,6 +82,11 @@ class Machine:
         return self._session
 
     @property
+    def host(self) -> str:
+        """The name or address by which ssh reaches the machine."""
+        return self.address.destination.rpartition("@")[2]
+
+    @property
     def url(self) -> str:
         """The address of the machine's daemon, for a context."""
         path = Path(self.node.socket)
@@ -176,8 +181,9 @@ class Machine:
         self.node = _DECODER.decode(json.dumps(self.request("check")))
         return self.node
 
-    def call_api(self, method: str, path: str, body: Json = None) -> Json:
-        return self.request("call_api", method=method, path=path, body=body)
+    def call_api(self, method: str, path: str, body: Json = None, **options: float) -> Json:
+        """Send a request to the machine's daemon. The one option is a longer ``timeout``."""
+        return self.request("call_api", method=method, path=path, body=body, **options)
 
     def install_packages(self) -> str:
         """Install the missing packages, and start the engine; returns why that failed, or ""."""

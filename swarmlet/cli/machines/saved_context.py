@@ -3,7 +3,7 @@
 import itertools
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from swarmlet.cli import contexts
@@ -24,9 +24,31 @@ def choose_name(requested: str, machines: Sequence[Machine]) -> str:
     if requested:
         store.check_new_name(requested)
         return requested
-    base = re.sub(r"[^A-Za-z0-9-]", "", machines[0].system.hostname.partition(".")[0]).strip("-")
-    names = (f"{base or 'cluster'}{f'-{n}' if n > 1 else ''}" for n in itertools.count(1))
+    names = _numbered(machines[0].system.hostname.partition(".")[0])
     return next(name for name in names if name not in {*store.names(), contexts.DEFAULT})
+
+
+def name_after(cluster: str, machines: Sequence[Machine]) -> str:
+    """The context for a restored cluster. It takes over none that leads to other machines."""
+    store = contexts.open_context_store(os.environ)
+    urls = {machine.url for machine in machines}
+
+    def is_usable(name: str) -> bool:
+        if name not in store.names():
+            return name != contexts.DEFAULT
+        with suppress(CliError):  # a damaged context is nobody's
+            return bool(urls & set(store.get(name).hosts))
+        return False
+
+    return next(filter(is_usable, _numbered(cluster)))
+
+
+def _numbered(text: str) -> Iterator[str]:
+    """Valid names of contexts that resemble a text: ``prod``, ``prod-2`` and so on."""
+    base = re.sub(r"[^A-Za-z0-9-]", "", text).strip("-") or "cluster"
+    yield base
+    for number in itertools.count(2):
+        yield f"{base}-{number}"
 
 
 def remember(context: contexts.Context, machines: Sequence[Machine]) -> None:

@@ -11,11 +11,12 @@ from msgspec.structs import replace
 
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.cluster_backups import secret
 from swarmlet.cli.common import current_context
 from swarmlet.cli.common.options import NODE
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, CliError, DidNotConverge, UsageError
-from swarmlet.cli.machines import removal, saved_context, ssh
+from swarmlet.cli.machines import removal, restore, restore_ending, saved_context, ssh
 from swarmlet.cli.machines.core import network, plan
 from swarmlet.cli.machines.core.facts import DeviceAddress, NodeFacts
 from swarmlet.cli.machines.machine import (
@@ -28,6 +29,7 @@ from swarmlet.cli.machines.machine import (
 from swarmlet.cli.machines.traffic import TrafficCheck
 from swarmlet.cli.node.change import edit_node, set_spec
 from swarmlet.cli.node.show import resolve_node
+from swarmlet.cli.system import backup
 from swarmlet.client.api import Client
 from swarmlet.client.dial import SshAddress
 from swarmlet.errors import SwarmletError
@@ -36,6 +38,7 @@ from swarmlet.model import encryption
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import is_public
 from swarmlet.model.reboots import PROGRESS
+from swarmlet.model.recovery import RecoveryRequest
 
 #: Seconds for a node that has joined to be ready and to pass its checks.
 _READY_WITHIN: Final = 60.0
@@ -59,6 +62,7 @@ ClusterReader = Callable[[str], Json]
     epilog=example(
         "swarmlet setup root@a root@b root@c",
         "swarmlet setup --name prod --encrypt admin@192.0.2.1 ssh://admin@192.0.2.2:2222",
+        "swarmlet setup --restore s3:https://s3.example.com/prod --env-file backup.env root@x",
     )
 )
 @click.option(
@@ -86,6 +90,20 @@ ClusterReader = Callable[[str], Json]
     is_flag=True,
     help="Use the ports 2378 and 4790, so that a Docker Swarm on the machines keeps running.",
 )
+@click.option(
+    "--restore",
+    "source",
+    metavar="PLACE|FILE",
+    help="Bring a lost cluster back from its backups, with its images and volumes.",
+)
+@click.option(
+    "--rehearse", is_flag=True, help="Restore a copy beside the real cluster, which it cannot harm."
+)
+@click.option(
+    "--backup", "backup_id", default="", metavar="ID", help="Restore this state, not the latest."
+)
+@secret.BACKUP_ENV_FILE
+@backup.PASSPHRASE
 @_SKIP_TRAFFIC
 @_MACHINES
 @pass_app
@@ -95,6 +113,10 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
     MACHINE is USER@HOST, ssh://USER@HOST:PORT or a name from ~/.ssh/config. The user is root, or
     may use sudo without a password. The first machines become the managers.
 
+    With --restore, the cluster is the one in the place of backup enable, or in a file of system
+    backup. The machines may differ from the lost ones in names, addresses and number. The exit
+    status is 9 if a service or a volume is not back.
+
     All machines are checked before any is changed. Repeat the command to finish an interrupted run.
     """
     wanted, beside_swarm = options["managers"], options["beside_swarm"]
@@ -103,6 +125,11 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
             f"--managers is {wanted}, but you name only {len(destinations)}",
             advice="name more machines, or fewer managers",
         )
+    if options["source"] is not None:
+        _recover(app, destinations, encrypt=encrypt, **options)
+        return
+    if any(options[name] for name in ("rehearse", "backup_id", "env_file", "secret")):
+        raise UsageError("--rehearse, --backup, --env-file and --passphrase-file need --restore")
     with _enrolling(app, destinations) as run:
         machines = run.machines
         run.ports = plan.BESIDE_SWARM if beside_swarm else plan.ClusterPorts()
@@ -123,13 +150,7 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
         else:
             _check_resumable(first, run, nodes, encrypt=encrypt)
             run.check_reach(read, nodes)
-        managers = plan.count_new_managers(
-            managers=sum(bool(node.manager_address) for node in nodes),
-            nodes=len(nodes),
-            new=len(run.new),
-            wanted=wanted,
-        )
-        new_managers = run.new[:managers]
+        new_managers = run.choose_managers(nodes, wanted)
         run.install()
         if not nodes:
             _init(first, addresses[first.name], run.ports, name=name, encrypt=encrypt)
@@ -145,6 +166,70 @@ def setup(app: App, /, destinations: Sequence[str], *, encrypt: bool, **options:
     run.note_unchecked()
     step = "import ssh://USER@SWARM-MANAGER" if beside_swarm else "stack deploy -c FILE NAME"
     app.note(f"Next: swarmlet {step}")
+
+
+def _recover(app: App, destinations: Sequence[str], *, encrypt: bool, **options: Json) -> None:
+    """``setup --restore``. Each step goes by what the machines show, so a second run continues."""
+    is_rehearsal = options["rehearse"]
+    request = restore.read_request(
+        options["source"],
+        backup_id=options["backup_id"],
+        env_file=options["env_file"],
+        passphrase_file=options["secret"],
+    )
+    request = replace(request, encrypt=encrypt, rehearsal=is_rehearsal)
+    with _enrolling(app, destinations) as run:
+        machines = run.machines
+        run.ports = plan.BESIDE_SWARM if options["beside_swarm"] else plan.ClusterPorts()
+        run.log_in()
+        restore.require_mounted(app, request, machines)
+        run.inspect()
+        context = options["name"] and saved_context.choose_name(options["name"], machines)
+        first = _find_manager(machines)
+
+        def read(path: str) -> Json:
+            return first.call_api("GET", path)
+
+        nodes = parse_nodes(read("/nodes")) if first.node.is_member else []
+        if nodes:
+            restore.require_same(app, first, request)
+        run.check(read, nodes)
+        if nodes:
+            _check_resumable(first, run, nodes, encrypt=encrypt)
+            run.check_reach(read, nodes)
+        new_managers = run.choose_managers(nodes, options["managers"])
+        run.install()
+        addresses = {} if nodes else _restore_state(run, first, request, options["network"])
+        run.join(read, new_managers, addresses)
+        # Before the checks, which then run while the data is loaded.
+        restore.load(first)
+        run.verify(read)
+        cluster = read("/swarm")["Spec"]["Name"] + ("-rehearsal" if is_rehearsal else "")
+        context = context or saved_context.name_after(cluster, machines)
+        saved_context.save_and_use(app, context, machines)
+        run.check_traffic(read, machines, is_skipped=options["skip_traffic_check"])
+        ordered = [first, *(m for m in machines if m.node.is_manager and m is not first)]
+        app.use_only([ssh.parse_destination(machine.url) for machine in ordered])
+    run.note_unchecked()
+    restore_ending.finish(app, context, [machine.host for machine in machines])
+
+
+def _restore_state(
+    run: "Enrolment", first: Machine, request: RecoveryRequest, chosen_network: str
+) -> Mapping[str, str]:
+    """Read a backup, and make the first machine its manager. Returns the machines' addresses."""
+    run.outcome = "swarmlet is installed on the machines, and nothing was restored."
+    request = restore.with_subnets(request, run.machines)
+    found = restore.survey(run.app, first, request)
+    run.ports = run.ports._replace(data=found.data_port)
+    encrypt = request.encrypt or found.is_encrypted
+    ports = run.ports.needed(encrypt=encrypt)
+    addresses = find_addresses(run.app, run.machines, chosen_network, ports, encrypt=encrypt)
+    listen = f"0.0.0.0:{run.ports.control}"
+    request = replace(request, listen_addr=listen, advertise_addr=addresses[first.name])
+    restore.begin(first, request, found)
+    run.outcome = _INCOMPLETE
+    return addresses
 
 
 @click.command(epilog=example("swarmlet node add root@d", "swarmlet node add --replace a root@e"))
@@ -464,6 +549,18 @@ class Enrolment:
 
         self._on_each(self.new, connect)
 
+    def choose_managers(
+        self, nodes: Sequence[plan.ClusterNode], wanted: int | None
+    ) -> list[Machine]:
+        """Return the new machines that become managers of a cluster with these nodes."""
+        count = plan.count_new_managers(
+            managers=sum(bool(node.manager_address) for node in nodes),
+            nodes=len(nodes),
+            new=len(self.new),
+            wanted=wanted,
+        )
+        return self.new[:count]
+
     def install(self) -> None:
         """Install packages and swarmlet on the new machines, and on nodes what they lack."""
         self.outcome = _INCOMPLETE
@@ -601,7 +698,7 @@ def find_addresses(
 def _addresses(machine: Machine, *, encrypt: bool) -> Sequence[DeviceAddress]:
     """Return a machine's addresses. Behind 1:1 NAT, the ssh address is taken as the public one."""
     own = machine.system.addresses
-    host = machine.address.destination.rpartition("@")[2]
+    host = machine.host
     if encrypt and is_public(host) and host not in {address.ip for address in own}:
         with suppress(ValueError):
             return (*own, DeviceAddress("NAT", IPv4Interface(host)))

@@ -25,7 +25,7 @@ from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import file_text, one_line
 from swarmlet.security import backups
 
-_PASSPHRASE: Final = click.option(
+PASSPHRASE: Final = click.option(
     "--passphrase-file",
     "secret",
     metavar="FILE",
@@ -40,7 +40,7 @@ _PASSPHRASE: Final = click.option(
         "swarmlet system backup --passphrase-file /root/passphrase /backup/prod.swarm",
     )
 )
-@_PASSPHRASE
+@PASSPHRASE
 @click.argument("file", type=FILE)
 @pass_app
 def backup(app: App, file: str, secret: str | None) -> None:
@@ -66,7 +66,7 @@ def backup(app: App, file: str, secret: str | None) -> None:
 @ADVERTISE
 @LISTEN
 @DATA_PATH
-@_PASSPHRASE
+@PASSPHRASE
 @click.option(
     "-f", "--force", is_flag=True, help="Restore even if a manager of the old cluster answers."
 )
@@ -83,14 +83,14 @@ def restore(app: App, /, file: str, secret: str | None, **rest: str | bool) -> N
 
     Other machines must join again. swarmlet setup --restore does all of it for several machines.
     """
-    raw = _read(Path(file))
+    raw = read_file(Path(file))
     header = backups.read_header(raw)
     if rest["force"]:
         app.confirm(
             "--force makes a second cluster: services that still run in the old one run twice.",
             assume_yes=bool(rest["yes"]),
         )
-    state = _open_state(raw, secret)
+    state = open_state(raw, secret)
     body = {
         "State": base64.b64encode(state).decode(),
         "ListenAddr": rest["listen_addr"] or "0.0.0.0:2377",
@@ -142,18 +142,19 @@ def save_backup(app: App, path: Path, get_passphrase: Callable[[], str]) -> None
         write_private_file(path, backups.seal(state, passphrase, taken_at=taken_at))
 
 
-def _open_state(raw: bytes, file: str | None) -> bytes:
+def open_state(raw: bytes, file: str | None) -> bytes:
+    """Decrypt a backup with the passphrase in a file, or with one that the user types."""
     try:
         return backups.open_state(raw, read_passphrase(file, confirm=False))
     except backups.WrongPassphrase:
         if file is None:
             raise
     # Up to 0.3.0, a file's byte order mark was a part of the passphrase.
-    line = _read(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
+    line = read_file(Path(file)).decode(errors="replace").partition("\n")[0].rstrip("\r")
     return backups.open_state(raw, line)
 
 
-def _read(path: Path) -> bytes:
+def read_file(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except OSError as exc:
@@ -163,7 +164,7 @@ def _read(path: Path) -> bytes:
 def read_passphrase(file: str | None, *, confirm: bool) -> str:
     """Read the passphrase from a file, or prompt for it; twice with ``confirm``."""
     if file is not None:
-        passphrase = file_text(_read(Path(file))).partition("\n")[0]
+        passphrase = file_text(read_file(Path(file))).partition("\n")[0]
     elif sys.stdin.isatty():
         passphrase = console.prompt_hidden("Passphrase", twice=confirm)
     else:

@@ -29,7 +29,7 @@ LEAST_KEPT: Final = 10
 
 def is_paused(view: StoreView) -> bool:
     """Whether the cluster must not write to its place, although its backups are on."""
-    return view.is_rehearsal
+    return view.is_rehearsal or view.is_recovering
 
 
 def time_until_backup(view: StoreView, now: Instant, *, has_changed: bool) -> int | None:

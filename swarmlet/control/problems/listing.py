@@ -14,6 +14,7 @@ from swarmlet.control.problems.clients import client_problems
 from swarmlet.control.problems.left_data import left_data_problem
 from swarmlet.control.problems.services import absent_nodes, service_problems, stack_rollbacks
 from swarmlet.control.problems.subjects import node_problem, open_problem, service_problem
+from swarmlet.control.recovery.progress import recovery_problems
 from swarmlet.control.volumes import left_data, protection
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.notifications.records import ReceiverForm
@@ -74,6 +75,7 @@ def find_problems(
     found += _network_problems(view)
     found += _receiver_problems(view, now)
     found += client_problems(view, now)
+    found += recovery_problems(view)
 
     by_id = {problem.id: problem for problem in found}
     problems = []

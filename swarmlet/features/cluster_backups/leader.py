@@ -71,7 +71,7 @@ class StateSaver(LeaderTask):
             self._running[1].cancel()  # it may hang at a place that an admin has just given up
         if view.cluster_backups is None:
             return
-        if change.of(view.backup_settings) or change.of(view.backup_progress):
+        if any(map(change.of, (view.backup_settings, view.backup_progress, view.recoveries))):
             self._wakeup.set()
         tables: tuple[Table, ...] = (
             *(view.secrets, view.configs, view.images, view.volumes),

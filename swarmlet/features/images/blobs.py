@@ -175,6 +175,18 @@ class BlobStore:
                 writer.write(data[writer.size :])
                 writer.verify(digest)
 
+    def adopt(self, folder: Path, digests: Iterable[str]) -> None:
+        """Move blobs here for good from a folder on this disk. Raises DigestMismatch."""
+        for digest in digests:
+            # Under a name of its own, as an upload: a download may be writing the same blob.
+            name = f"adopted-{digest}"
+            with self._exclusive(name):
+                (folder / digest).rename(self.ingest / name)
+            with self.writer(name, sync=False) as writer:
+                assert writer is not None
+                writer.verify(digest)
+        durable.sync_directory(self._durable)
+
     def persist(self, digests: Iterable[str]) -> None:
         """Make verified blobs survive a power cut."""
         for digest in digests:

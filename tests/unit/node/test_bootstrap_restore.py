@@ -45,7 +45,7 @@ def world():
 
 
 def saved(world: World) -> Store:
-    return bootstrap.read_backup(snapshot.snapshot_store(world.store)())
+    return snapshot.read_backup(snapshot.snapshot_store(world.store)())
 
 
 def restored(world: World, hostname: str = "new", **options) -> tuple[World, Node]:
@@ -110,10 +110,10 @@ def test_a_backup_of_a_newer_version_is_refused(world):
     newer = msgspec.msgpack.decode(snapshot.snapshot_store(world.store)())
     newer[0] = FORMAT + 1
     with pytest.raises(InvalidInput, match="reads up to"):
-        bootstrap.read_backup(msgspec.msgpack.encode(newer))
+        snapshot.read_backup(msgspec.msgpack.encode(newer))
     for rubbish in (b"", b"rubbish", snapshot.snapshot_store(Store())()):
         with pytest.raises(InvalidInput, match="cannot be restored"):
-            bootstrap.read_backup(rubbish)
+            snapshot.read_backup(rubbish)
 
 
 async def test_restore_is_refused_while_a_manager_of_the_original_cluster_answers(world):

@@ -261,6 +261,6 @@ def uninstall() -> None:
     Uninstaller(App(), local_install_paths(), systemctl).run(force=True, assume_yes=True)
 
 
-def call_api(method: str, path: str, body: Json) -> Json:
+def call_api(method: str, path: str, body: Json, timeout: float = FORMING) -> Json:
     socket = Path(daemon_process.find_config().socket)
-    return Client(socket, timeout=FORMING).call(method, path, body=body)
+    return Client(socket, timeout=timeout).call(method, path, body=body)

@@ -37,17 +37,14 @@ class VolumeRestores:
         self._storage = storage
         self._try_service = try_service
 
-    async def _repository(self, request: FetchVolumes | ListBackups) -> Repository:
+    async def _repository(self, request: FetchVolumes) -> Repository:
         cache = await self._storage.restic_cache()
         return Repository(request.backup.repository, request.secret, cache)
 
     async def list_backups(self, request: ListBackups) -> VolumeReply:
         """The complete backups of a volume, the oldest first."""
-        if is_archive(request.backup.repository):
-            listed = [await _describe_archive(request.backup.repository)]
-        else:
-            backups = await (await self._repository(request)).backups()
-            listed = [backup.listed for backup in backups]
+        cache = await self._storage.restic_cache()
+        listed = await read_backups(request.backup.repository, request.secret, cache)
         return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
 
     async def fetch(self, request: FetchVolumes) -> VolumeReply:
@@ -122,6 +119,14 @@ class VolumeRestores:
             async with files.keeping_reserve(work):
                 await files.run("cp", "--archive", "--reflink=auto", folder, work / name / "_data")
         return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
+
+
+async def read_backups(location: str, secret: bytes, cache: Path) -> list[ListedBackup]:
+    """The complete backups of all volumes in a repository or a tar file, the oldest first."""
+    if is_archive(location):
+        return [await _describe_archive(location)]
+    backups = await Repository(location, secret, cache).backups()
+    return [backup.listed for backup in backups]
 
 
 async def _describe_archive(path: str) -> ListedBackup:

@@ -1,0 +1,125 @@
+"""How long ``setup --restore`` takes beside plain restic, and how much memory its daemon needs."""
+
+import os
+import re
+import shutil
+import subprocess
+import tempfile
+import time
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from scripts.benchmarks.figures import Figure, at_most, ratio
+from scripts.benchmarks.lab import say
+from swarmlet.errors import SwarmletError
+from swarmlet.playground.images import TAGS
+from swarmlet.playground.playground import Playground, PlaygroundOptions
+from tests.e2e import s3
+from tests.e2e.laptop import Laptop
+
+#: The volume has files of this many random bytes: none for the memory's baseline, then 2 GB.
+FILE_BYTES: Final = 250_000_000
+FILES: Final = 8
+
+_PASSWORD: Final = "bench"
+_FOLDER: Final = "/var/lib/docker/volumes/data/_data"
+
+#: The lines of the command that end the installing, and the loading of the data.
+_INSTALLED: Final = re.compile(r": swarmlet \S+ runs")
+_LOADED: Final = re.compile(r"volume data: restored")
+
+
+class _Recovery(NamedTuple):
+    """The seconds after the installing until the data is back and until the end; and memory."""
+
+    data: float
+    whole: float
+    peak_mib: float
+
+
+def measure(trials: int) -> list[Figure]:
+    """Lose a host with one service, a pushed image and a volume, and recover on another."""
+    if not (s3.has_server() and shutil.which("restic")):
+        raise SwarmletError("needs restic, and rclone 1.65 or later, which conda-forge has")
+    options = PlaygroundOptions(ssh=True)
+    with (
+        tempfile.TemporaryDirectory(dir="/var/tmp") as scratch,
+        Playground.up(f"bench-{os.getpid()}", managers=2, workers=0, options=options) as playground,
+        s3.serving(playground, Path(scratch, "storage"), "bench") as bucket,
+    ):
+        folder = Path(scratch)
+        laptop = Laptop(playground, folder)
+        laptop.environ |= bucket.variables(_PASSWORD)
+        small = _back_up(laptop, bucket, folder)
+        playground.kill("a")
+        baseline = _recover(laptop, small)
+        recoveries = []
+        plain = []
+        for _ in range(trials):
+            plain.append(_restore_plainly(bucket, folder))
+            recoveries.append(_recover(laptop, bucket.place))
+            say(f"   restic {plain[-1]:.1f} s, {recoveries[-1]}")
+    data, whole, peaks = zip(*recoveries, strict=True)
+    return [
+        Figure("2 GB: restic restore", "s", tuple(plain)),
+        Figure("2 GB: setup --restore, until the data is back", "s", data),
+        Figure("2 GB: setup --restore, until it ends", "s", whole),
+        Figure("no data: setup --restore, until it ends", "s", (baseline.whole,)),
+        ratio("recovery : restic restore", whole, plain, at_most(1.5)),
+        Figure("2 GB: most memory of the daemon", "MiB", peaks),
+        ratio("that memory, 2 GB : no data", peaks, [baseline.peak_mib] * trials, at_most(1.1)),
+    ]
+
+
+def _back_up(laptop: Laptop, bucket: s3.Bucket, folder: Path) -> str:
+    """Save a cluster without data in a second place, which is returned, and then with 2 GB."""
+    laptop.run("setup", "--skip-traffic-check", "root@a")
+    laptop.shell("a", f"docker tag {TAGS[0]} app:1 && swarmlet image push app:1")
+    mount = "--mount=src=data,dst=/data"
+    laptop.run("service", "create", "--name=app", "--init", mount, "app:1", "sleep", "1d")
+    laptop.shell("a", f"date >{_FOLDER}/0")
+    env_file = bucket.env_file(folder / "backup.env", _PASSWORD)
+    small = f"{bucket.place}-small"
+    laptop.run("backup", "enable", "--env-file", env_file, small)
+    for number in range(FILES):
+        laptop.shell("a", f"head -c {FILE_BYTES} /dev/urandom >{_FOLDER}/{number}")
+    laptop.run("backup", "enable", "--env-file", env_file, bucket.place)
+    return small
+
+
+def _restore_plainly(bucket: s3.Bucket, folder: Path) -> float:
+    target = folder / "plain"
+    command = ["restic", "restore", "--quiet", "--no-cache", "latest", f"--target={target}"]
+    variables = {**bucket.variables(_PASSWORD), "RESTIC_REPOSITORY": f"{bucket.place}/volumes"}
+    os.sync()
+    began = time.monotonic()
+    subprocess.run(command, env=os.environ | variables, check=True, stdout=subprocess.DEVNULL)
+    seconds = time.monotonic() - began
+    shutil.rmtree(target)
+    return seconds
+
+
+def _recover(laptop: Laptop, place: str) -> _Recovery:
+    """Recover on the host ``b``, and empty that again."""
+    os.sync()
+    output = ""
+    installed_at = loaded_at = 0.0
+    with laptop.start("setup", "--restore", place, "root@b") as process:
+        for line in process.stdout or ():
+            output += line
+            if _INSTALLED.search(line):
+                installed_at = time.monotonic()
+            if _LOADED.search(line):
+                loaded_at = time.monotonic()
+    ended_at = time.monotonic()
+    if process.returncode or not (installed_at and loaded_at):
+        raise SwarmletError(f"the recovery has failed: {output}")
+    status = laptop.shell("b", "cat /proc/$(systemctl show -P MainPID swarmletd)/status")
+    peak_kib = int(re.findall(r"VmHWM:\s*(\d+)", status)[0])
+    # With its daemon, so that the next one begins without a peak, a cache or an image.
+    laptop.shell(
+        "b",
+        "swarmlet leave --force && docker system prune -af && docker volume rm data && "
+        "rm -rf /var/lib/docker/swarmlet-snapshots && systemctl restart swarmletd",
+    )
+    return _Recovery(loaded_at - installed_at, ended_at - installed_at, peak_kib / 1024)

@@ -1,0 +1,168 @@
+"""The steps of ``setup --restore`` that read a backup, begin its recovery, and follow that."""
+
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.cli.app import App
+from swarmlet.cli.cluster_backups import secret
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.errors import BadValue, CliError, UsageError
+from swarmlet.cli.machines.machine import Machine, run_on_each
+from swarmlet.cli.system import backup
+from swarmlet.model.cluster_backups import layout
+from swarmlet.model.json_types import Json
+from swarmlet.model.paths import name_first
+from swarmlet.model.quantities import format_bytes
+from swarmlet.model.recovery import FoundBackup, RecoveryRequest, RecoveryStatus
+from swarmlet.runtime.plain_text import one_line
+from swarmlet.security import backups
+
+#: Seconds for a machine to read a backup. Each repository may be silent for 90 s.
+_READ_WITHIN: Final = 1500.0
+
+#: The most names in one line.
+_NAMED: Final = 12
+
+
+def read_request(
+    source: str, *, backup_id: str, env_file: str, passphrase_file: str | None
+) -> RecoveryRequest:
+    """The request for a place, or for a file of ``system backup``. Raises BadValue."""
+    path = Path(source)
+    if not source.startswith("s3:") and path.is_file():
+        if backup_id or env_file:
+            raise UsageError(f"{source} is a file, and --backup and --env-file are for a place")
+        raw = backup.read_file(path)
+        taken = backups.read_header(raw).taken
+        state = backup.open_state(raw, passphrase_file)
+        return RecoveryRequest(source=path.name, state=state, taken=taken)
+    try:
+        place = layout.parse_place(source)
+    except ValueError:
+        raise BadValue(
+            "--restore names neither a place of backups nor a file",
+            advice="give s3:https://HOST/BUCKET, the absolute path of a folder that the machines "
+            "mount, or a file of swarmlet system backup",
+        ) from None
+    if passphrase_file:
+        raise UsageError(f"--passphrase-file is for a file, and this computer has no file {place}")
+    keys = secret.read_secret(env_file, place)
+    return RecoveryRequest(source=place, secret=keys, backup=backup_id)
+
+
+def require_mounted(app: App, request: RecoveryRequest, machines: Sequence[Machine]) -> None:
+    """Refuse machines that lack the folder of the backups. Each reads it, and later writes it."""
+    if request.state or not request.source.startswith("/"):
+        return
+    folder = layout.cluster_repository(request.source)
+
+    def check(machine: Machine) -> None:
+        status, _ = machine.session.run_bash(f"test -d {shlex.quote(folder)}")
+        if status:
+            raise CliError(
+                f"{machine.name} has no folder {folder}",
+                advice="mount the storage with the backups on every machine, and name the folder "
+                "that was given to swarmlet backup enable",
+            )
+
+    run_on_each(app, machines, check)
+
+
+def _post(machine: Machine, step: str, request: RecoveryRequest) -> Json:
+    body = msgspec.to_builtins(request)
+    return machine.call_api("POST", f"/swarmlet/recovery/{step}", body, timeout=_READ_WITHIN)
+
+
+def survey(app: App, first: Machine, request: RecoveryRequest) -> FoundBackup:
+    """Have a machine read the backup, and say what it holds."""
+    with app.note_if_slow(f" · {first.name}: reading {one_line(request.source)} …"):
+        found = msgspec.convert(_post(first, "survey", request), FoundBackup)
+    app.note(f"\nFound the cluster {one_line(found.cluster_name)} in {one_line(request.source)}:")
+    rows = list(_describe(found))
+    width = max(len(title) for title, _ in rows)
+    for title, text in rows:
+        app.note(f"  {one_line(title):<{width}}  {one_line(text)}".rstrip())
+    for ident, taken in found.other_clusters.items():
+        age = ago.describe_age(taken)
+        app.note(f"It also has another or an earlier cluster, saved {age}: --backup {ident[:8]}")
+    app.note("")
+    return found
+
+
+def _describe(found: FoundBackup) -> Iterator[tuple[str, str]]:
+    saved = f"saved {ago.describe_age(found.taken)}"
+    yield "state", f"{saved} (backup {found.id[:8]})" if found.id else saved
+    counts = {
+        "service": found.services,
+        "secret": found.secrets,
+        "certificate": found.certificates,
+        "client": found.clients,
+    }
+    yield "", ", ".join(count_of(number, noun) for noun, number in counts.items())
+    yield "former nodes", name_first(found.nodes, _NAMED)
+    if found.stacks:
+        yield "stacks", name_first(found.stacks, _NAMED)
+    if found.images:
+        yield "images", f"{found.images} with {format_bytes(found.image_bytes)}"
+    for name in found.missing_images:
+        yield f"image {name}", "NOT in the backup"
+    for volume in found.volumes:
+        title = f"volume {' + '.join(volume.names)}"
+        if volume.problem:
+            yield title, f"NOT restored: {volume.problem}"
+        else:
+            yield title, f"saved {ago.describe_age(volume.taken)}"
+
+
+def with_subnets(request: RecoveryRequest, machines: Sequence[Machine]) -> RecoveryRequest:
+    subnets = {str(a.interface.network) for machine in machines for a in machine.system.addresses}
+    return replace(request, subnets=tuple(sorted(subnets)))
+
+
+def begin(first: Machine, request: RecoveryRequest, found: FoundBackup) -> None:
+    """Make a machine the only manager of the cluster that was found, with its services stopped."""
+    # By its ID: the real cluster beside a rehearsal may have saved a later state meanwhile.
+    _post(first, "begin", replace(request, backup=found.id))
+    first.check()
+    first.report(f"restored the cluster's state at {request.advertise_addr}")
+
+
+def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
+    """Refuse to go on with a cluster that another command has made. Raises CliError."""
+    status = msgspec.convert(manager.call_api("GET", "/swarmlet/recovery"), RecoveryStatus)
+    anew = "name empty machines; sudo swarmlet leave --force deletes a machine's cluster"
+    if not status.source:
+        raise CliError(
+            f"{manager.name} is a node of a cluster that runs, and a restore would replace that",
+            advice=f"to restore one volume: swarmlet volume restore VOLUME; else {anew}",
+        )
+    if status.is_rehearsal != request.rehearsal:
+        kind = "a rehearsal" if status.is_rehearsal else "a real cluster"
+        flag = "add" if status.is_rehearsal else "leave out"
+        raise CliError(
+            f"{manager.name} is a node of {kind}",
+            advice=f"to go on with that, {flag} --rehearse; else {anew}",
+        )
+    is_other_file = bool(request.state) and ago.parse_timestamp(request.taken) != (
+        ago.parse_timestamp(status.taken)
+    )
+    is_other_backup = not status.backup_id.startswith(request.backup)
+    if status.source != request.source or is_other_file or is_other_backup:
+        raise CliError(
+            f"the cluster of {manager.name} was restored from another backup: {status.source}, "
+            f"saved {ago.describe_age(status.taken)}",
+            advice=f"to go on with that, repeat its command; else {anew}",
+        )
+    age = ago.describe_age(status.taken)
+    app.note(f"These machines have the state that was saved {age}. Their recovery goes on.")
+
+
+def load(manager: Machine) -> None:
+    """Tell the cluster that its machines are there. It does the rest by itself."""
+    manager.call_api("POST", "/swarmlet/recovery/load")

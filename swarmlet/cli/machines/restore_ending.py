@@ -1,0 +1,188 @@
+"""The end of ``setup --restore``: waits until services serve, and says what is left to a person."""
+
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.polling import poll
+from swarmlet.cli.common.services import list_services
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.https.route import fetch_report
+from swarmlet.cli.service import wait
+from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.model import rehearsal
+from swarmlet.model.https.reports import NameState, ProxyState, RouteReport, RoutesReport
+from swarmlet.model.paths import name_first
+from swarmlet.model.recovery import Chore, RecoveryStatus
+from swarmlet.model.sidecars import main_name_in
+from swarmlet.runtime.plain_text import one_line
+
+#: Seconds for which a service may have trouble until it is left to a person. It is less if
+#: something is left anyway, which that service may need.
+_PATIENCE: Final = wait.PROGRESS_DEADLINE
+_SHORT_PATIENCE: Final = 20.0
+
+#: Seconds for the proxies to serve the routes of services that run.
+_ROUTES_WITHIN: Final = 30.0
+
+#: The most names in one line.
+_NAMED: Final = 12
+
+
+def finish(app: App, context: str, addresses: Sequence[str]) -> None:
+    """Follow a recovery to its end. Raises DidNotConverge if a service or data is not back.
+
+    ``addresses`` are those by which the machines were reached.
+    """
+    try:
+        status = _wait_for_data(app)
+        faults = list(status.chores)
+        faults += _wait_for_services(app, {chore.service for chore in faults})
+    except KeyboardInterrupt:
+        app.note("the cluster goes on by itself; swarmlet status shows how far it is")
+        raise
+    routes = _wait_for_routes(app, {chore.service for chore in faults})
+    faults += _route_faults(routes, {chore.service for chore in faults})
+
+    name = one_line(status.cluster_name)
+    verdict = "is back in part" if faults else "is back, and its services run"
+    app.note(f"\nThe cluster {name} {verdict}. Commands now use its context {context}.")
+    if status.is_rehearsal:
+        app.note(rehearsal.NOTICE)
+        chores = faults  # to move DNS or a pipeline is the one harm that a rehearsal can do
+    else:
+        chores = [*faults, *_dns_chores(routes, addresses), *_access_chores(app)]
+    if chores:
+        app.note("\nLeft to you:")
+    for chore in chores:
+        app.note(f"  - {app.local_times(one_line(chore.text))}")
+        if chore.advice:
+            app.note(f"    {one_line(chore.advice)}")
+    if faults:
+        services = sorted({chore.service for chore in faults} - {""})
+        what = f"not serving: {name_first(services, _NAMED)}" if services else "data is missing"
+        raise DidNotConverge(
+            f"the recovery is not complete; {what}",
+            advice="see the list above; the same command checks again, and goes on",
+        )
+
+
+def _wait_for_data(app: App) -> RecoveryStatus:
+    shown = set[str]()
+
+    def read() -> RecoveryStatus:
+        return msgspec.convert(app.client.get("/swarmlet/recovery"), RecoveryStatus)
+
+    for status in poll(app, read):
+        lines = [f" ✓ {line}" for line in status.loaded] + [
+            f" · {line} …" for line in status.loading
+        ]
+        for line in lines:
+            if line not in shown:
+                app.note(app.local_times(one_line(line)))
+        shown.update(lines)
+        if not status.is_busy:
+            return status
+    raise AssertionError("a poll without a limit does not end")
+
+
+class _Troubles:
+    """Gives up on each service by itself, so that one that fails does not hide the others."""
+
+    def __init__(self, app: App, patience: float) -> None:
+        self._app = app
+        self._patience = patience
+        self._since: dict[str, float] = {}
+        self.given_up: dict[str, Chore] = {}
+
+    def has_hopeless(self, statuses: Sequence[ServiceProgress]) -> bool:
+        now = self._app.monotonic()
+        for status in statuses:
+            # A task that keeps crashing also runs for a moment, so its clock is never reset.
+            if status.failed or (status.troubles and not status.converged):
+                waited = now - self._since.setdefault(status.name, now)
+                if status.failed or waited > self._patience:
+                    self.give_up(status.name, status.failed or str(status.troubles[0]))
+        return any(status.name in self.given_up for status in statuses)
+
+    def give_up(self, name: str, reason: str) -> None:
+        text = f"service {name} does not run as it did: {reason}"
+        self.given_up[name] = Chore(text=text, advice=f"swarmlet service why {name}", service=name)
+
+
+def _wait_for_services(app: App, blocked: Collection[str]) -> list[Chore]:
+    """Wait until each service runs or is given up. Returns a chore for each of the latter."""
+    troubles = _Troubles(app, _SHORT_PATIENCE if blocked else _PATIENCE)
+    waiting = {
+        service.spec.name: service.id
+        for service in list_services(app)
+        if not service.stopped
+        if (main_name_in(service.spec.labels) or service.spec.name) not in blocked
+    }
+    while waiting:
+        ids = list(waiting.values())
+        try:
+            wait.wait_for_convergence(
+                app, ids, timeout=None, follow="", ends_with=troubles.has_hopeless, unchanged=ids
+            )
+        except wait.ServiceDidNotConverge as error:
+            troubles.give_up(error.service, error.why or error.message)
+        rest = {name: ident for name, ident in waiting.items() if name not in troubles.given_up}
+        if rest == waiting:
+            app.note(f" ✓ {count_of(len(waiting), 'service')} as before")
+            break
+        waiting = rest
+    return list(troubles.given_up.values())
+
+
+def _wait_for_routes(app: App, blocked: Collection[str]) -> RoutesReport:
+    report = RoutesReport()
+    for report in poll(app, lambda: fetch_report(app), _ROUTES_WITHIN):
+        is_starting = any(node.state is ProxyState.STARTING for node in report.nodes)
+        if not is_starting and not any(_route_faults(report, blocked)):
+            break
+    return report
+
+
+def _route_faults(report: RoutesReport, blocked: Collection[str]) -> Iterator[Chore]:
+    for route in report.routes:
+        reason = _why_unserved(route)
+        if reason and route.service not in blocked:
+            text = f"{route.url} is not served: {reason}"
+            yield Chore(text=text, advice="swarmlet route ls", service=route.service)
+
+
+def _why_unserved(route: RouteReport) -> str:
+    if route.problems:
+        return route.problems[0]
+    return "" if route.serving_nodes else "no node has a proxy for it"
+
+
+def _dns_chores(report: RoutesReport, addresses: Sequence[str]) -> Iterator[Chore]:
+    is_right = {NameState.NODES, NameState.LOCALHOST}
+    hosts = {r.host for r in report.routes if r.dns is None or r.dns.state not in is_right}
+    if hosts:
+        yield Chore(
+            text=f"point the DNS records of {name_first(sorted(hosts), _NAMED)} at the new "
+            f"machines: {', '.join(addresses)}",
+            advice="or change the load balancer in front of them; swarmlet route ls checks it",
+        )
+
+
+def _access_chores(app: App) -> Iterator[Chore]:
+    published = sorted(s.spec.name for s in list_services(app) if s.endpoint.ports)
+    if published:
+        yield Chore(text=f"give the clients of {name_first(published, _NAMED)} the new addresses")
+    if names := sorted(client["Name"] for client in app.client.get("/swarmlet/clients") or ()):
+        yield Chore(
+            text=f"the clients {name_first(names, _NAMED)} still have the old managers' addresses",
+            advice="for each: swarmlet client renew NAME --credential",
+        )
+    if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):
+        yield Chore(
+            text="keep the key that unlocks the managers after a restart",
+            advice="swarmlet unlock-key",
+        )

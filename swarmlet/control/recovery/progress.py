@@ -1,0 +1,219 @@
+"""Which services a recovery may start now, and what it leaves to a person."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from swarmlet.control.problems.subjects import service_problem
+from swarmlet.control.recovery import needs, volumes
+from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes import notes
+from swarmlet.model.constraints import Constraint, node_matches, parse_constraint
+from swarmlet.model.naming import FORMER_LABELS
+from swarmlet.model.objects import Service
+from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.recovery import Chore, Recovery, VolumeGap
+from swarmlet.model.sidecars import is_sidecar
+from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.state.stopping import held_services, is_held
+from swarmlet.state.store import StoreView
+
+
+def _groups_under_way(view: StoreView) -> list[VolumeGroup]:
+    loading = [group for group in volumes.lost_groups(view) if needs.is_loading(group)]
+    return loading + volumes.due_groups(view)
+
+
+def startable(view: StoreView) -> list[Service]:
+    """The held services that have all their data, in the stacks for which nothing is loading.
+
+    A stack starts as a whole, or its programs would use up their restarts without their database.
+    """
+    recovery = view.recovery
+    if recovery is None or not recovery.request_id:
+        return []
+    held = held_services(view)
+    under_way = {name for group in _groups_under_way(view) for name in group.names}
+    waiting = set[str]()
+    for service in held:
+        awaits_image = not recovery.has_tried_images and needs.missing_images_of(view, service)
+        awaits_volume = any(v.name in under_way for v in needs.missing_volumes(view, service))
+        if awaits_image or awaits_volume:
+            waiting.add(stack_of(service.spec))
+    return [
+        service
+        for service in held
+        if stack_of(service.spec) not in waiting
+        if not needs.missing_volumes(view, service) and not needs.written_folders(view, service)
+    ]
+
+
+def is_busy(view: StoreView, recovery: Recovery) -> bool:
+    """Whether the cluster has more to load or to start by itself."""
+    if not recovery.request_id:
+        return False
+    return not recovery.has_tried_images or bool(_groups_under_way(view) or startable(view))
+
+
+def loading_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
+    if recovery.request_id and not recovery.has_tried_images and needs.missing_images(view):
+        yield "images: reading the backup"
+    for group in filter(needs.is_loading, volumes.lost_groups(view)):
+        for op in group.operations[:1] or filter(None, [group.requested]):
+            yield f"{group.title}: {notes.operation_line(view, group, op)}"
+
+
+def loaded_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
+    for group in view.volumes.ordered():
+        result = group.result(OperationKind.RESTORE)
+        if result and result.request_id == recovery.request_id and not result.failures:
+            yield f"{group.title}: {result.message}"
+
+
+# --- what is left to a person ---------------------------------------------------------------------
+
+
+def chores(view: StoreView, recovery: Recovery) -> Iterator[Chore]:
+    """What keeps services from serving, and data from coming back, until somebody acts."""
+    named = set[str]()
+    for service in sorted(view.services(), key=lambda service: service.spec.name):
+        is_stopped_by_user = service.id in view.stopped and not is_held(view, service)
+        if is_stopped_by_user or is_sidecar(service.spec):
+            continue
+        yield from _placement_chores(view, recovery, service)
+        yield from _image_chores(view, recovery, service)
+        if is_held(view, service):
+            yield from _data_chores(view, recovery, service)
+            named.update(needed.name for needed in needs.missing_volumes(view, service))
+    for group in volumes.lost_groups(view):
+        # No held service needs it. If it never had a backup, nobody can do anything about it.
+        gap = _gap_of(view, recovery, group.id)
+        if gap and gap.advice and named.isdisjoint(group.names):
+            yield Chore(text=f"{group.title} is not back: {gap.reason}", advice=gap.advice)
+
+
+def _placement_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
+    if any(suits_group(view, service, node) for node in view.nodes()):
+        return
+    name = service.spec.name
+    rules = service.spec.task_template.effective_placement.constraints
+    unmet = [rule for rule in rules if not any(node_matches((rule,), n) for n in view.nodes())]
+    for rule in unmet:
+        text = f"no node meets the constraint {rule} of service {name}"
+        yield Chore(text=text, advice=_constraint_advice(recovery, name, rule), service=name)
+    if not unmet:
+        text = f"no node meets the constraints, the platform and the grants of service {name}"
+        advice = f"add a machine that does, or change it; see swarmlet service inspect {name}"
+        yield Chore(text=text, advice=advice, service=name)
+
+
+def _constraint_advice(recovery: Recovery, service: str, rule: str) -> str:
+    constraint = parse_constraint(rule)
+    if isinstance(constraint, Constraint) and constraint.equal:
+        value = constraint.value
+        if label := FORMER_LABELS.get(constraint.key):
+            return f"let a node stand in: swarmlet node update --label-add {label}={value} NODE"
+        if constraint.key == "node.labels.":
+            label = constraint.label
+            owners = [node.hostname for node in recovery.nodes if node.labels.get(label) == value]
+            earlier = f" (it was on {', '.join(owners)})" if owners else ""
+            return f"swarmlet node update --label-add {label}={value} NODE{earlier}"
+    return (
+        f"add a machine that does, or: swarmlet service update --constraint-rm '{rule}' {service}"
+    )
+
+
+def _image_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
+    if not recovery.has_tried_images:
+        return
+    name = service.spec.name
+    for image in needs.missing_images_of(view, service):
+        if not image.cached:
+            reason = recovery.image_error or "it is in no backup"
+            yield Chore(
+                text=f"the image {image.repository} of service {name} is not back: {reason}",
+                advice="deploy its stack again with --build; or, if you have that very image: "
+                "swarmlet image push IMAGE",
+                service=name,
+            )
+
+
+def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
+    name = service.spec.name
+    start = f"swarmlet start {name}"
+    for needed in needs.missing_volumes(view, service):
+        group = view.volumes.get(needed.name)
+        if group is None:
+            follows = any(needed.name in lost.names for lost in volumes.lost_groups(view))
+        else:
+            follows = needs.follows(needed, service, group)
+        gap = _gap_of(view, recovery, needed.name) if follows else _unmanaged_gap(group)
+        if gap is None:
+            continue
+        empty = start
+        if follows and group and recovery.has_lost(group.primary):
+            empty = f"swarmlet volume rm -f {needed.name} && {start}"  # or it waits for that node
+        yield Chore(
+            text=f"service {name} stays stopped, because volume {needed.name} is not back: "
+            f"{gap.reason}",
+            advice="; ".join(filter(None, (gap.advice, f"to start it empty: {empty}"))),
+            service=name,
+        )
+    for folder in needs.written_folders(view, service):
+        yield Chore(
+            text=f"service {name} stays stopped, because no backup has its folder {folder}",
+            advice=f"put that folder on {_node_of(view, service)}, then: {start}",
+            service=name,
+        )
+
+
+def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | None:
+    """Why a lost volume does not come back by itself; None if it does."""
+    if gap := recovery.gaps.get(volume):
+        return gap
+    for group in volumes.open_groups(view):
+        if volume in group.names and not volumes.suitable_nodes(view, group):
+            services = ", ".join(s.spec.name for s in volumes.users_of(view, group))
+            return VolumeGap(f"no node suits {services}", "it is restored as soon as one does")
+    return None
+
+
+def _unmanaged_gap(group: VolumeGroup | None) -> VolumeGap:
+    if group and group.shared:
+        return VolumeGap("it was made by hand, with a driver or options", "make it on each node")
+    return VolumeGap("it was not backed up, since each node had its own")
+
+
+def _node_of(view: StoreView, service: Service) -> str:
+    """The nodes on which a service will run, in words."""
+    for needed in needs.needed_volumes(view, service):
+        group = view.volumes.get(needed.name)
+        if group and (node := view.node(group.primary)):
+            return f"node {node.hostname}"
+    return "the nodes that may run it"
+
+
+# --- the list of problems -------------------------------------------------------------------------
+
+
+def recovery_problems(view: StoreView) -> Iterator[ClusterProblem]:
+    """The services that a recovery keeps stopped. They must not pass for stopped on purpose."""
+    recovery = view.recovery
+    if recovery is None:
+        return
+    kind = ProblemKind.RECOVERY_UNFINISHED
+    if not recovery.request_id:
+        reason = "setup was interrupted, or is still joining machines; no service runs yet"
+        problem = ClusterProblem.of(kind, "cluster", reason, recovery.began_at)
+        yield replace(
+            problem,
+            headline="the cluster has not come back from its backup",
+            advice=f"swarmlet setup --restore {recovery.source} MACHINE...",
+        )
+        return
+    for service in held_services(view):
+        left = (*_placement_chores(view, recovery, service), *_data_chores(view, recovery, service))
+        reason = left[0].text if left else "the data and the images of its stack are being loaded"
+        problem = service_problem(kind, service, reason, recovery.began_at)
+        yield replace(problem, advice=left[0].advice) if left else problem

@@ -1,0 +1,281 @@
+"""Chooses the backup and the new node of each volume that was on a lost machine."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.control.recovery import needs
+from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes import grouping, operations, settings
+from swarmlet.errors import InvalidInput, SwarmletError
+from swarmlet.model.objects import Node, Service
+from swarmlet.model.recovery import Recovery, VolumeGap
+from swarmlet.model.volumes import earlier_volume, labels
+from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.requests import ListedBackup
+from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.state.commands import AnyCommand, PutRecovery, ReplaceVolumeGroups
+from swarmlet.state.stopping import held_services
+from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import policy_of
+
+#: How often a restore is tried, each time on another node if there is one.
+TRIES: Final = 3
+
+NOT_SAVED: Final = "it was not backed up"
+
+#: A repository, and the ID of the secret that opens it.
+RepositoryAccess = tuple[str, str]
+
+#: The backups in each repository, the oldest first; or why it cannot be read.
+BackupLists = Mapping[RepositoryAccess, Sequence[ListedBackup] | str]
+
+
+class VolumeOrigin(NamedTuple):
+    """The backup from which some volumes come back together, or the ``gap`` that they leave."""
+
+    names: tuple[str, ...]
+    backup: BackupSpec | None = None
+    data_at: Instant = Instant(0)
+    gap: VolumeGap | None = None
+
+
+def access_of(backup: BackupSpec) -> RepositoryAccess:
+    return backup.repository, backup.secret_id
+
+
+def lost_groups(view: StoreView) -> list[VolumeGroup]:
+    """The volume groups whose data has yet to come back. Some may have no record yet."""
+    recovery = view.recovery
+    assert recovery is not None
+    # Only those of the lost cluster: a node that is lost later may have left a newer copy.
+    lost = {group.id: group for group in view.volumes.ordered() if recovery.has_lost(group.primary)}
+    # The state may have been saved before a new volume had its node, or even its group.
+    for service in held_services(view):
+        for name, owner, slot in needs.missing_volumes(view, service):
+            group = view.volumes.get(name)
+            if group is None and slot and policy_of(view, owner):
+                by_default = not labels.is_managed(owner.spec)
+                owners = ((owner.id, slot),)
+                group = VolumeGroup(names=(name,), owners=owners, by_default=by_default)
+            if group and not (group.shared or view.node(group.primary)):
+                lost.setdefault(group.id, group)
+    return sorted(lost.values(), key=lambda group: group.id)
+
+
+def open_groups(view: StoreView) -> list[VolumeGroup]:
+    """The lost groups that are neither being restored nor given up."""
+    assert view.recovery is not None
+    gaps = view.recovery.gaps
+    return [g for g in lost_groups(view) if not needs.is_loading(g) and g.id not in gaps]
+
+
+def users_of(view: StoreView, group: VolumeGroup) -> list[Service]:
+    """The services that run where a group is. A stopped one has no task that would show that."""
+    users = {service.id: service for service in settings.services_of(view, group)}
+    for service in held_services(view):
+        for needed in needs.needed_volumes(view, service):
+            if needed.name in group.names and needs.follows(needed, service, group):
+                users[service.id] = service
+    return sorted(users.values(), key=lambda service: service.spec.name)
+
+
+def places_of(view: StoreView, group: VolumeGroup) -> list[BackupSpec]:
+    """The repositories that may have a group's backups. Raises NotFound if a secret is missing."""
+    places = []
+    with suppress(InvalidInput):  # it has no place for backups
+        places.append(settings.backup_spec(view, group, {}))
+    # It may have got settings of its own since its last backup, or have lost its service.
+    shared = settings.cluster_spec(view)
+    if shared and group.backup_record(shared.repository):
+        places.append(shared)
+    return list({access_of(place): place for place in places}.values())
+
+
+def needed_lists(view: StoreView, groups: Sequence[VolumeGroup]) -> list[BackupSpec]:
+    """The repositories that must be read to find the origins of these groups."""
+    places: dict[RepositoryAccess, BackupSpec] = {}
+    for group in groups:
+        with suppress(SwarmletError):  # origins() names the reason
+            places |= {access_of(place): place for place in places_of(view, group)}
+    return list(places.values())
+
+
+def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[VolumeOrigin]:
+    """Where each volume of a lost group comes from: the latest backup that has it."""
+    try:
+        places = places_of(view, group)
+    except SwarmletError as exc:
+        gap = VolumeGap(f"its backups cannot be read: {exc.message}", exc.advice)
+        return [VolumeOrigin(group.names, gap=gap)]
+    found: list[tuple[BackupSpec, ListedBackup]] = []
+    for place in places:
+        listed = lists[access_of(place)]
+        if isinstance(listed, str):
+            # Another repository does not stand in: this one may have the newer data.
+            reason = f"{place.repository} cannot be read: {listed}"
+            gap = VolumeGap(reason, "correct that, and repeat the command")
+            return [VolumeOrigin(group.names, gap=gap)]
+        own = [(place, backup) for backup in listed if _may_be_of(group, backup)]
+        found += reversed(own)  # their order counts, since a wrong clock may have dated them
+    if len(places) > 1:
+        found.sort(key=lambda pair: pair[1].data_at, reverse=True)
+
+    result = []
+    remaining = list(group.names)
+    for place, backup in found:
+        names = tuple(name for name in remaining if name in backup.names)
+        if names:
+            result.append(_origin_in(view, group, names, place, backup))
+            remaining = [name for name in remaining if name not in names]
+    if remaining:
+        result.append(VolumeOrigin(tuple(remaining), gap=_without_backup(group, places)))
+    return result
+
+
+def _may_be_of(group: VolumeGroup, backup: ListedBackup) -> bool:
+    if set(backup.names).isdisjoint(group.names):
+        return False
+    # After the loss, somebody may have started the service empty, in a cluster with this place.
+    is_of_successor = backup.is_of_new_volume and bool(group.backups) and not group.earlier_backup
+    return not is_of_successor
+
+
+def _origin_in(
+    view: StoreView,
+    group: VolumeGroup,
+    names: tuple[str, ...],
+    place: BackupSpec,
+    backup: ListedBackup,
+) -> VolumeOrigin:
+    new_since = earlier_volume.unchecked(group.new_since, group.backup_record(place.repository))
+    born_at = max(new_since.get(name, 0) for name in names)
+    if not (born_at or group.backups or group.backed_up_at):
+        services = users_of(view, group)
+        if not services:
+            return VolumeOrigin(names, gap=VolumeGap(NOT_SAVED))
+        born_at = min(service.created_at for service in services)
+    if backup.data_at < born_at:
+        # Its owner may have removed that volume on purpose, so only a person can choose it.
+        time = format_time(backup.data_at)
+        reason = f"its latest backup, of {time}, is of an earlier volume with this name"
+        advice = f"to use it: swarmlet volume restore {names[0]} --node NODE"
+        return VolumeOrigin(names, gap=VolumeGap(reason, advice))
+    return VolumeOrigin(names, replace(place, backup_id=backup.id), backup.data_at)
+
+
+def _without_backup(group: VolumeGroup, places: Sequence[BackupSpec]) -> VolumeGap:
+    searched = [place.repository for place in places]
+    for record in reversed(group.backups):
+        if not any(group.backup_record(repository) == record for repository in searched):
+            # A user has made it by hand, and only that request has named its secret.
+            options = f"--from {record.repository} --secret SECRET --node NODE"
+            return VolumeGap(
+                f"it has a backup only in {record.repository}, whose secret is not known",
+                f"swarmlet volume restore {options} {group.id}",
+            )
+    if searched:
+        return VolumeGap(f"{' and '.join(searched)} has no backup of it")
+    return VolumeGap(NOT_SAVED)
+
+
+# --- the next step --------------------------------------------------------------------------------
+
+
+def due_groups(view: StoreView) -> list[VolumeGroup]:
+    """The open groups that the cluster can go on with. The others wait for a node that suits."""
+    return [group for group in open_groups(view) if suitable_nodes(view, group)]
+
+
+def suitable_nodes(view: StoreView, group: VolumeGroup) -> list[Node]:
+    services = users_of(view, group)
+    ready = (node for node in view.nodes() if node.schedulable)
+    return [node for node in ready if all(suits_group(view, each, node) for each in services)]
+
+
+def decide(view: StoreView, lists: BackupLists) -> list[AnyCommand]:
+    """Ask for the restores that are due, and note the volumes that cannot come back."""
+    recovery = view.recovery
+    assert recovery is not None
+    commands: list[AnyCommand] = []
+    gaps = dict(recovery.gaps)
+    placed = list(_present_places(view))
+    for group in due_groups(view):
+        if gap := _after_failures(recovery, group):
+            gaps |= dict.fromkeys(group.names, gap)
+            continue
+        origin, *others = origins(view, group, lists)
+        if others:
+            # Else the volume that the backup lacks would start empty beside the restored ones.
+            parts = tuple(grouping.part_of(group, part.names) for part in (origin, *others))
+            commands.append(ReplaceVolumeGroups(expect={group.id: group.version}, groups=parts))
+        elif origin.gap:
+            gaps |= dict.fromkeys(group.names, origin.gap)
+        else:
+            target = _choose_node(view, recovery, group, placed)
+            placed.append((group, target))
+            request = VolumeOperation(
+                kind=OperationKind.RESTORE,
+                target=target,
+                names=group.names,
+                request_id=recovery.request_id,
+                backup=origin.backup,
+            )
+            commands.append(operations.write(replace(group, requested=request)))
+    if gaps != recovery.gaps:
+        commands.append(PutRecovery(recovery=replace(recovery, gaps=gaps)))
+    return commands
+
+
+def _after_failures(recovery: Recovery, group: VolumeGroup) -> VolumeGap | None:
+    last = group.result(OperationKind.RESTORE)
+    if last is None or last.request_id != recovery.request_id:
+        return None
+    # The planner itself repeats an install that has failed.
+    if last.failures >= TRIES or (last.failures and group.operation):
+        return VolumeGap(last.message, "correct that, and repeat the command")
+    return None
+
+
+def _present_places(view: StoreView) -> Iterator[tuple[VolumeGroup, str]]:
+    """Each volume group with the node that has it, or that is getting it."""
+    for group in view.volumes.ordered():
+        request = group.requested or group.operation
+        node_id = request.target if request and needs.is_loading(group) else group.primary
+        if view.node(node_id):
+            yield group, node_id
+
+
+def _choose_node(
+    view: StoreView,
+    recovery: Recovery,
+    group: VolumeGroup,
+    placed: Sequence[tuple[VolumeGroup, str]],
+) -> str:
+    """The node for a group. Volumes stay together or apart as they were, if the nodes allow it.
+
+    That arrangement has met all affinities, host ports and reservations of their services.
+    """
+    hostname = next((lost.hostname for lost in recovery.nodes if lost.id == group.primary), "")
+    last = group.result(OperationKind.RESTORE)
+    failing = last.target if last and last.failures else ""
+    service_ids = dict(group.owners).keys()
+
+    def rank(node: Node) -> tuple[bool | int | str, ...]:
+        there = [other for other, node_id in placed if node_id == node.id]
+        return (
+            # One task mounts both, and would find no node if they were apart.
+            not any(set(other.owners) & set(group.owners) for other in there),
+            node.id == failing,  # its disk may be too small, or lack the repository's folder
+            not settings.has_room(view, group, node),
+            node.hostname != hostname,
+            not any(group.primary and other.primary == group.primary for other in there),
+            # Replicas with a volume each are meant to survive the loss of a node.
+            sum(not service_ids.isdisjoint(dict(other.owners)) for other in there),
+            len(there),
+            node.hostname,
+        )
+
+    return min(suitable_nodes(view, group), key=rank).id

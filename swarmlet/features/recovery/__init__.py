@@ -1,0 +1,1 @@
+"""Brings a lost cluster back from its backups, on new machines."""

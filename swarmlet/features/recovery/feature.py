@@ -1,0 +1,106 @@
+"""``/swarmlet/recovery``: the routes by which ``setup --restore`` brings a cluster back."""
+
+from __future__ import annotations
+
+from ipaddress import IPv4Network
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
+
+from swarmlet.api.backend import RestoreRequest
+from swarmlet.api.core import bodies
+from swarmlet.api.core.shapes import rfc3339
+from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view, require_cluster
+from swarmlet.api.routes.swarm import read_state_body
+from swarmlet.api.routing import ADMIN, routes
+from swarmlet.control.recovery import beginning, progress
+from swarmlet.errors import InvalidInput, NotFound
+from swarmlet.features.base import Feature
+from swarmlet.model.recovery import RecoveryRequest, RecoveryStatus
+from swarmlet.runtime.backoff import retry_on_conflict
+from swarmlet.runtime.lazy import LazyModule, load
+from swarmlet.state.commands import PutRecovery
+
+if TYPE_CHECKING:
+    from swarmlet.features.recovery import opening
+else:  # it needs the state machine, which workers do not load
+    opening = LazyModule("swarmlet.features.recovery.opening")
+
+
+async def _open(call: ApiCall) -> tuple[RecoveryRequest, opening.OpenedBackup]:
+    request = bodies.decode_body(await read_state_body(call), RecoveryRequest)
+    try:
+        for subnet in request.subnets:
+            IPv4Network(subnet)
+    except ValueError as exc:
+        raise InvalidInput(f"invalid Subnets: {exc}") from None
+    await load(opening)
+    return request, await opening.open_backup(request, call.backend.now())
+
+
+async def survey(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/recovery/survey``: what a backup would bring back. It changes nothing."""
+    _, opened = await _open(call)
+    return ApiResponse(await opening.describe(opened))
+
+
+async def begin(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/recovery/begin``: restore a cluster here, with all services stopped."""
+    request, opened = await _open(call)
+    restore = RestoreRequest(
+        state=opening.encode_state(opened),
+        listen_addr=request.listen_addr,
+        advertise_addr=request.advertise_addr,
+        rehearsal=request.rehearsal,
+    )
+    result = await call.backend.lifecycle.restore(restore)
+    return ApiResponse({"NodeID": result.node_id})
+
+
+async def load_data(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/recovery/load``: have the cluster load all that is not back, and start."""
+
+    async def write() -> None:
+        view = await fresh_view(call)
+        recovery = view.recovery
+        if recovery is None:
+            raise NotFound("this cluster was not made by setup --restore")
+        # First, or a volume would be placed before its constraints find their node.
+        for command in list(beginning.inherit_labels(view)):
+            await call.backend.propose(command)
+        request_id = call.backend.new_id()
+        anew = replace(recovery, request_id=request_id, has_tried_images=False, gaps={})
+        await call.backend.propose(PutRecovery(recovery=anew))
+
+    await retry_on_conflict(write)
+    return ApiResponse()
+
+
+async def inspect(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/recovery``: how far the recovery is; ``Source`` is "" if there was none."""
+    view = await fresh_view(call)
+    recovery = view.recovery
+    if recovery is None:
+        return ApiResponse(RecoveryStatus(source="", taken=""))
+    status = RecoveryStatus(
+        source=recovery.source,
+        backup_id=recovery.backup_id,
+        taken=rfc3339(recovery.taken_at),
+        cluster_name=require_cluster(view).spec.name,
+        is_rehearsal=view.is_rehearsal,
+        is_busy=progress.is_busy(view, recovery),
+        loading=tuple(progress.loading_lines(view, recovery)),
+        loaded=tuple(progress.loaded_lines(view, recovery)),
+        chores=tuple(progress.chores(view, recovery)),
+    )
+    return ApiResponse(status)
+
+
+ROUTES: Final = routes(
+    ("POST", "/swarmlet/recovery/survey", ADMIN, survey),
+    ("POST", "/swarmlet/recovery/begin", ADMIN, begin),
+    ("POST", "/swarmlet/recovery/load", ADMIN, load_data),
+    ("GET", "/swarmlet/recovery", ADMIN, inspect),
+)
+
+RECOVERY: Final = Feature(routes=ROUTES)

@@ -1,0 +1,123 @@
+"""The recovery of a lost cluster on new machines: its record, and what its command is told."""
+
+import msgspec
+
+from swarmlet.runtime.clock import Instant
+
+
+class LostNode(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A node of the lost cluster. One that was removed before the backup has only its ID."""
+
+    id: str
+    hostname: str = ""
+    labels: dict[str, str] = {}
+
+
+class VolumeGap(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """Why a volume was not restored, and what would bring it back; "" if nothing is known to."""
+
+    reason: str
+    advice: str = ""
+
+
+class Recovery(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """How far a cluster has come back from its backup. The record stays when all is done."""
+
+    version: int = 0
+    #: The place of the backups with the ID of the state there, or the name of a backup's file.
+    source: str
+    backup_id: str = ""
+    taken_at: Instant
+    #: All services were stopped at this time. That tells them from those that a user has stopped.
+    began_at: Instant
+    nodes: tuple[LostNode, ...] = ()
+    #: The ID of the latest request to load the data; "" until all machines have joined.
+    request_id: str = ""
+    #: That request has tried all images. ``image_error`` is why one that is in use is missing.
+    has_tried_images: bool = False
+    image_error: str = ""
+    #: The volumes that the request has given up, by name.
+    gaps: dict[str, VolumeGap] = {}
+
+    def has_lost(self, node_id: str) -> bool:
+        return any(node.id == node_id for node in self.nodes)
+
+
+# --- requests and reports -------------------------------------------------------------------------
+
+
+class RecoveryRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """The backup from which a machine is to recover a cluster, and how."""
+
+    #: A place, with the ``secret`` that opens it and the ID of a state there ("" for the latest).
+    source: str
+    secret: bytes = b""
+    backup: str = ""
+    #: Or a file's name, with its decrypted ``state`` and the time of that in RFC 3339.
+    state: bytes = b""
+    taken: str = ""
+    #: The networks in which the new machines have addresses.
+    subnets: tuple[str, ...] = ()
+    encrypt: bool = False
+    rehearsal: bool = False
+    listen_addr: str = ""
+    advertise_addr: str = ""
+
+    def __repr__(self) -> str:
+        return f"RecoveryRequest({self.source})"
+
+
+class FoundVolume(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """Volumes with their latest backup, whose time is in RFC 3339; or why they have none."""
+
+    names: tuple[str, ...]
+    repository: str = ""
+    taken: str = ""
+    problem: str = ""
+
+
+class FoundBackup(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What a recovery would bring back. ``id`` is restic's snapshot, or "" for a file."""
+
+    id: str = msgspec.field(default="", name="ID")
+    cluster_name: str
+    taken: str
+    nodes: tuple[str, ...] = ()
+    stacks: tuple[str, ...] = ()
+    services: int = 0
+    secrets: int = 0
+    certificates: int = 0
+    clients: int = 0
+    #: The saved images with their bytes, and the pushed ones that services use and it lacks.
+    images: int = 0
+    image_bytes: int = 0
+    missing_images: tuple[str, ...] = ()
+    volumes: tuple[FoundVolume, ...] = ()
+    #: What the machines must offer to each other.
+    data_port: int
+    is_encrypted: bool = False
+    #: The time of the latest state of each other cluster in the place, by its snapshot.
+    other_clusters: dict[str, str] = {}
+
+
+class Chore(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """What is left to a person. If it has a ``service``, that cannot serve until then."""
+
+    text: str
+    advice: str = ""
+    service: str = ""
+
+
+class RecoveryStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """How far a recovery is. While it ``is_busy``, the cluster itself has more to do."""
+
+    source: str
+    backup_id: str = msgspec.field(default="", name="BackupID")
+    taken: str
+    cluster_name: str = ""
+    is_rehearsal: bool = False
+    is_busy: bool = False
+    #: A line for each part that is being loaded, and for each one that is back.
+    loading: tuple[str, ...] = ()
+    loaded: tuple[str, ...] = ()
+    chores: tuple[Chore, ...] = ()

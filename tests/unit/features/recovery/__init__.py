@@ -1,0 +1,1 @@
+"""Tests of the routes and the leader task of a recovery."""
