@@ -14,7 +14,7 @@ import trio
 import trio.testing
 from swarmlet.control.volumes import operations
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.restic import NEW_VOLUME, Repository
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.requests import SNAPSHOTS
@@ -71,10 +71,11 @@ def work_folders(cluster):
 # --- out of a backup ------------------------------------------------------------------------------
 
 
-async def back_up(cluster, tmp_path):
+async def back_up(cluster, tmp_path, *marks):
     place = tmp_path / "repository"
     repository = Repository(str(place), SECRET, tmp_path / "cache")
     await repository.open(create=True)
+    repository.marks = list(marks)
     await repository.save("volume", [cluster.engines["n1"].folder()], parent="", after=0)
     if not cluster.world.store.secrets.get("id-key"):
         cluster.world.ok(PutSecret(secret=a_secret("key", data=SECRET), expect=0))
@@ -109,6 +110,16 @@ async def test_a_path_of_a_backup_comes_as_an_archive_with_nothing_else(cluster,
     assert (missing.status, "has no file or folder /up/*" in missing.message) == (404, True)
     assert "no such backup" in (await read(cluster, "top", backup="0" * 8)).message
     assert not work_folders(cluster)
+
+
+@needs_restic
+async def test_no_file_comes_from_the_backup_of_a_new_volume_on_a_guess(cluster, tmp_path):
+    put(cluster.engines["n1"].folder() / "top", "old")
+    earlier = await back_up(cluster, tmp_path)
+    await back_up(cluster, tmp_path, NEW_VOLUME)
+    assert f"--backup {earlier[:8]}" in (await read(cluster, "top")).message
+    listed = (await ask(cluster.api, "GET", "/swarmlet/volumes/data/backups")).json["Backups"]
+    assert [backup["OfNewVolume"] for backup in listed] == [False, True]
 
 
 @pytest.mark.parametrize("path", ["out/secret", "out/.", "../../../outside/secret", "a/../.."])
