@@ -5,9 +5,11 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import operations, user_requests
 from swarmlet.control.volumes.settings import backup_spec, verify_spec
 from swarmlet.features.volumes.messages import RequestRefused, error_reply
+from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 
+from tests.fakes.volumes import with_volumes
 from tests.unit.control.volumes.cluster import lose, wait
 from tests.unit.control.volumes.test_protection import ask_restore, backed_up, listed_reasons
 from tests.unit.control.volumes.test_volumes import notes
@@ -101,3 +103,20 @@ def test_a_verification_that_has_nothing_to_check_does_not_refute_the_backup():
     world.answer(world.calls.pop(), error_reply(RequestRefused("no health check")))
     assert (listed_reasons(world), world.group().refuted_id) == ([], "")
     assert "no health check" in notes(world)
+
+
+def test_no_backup_begins_while_a_refused_one_may_still_be_creating_its_repository():
+    world = backed_up()
+    world.service(with_volumes("two", "other", volumes_policy="stay"))
+    world.rest()
+    world.failing = {Kind.BACKUP}
+    ask(world, Kind.BACKUP, repository="/new")
+    world.failing = set()
+    request = user_requests.back_up(
+        world.store, world.group("other"), BackupSpec(repository="/new"), "second"
+    )
+    world.ok(operations.write(request))
+    world.rest()
+    assert not world.group("other").backups
+    wait(world, 10)
+    assert world.group("other").backups
