@@ -78,8 +78,9 @@ def with_listings(
     group: VolumeGroup, listings: Mapping[str, Collection[NodeVolume]]
 ) -> VolumeGroup:
     """Record the data that nodes list, and of which the group has no other record."""
+    known = {group.primary, *(copy.node_id for copy in group.copies)}
     # What an operation has left may be half installed, or a fetched backup of any age.
-    known = {group.primary, *(each.node_id for each in (*group.copies, *group.stale))}
+    known.update(stale.node_id for stale in group.stale)
     found = [source for source in group.found if source.kind is SourceKind.BACKUP]
     for node_id in sorted(listings.keys() - known):
         if copy := copy_on(group, node_id, listings[node_id]):

@@ -125,13 +125,13 @@ class BackupCommands:
     async def _running_command(self, names: Collection[str]) -> str:
         """The exec ID of a backup's command that runs in any container on the volumes; else ""."""
         for container in await self._storage.running_users(names):
-            idents = []
+            idents: list[str] = []
             with suppress(NotFound):
                 idents = (await self._engine.inspect(container["Id"])).get("ExecIDs") or []
             for ident in idents:
                 with suppress(NotFound):
                     if _is_running_command(await self._engine.inspect_exec(ident)):
-                        return str(ident)
+                        return ident
         return ""
 
     async def _wait(self, ident: str) -> int | None:
