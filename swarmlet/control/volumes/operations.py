@@ -437,7 +437,9 @@ def _promote(
     if op.kind is Kind.RESTORE:
         # Copies went on during the fetch. No copy from before this install may take over by
         # itself, or it would undo the restore.
-        group = replace(as_chosen(group, op.names), restored_as=op.attempt)
+        group = replace(group, restored_as=op.attempt)
+        if not _restores_new_volume(group, op):
+            group = as_chosen(group, op.names)
     group = replace(
         group,
         primary=op.target,
@@ -455,6 +457,18 @@ def _promote(
         _with_result(group, op, message, now), message, warning=op.kind is Kind.FAILOVER
     )
     return replace(command, expect=expect)
+
+
+def _restores_new_volume(group: VolumeGroup, op: VolumeOperation) -> bool:
+    """Whether a restore only brings back a new volume, as after the loss of its node.
+
+    That is no choice against the earlier volume, whose data the tasks still lack.
+    """
+    earlier = group.earlier_backup
+    if earlier is None or op.backup is None or op.backup.sources:
+        return False
+    is_same_place = repository_key(op.backup.repository) == repository_key(earlier.repository)
+    return is_same_place and op.data_at > earlier.data_at
 
 
 def is_vacant(group: VolumeGroup) -> bool:

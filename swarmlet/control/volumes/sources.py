@@ -15,11 +15,11 @@ from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import earlier_volume
 from swarmlet.model.volumes.records import (
-    DataSource,
     OperationKind,
     SourceKind,
     VolumeCopy,
     VolumeGroup,
+    VolumeSource,
     repository_key,
 )
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
@@ -84,7 +84,7 @@ def with_listings(
     found = [source for source in group.found if source.kind is SourceKind.BACKUP]
     for node_id in sorted(listings.keys() - known):
         if copy := copy_on(group, node_id, listings[node_id]):
-            found.append(DataSource(kind=SourceKind.COPY, node_id=node_id, data_at=copy.data_at))
+            found.append(VolumeSource(kind=SourceKind.COPY, node_id=node_id, data_at=copy.data_at))
         elif own := _own_volumes(group, node_id, listings[node_id]):
             found.append(own)
     return replace(group, found=tuple(found))
@@ -92,14 +92,14 @@ def with_listings(
 
 def _own_volumes(
     group: VolumeGroup, node_id: str, listed: Collection[NodeVolume]
-) -> DataSource | None:
+) -> VolumeSource | None:
     """A node's volumes with a group's names, if they may have its data."""
     own = [volume for volume in listed if volume.name in group.names and not volume.is_snapshot]
     if not has_own_volumes(group, own) or all(volume.size == 0 for volume in own):
         return None
     if group.stamp:
         return None  # only the stamp tells the data from another volume of its name: ``found_on``
-    source = DataSource(kind=SourceKind.VOLUME, node_id=node_id)
+    source = VolumeSource(kind=SourceKind.VOLUME, node_id=node_id)
     if any(volume.size is None for volume in own):  # it was not measured this time
         before = (s for s in group.found if (s.kind, s.node_id) == (source.kind, node_id))
         return next(before, source)
@@ -111,7 +111,7 @@ def with_backups(
     group: VolumeGroup, repository: str, backups: Sequence[ListedBackup] | None
 ) -> VolumeGroup:
     """Record what the group's repository lists now. ``backups`` is None if it cannot be read."""
-    source = DataSource(kind=SourceKind.BACKUP, repository=repository)
+    source = VolumeSource(kind=SourceKind.BACKUP, repository=repository)
     if backups is None:
         source = replace(source, is_unreadable=True)
     elif backups and backups[-1].is_of_new_volume:
@@ -128,7 +128,7 @@ def with_backups(
 # --- the order ------------------------------------------------------------------------------------
 
 
-def newest_first(view: StoreView, group: VolumeGroup) -> list[DataSource]:
+def newest_first(view: StoreView, group: VolumeGroup) -> list[VolumeSource]:
     """The data that a group's tasks could start from now."""
     on_nodes = [*_copies(group), *(s for s in group.found if s.kind is not SourceKind.BACKUP)]
     sources = [source for source in on_nodes if settings.is_ready(view, source.node_id)]
@@ -138,26 +138,26 @@ def newest_first(view: StoreView, group: VolumeGroup) -> list[DataSource]:
     sources.sort(key=lambda source: (not source.lacks, source.data_at), reverse=True)
     if settings.is_ready(view, group.found_on):
         # It has the last confirmed stamp, so every copy and backup was made from it.
-        sources.insert(0, DataSource(kind=SourceKind.VOLUME, node_id=group.found_on))
+        sources.insert(0, VolumeSource(kind=SourceKind.VOLUME, node_id=group.found_on))
     return sources
 
 
-def _copies(group: VolumeGroup) -> Iterator[DataSource]:
+def _copies(group: VolumeGroup) -> Iterator[VolumeSource]:
     for node_id in sorted({copy.node_id for copy in group.copies}):
         if copy := copy_on(group, node_id, ()):
             lacks = min(set(group.names) - set(copy.names), default="")
-            yield DataSource(
+            yield VolumeSource(
                 kind=SourceKind.COPY, node_id=node_id, data_at=copy.data_at, lacks=lacks
             )
 
 
-def _backups(view: StoreView, group: VolumeGroup) -> list[DataSource]:
+def _backups(view: StoreView, group: VolumeGroup) -> list[VolumeSource]:
     """The latest backup in each repository."""
     times = {record.repository: record.data_at or group.backed_up_at for record in group.backups}
     if view.format < formats.V0_3 and group.backed_up_at:  # this format has no records
         times[settings.usual_place(view, group)] = group.backed_up_at
     by_key = {
-        repository_key(place): DataSource(kind=SourceKind.BACKUP, repository=place, data_at=at)
+        repository_key(place): VolumeSource(kind=SourceKind.BACKUP, repository=place, data_at=at)
         for place, at in times.items()
         if place
     }
@@ -191,7 +191,7 @@ def restoring_node(view: StoreView, group: VolumeGroup) -> str:
     return settings.choose_target(view, group, OperationKind.MOVE, lambda _: True)
 
 
-def command_for(view: StoreView, group: VolumeGroup, source: DataSource) -> str:
+def command_for(view: StoreView, group: VolumeGroup, source: VolumeSource) -> str:
     """The command line with which a user starts a group's tasks from a source."""
     if source.kind is not SourceKind.BACKUP:
         return takeover_command(view, group, source.node_id)
@@ -206,7 +206,7 @@ def command_for(view: StoreView, group: VolumeGroup, source: DataSource) -> str:
     return command
 
 
-def title_of(view: StoreView, source: DataSource) -> str:
+def title_of(view: StoreView, source: VolumeSource) -> str:
     """A source in words, with the time of its data if that is known."""
     time = format_time(source.data_at)
     if source.kind is SourceKind.VOLUME:
@@ -250,7 +250,7 @@ def recovery_advice(view: StoreView, group: VolumeGroup) -> str:
     return advice
 
 
-def _newer_copy_away(view: StoreView, group: VolumeGroup) -> DataSource | None:
+def _newer_copy_away(view: StoreView, group: VolumeGroup) -> VolumeSource | None:
     """The newest copy, if its node is down and nothing at hand is as new."""
     if settings.is_ready(view, group.found_on):
         return None

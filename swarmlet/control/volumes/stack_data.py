@@ -6,7 +6,6 @@ from swarmlet.control.access.ownership import Owners
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.specs import Mount, ServiceSpec
-from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.reports import DataKind, StackData
 from swarmlet.model.volumes.requests import ASIDE_LABEL, RESTORED_LABEL, NodeVolume
@@ -30,7 +29,7 @@ def stack_data(
 ) -> list[StackData]:
     """A stack's volumes on all nodes, its backups, and the folders that its services write to."""
     owners = Owners(view, stack)
-    specs = [service.spec for service in view.services() if stack_of(service.spec) == stack]
+    specs = [s.spec for s in view.services() if s.spec.labels.get(STACK_LABEL) == stack]
     declared = {
         claims.volume_pattern(spec, mount.source)
         for spec, mount in _mounts(specs)

@@ -174,7 +174,7 @@ class SourceKind(enum.StrEnum):
     BACKUP = "backup"
 
 
-class DataSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class VolumeSource(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Data that a group's tasks could start from: on a node, or in a repository."""
 
     kind: SourceKind
@@ -261,7 +261,7 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: among the ``results``, where it would be a problem, and replace the failure of a schedule.
     refusal: OperationResult | None = None
     #: While the group needs other data: what nodes and its repository list beyond this record.
-    found: tuple[DataSource, ...] = ()
+    found: tuple[VolumeSource, ...] = ()
     #: The volumes whose data no user has restored or chosen, each with the time since which the
     #: cluster knows it. Backups from before that time are of another volume.
     new_since: dict[str, Instant] = {}

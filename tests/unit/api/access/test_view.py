@@ -130,7 +130,7 @@ async def test_a_restore_does_not_replace_a_volume_with_another_stacks_label(api
 
 
 async def test_a_deployer_cannot_list_the_folders_and_backups_of_another_stack(api, ids):
-    assert (await ask_as(api, DEPLOYER, "GET", "/swarmlet/stacks/bank/volumes")).status == 403
+    assert (await ask_as(api, DEPLOYER, "GET", "/swarmlet/stacks/bank/volumes")).status == 404
 
 
 async def test_removing_a_stacks_volumes_spares_one_with_a_foreign_name(api, engine, ids):

@@ -7,7 +7,7 @@ from swarmlet.control.volumes import grouping, operations, user_requests
 from swarmlet.control.volumes.node_requests import requests
 from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.model.volumes.earlier_volume import earlier_backup
-from swarmlet.model.volumes.records import BackupRecord
+from swarmlet.model.volumes.records import BackupRecord, OperationPhase
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume, VolumeReply
 
@@ -86,6 +86,13 @@ def test_the_problem_ends_with_a_users_choice(choice):
         world.ok(operations.write(user_requests.back_up(world.store, world.group(), spec, "r")))
         world.rest()
     assert ("is new" in problems(world), bool(sent_as_new(world))) == (has_failed, has_failed)
+
+
+def test_the_problem_stays_if_the_new_volumes_own_backup_is_restored():
+    world = started_empty()
+    op = operation(Kind.RESTORE, "n2", phase=OperationPhase.INSTALL, data_at=OWN.data_at)
+    world.ok(operations.conclude(world.store, world.group(), op, VolumeReply(), world.now))
+    assert (world.group().primary, "is new" in problems(world)) == ("n2", True)
 
 
 @pytest.mark.parametrize("labels", [BACKUPS | {"backup_to": "/other"}, {"backup_to": "none"}])
