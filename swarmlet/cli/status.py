@@ -56,7 +56,7 @@ def status(app: App, accept: tuple[str, ...], unaccept: tuple[str, ...]) -> None
         return
     is_older = is_before_0_4(app)
     report = fetch_problems(app, is_older=is_older)
-    if not (app.quiet or is_older) and app.is_rehearsal():
+    if not (app.quiet or is_older or report.lacks_leader) and app.is_rehearsal():
         app.note(rehearsal.NOTICE)
     _print(app, report)
     if app.style == "table" and not (app.quiet or is_older or report.doubt):

@@ -94,7 +94,8 @@ def test_cluster_doctor_and_system_prune_reach_every_node(cluster):
     findings = [json.loads(line) for line in done.stdout.splitlines()]
     troubles = {(f["Where"], f["Check"]) for f in findings if f["Result"] != "ok"}
     assert ("cluster", "managers") in troubles  # two managers tolerate no failure, like one
-    assert {check for _, check in troubles} <= {"managers", "clock", "kernel", "memory", "disk"}
+    expected = {"managers", "risks", "clock", "kernel", "memory", "disk"}
+    assert {check for _, check in troubles} <= expected
     ports = {f["Where"]: f["Detail"] for f in findings if f["Check"] == "control-port"}
     assert ports.keys() == set(cluster.hosts)
     assert ports["w2"] == f"this node uses {PORT}/tcp"

@@ -55,41 +55,45 @@ class _Data(NamedTuple):
         return sorted(owners or self.services, key=lambda service: service.spec.name)
 
 
-def find_risks(view: StoreView, caller: Caller, now: Instant) -> list[Risk]:
-    """The risks that a caller may know of, also the accepted ones. ``view`` must be unfiltered.
+def find_risks(view: StoreView, caller: Caller, now: Instant) -> Iterator[Risk | None]:
+    """The risks that a caller may know of, also the accepted ones, and None after each step.
 
-    A caller's own view hides receivers and settings, which would then seem to be missing.
+    ``view`` must be unfiltered. A caller's own hides receivers and settings, which would then seem
+    to be missing.
     """
     if view.is_rehearsal:
-        return []  # it is meant to be lost, and refuses every remedy
-    data = [d for d in _data_in_use(view) if all(caller.sees(s.spec.labels) for s in d.services)]
-    services = [service for service in view.services() if caller.sees(service.spec.labels)]
-    services.sort(key=lambda service: service.spec.name)
+        return  # it is meant to be lost, and refuses every remedy
+    data: list[_Data] = []
+    # The loops run over copies, because the state may change at each yield.
+    for group in view.volumes.ordered():
+        users = [] if group.shared else settings.services_of(view, group)
+        each = _Data(group, users, volumes.group_labels(view, group))
+        if users and each.names and all(caller.sees(user.spec.labels) for user in users):
+            data.append(each)
+        yield None
+
     at_risk = set(default_policy.services_at_risk(view))
+    may_start_empty: list[str] = []
+    unmanaged: list[tuple[Service, Mount]] = []
+    visible = (service for service in view.services() if caller.sees(service.spec.labels))
+    for service in sorted(visible, key=lambda service: service.spec.name):
+        if service.spec.name in at_risk:
+            may_start_empty.append(service.spec.name)
+        elif _may_matter(service):
+            unmanaged += ((service, mount) for mount in unmanaged_mounts(view, service))
+        yield None
+
     found = (
         _no_backup(view, data, is_admin=caller.is_admin),
         _nobody_told(view, now) if caller.is_admin else None,
-        _empty_volume([s.spec.name for s in services if s.spec.name in at_risk]),
+        _empty_volume(may_start_empty),
         _one_disk(view, data),
-        _unmanaged(view, [s for s in services if s.spec.name not in at_risk]),
+        _unmanaged(view, unmanaged),
     )
     accepted = ACCEPTED.get(view.cluster_labels, frozenset())
-    return [
-        replace(
-            risk,
-            is_accepted=risk.kind in accepted,
-            acceptance=f"swarmlet status --accept {risk.kind}" if caller.is_admin else "",
-        )
-        for risk in filter(None, found)
-    ]
-
-
-def _data_in_use(view: StoreView) -> Iterator[_Data]:
-    for group in view.volumes.ordered():
-        services = [] if group.shared else settings.services_of(view, group)
-        data = _Data(group, services, volumes.group_labels(view, group))
-        if services and data.names:
-            yield data
+    for risk in filter(None, found):
+        acceptance = f"swarmlet status --accept {risk.kind}" if caller.is_admin else ""
+        yield replace(risk, is_accepted=risk.kind in accepted, acceptance=acceptance)
 
 
 def _volumes(data: Sequence[_Data], one: str, several: str) -> str:
@@ -219,7 +223,7 @@ def _lacks_copies(view: StoreView, data: _Data) -> bool:
 
 def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
     """Copies are advised only where a node can take one. Otherwise they would be a problem."""
-    for data in single:
+    for data in single[:_NAMED]:  # to try all volumes on all nodes would hold up the daemon
         if any(_could_have_copy(view, data, node) for node in view.nodes()):
             options = f"{labels.COPIES.flag} 2"
             if labels.POLICY.name not in data.labels:
@@ -241,8 +245,7 @@ def _could_have_copy(view: StoreView, data: _Data, node: Node) -> bool:
     return all(suits_group(view, service, node) for service in data.services)
 
 
-def _unmanaged(view: StoreView, services: Sequence[Service]) -> Risk | None:
-    found = [(s, m) for s in services if _may_matter(s) for m in unmanaged_mounts(view, s)]
+def _unmanaged(view: StoreView, found: Sequence[tuple[Service, Mount]]) -> Risk | None:
     if not found:
         return None
     names = [f"{mount.source} of {service.spec.name}" for service, mount in found]

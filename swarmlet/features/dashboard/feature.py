@@ -294,7 +294,8 @@ class ProblemWatch:
         if started_at >= self._due_at:
             call = self._call
             found = tuple(await self._finder.find(call.backend.view()))
-            risks = find_risks(call.unfiltered.view(), call.caller, call.backend.now())
+            now = call.backend.now()
+            risks = await run_steps(find_risks(call.unfiltered.view(), call.caller, now))
             unaccepted = tuple(risk for risk in risks if not risk.is_accepted)
             self._latest = ProblemList(found=found, is_complete=self._is_complete, risks=unaccepted)
             self._due_at = started_at + min(_PAUSE_FACTOR * (trio.current_time() - started_at), 5)

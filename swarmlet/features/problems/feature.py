@@ -17,6 +17,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.model.problem_groups import group_problems
 from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.store import StoreView
 
 
@@ -64,7 +65,7 @@ def _node_cause(view: StoreView, problem: ClusterProblem) -> NodeCause | None:
 async def list_risks(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/risks``: the protection that the cluster lacks, also if that is accepted."""
     await fresh_view(call)
-    risks = find_risks(call.unfiltered.view(), call.caller, call.backend.now())
+    risks = await run_steps(find_risks(call.unfiltered.view(), call.caller, call.backend.now()))
     return ApiResponse(msgspec.to_builtins(risks))
 
 

@@ -73,6 +73,8 @@ def _header_facts(cluster: ClusterModel) -> Iterator[Span]:
     for availability, word in (("drain", "drained"), ("pause", "paused")):
         if inactive := sum(node.availability == availability for node in ready):
             yield Span(f"{inactive} {word}")
+    if risks := cluster.problems.risks:
+        yield Span(f"{format_count(len(risks), 'risk')}: swarmlet status", "dim")
 
 
 def _share(count: int, total: int, noun: str) -> Span:

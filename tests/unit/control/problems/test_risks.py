@@ -31,7 +31,7 @@ SHOP = Caller(role=ClientRole.DEPLOYER, stacks=("shop",))
 
 
 def risks(world, caller=LOCAL_ADMIN):
-    return {risk.kind: risk for risk in find_risks(world.store, caller, world.now)}
+    return {risk.kind: risk for risk in find_risks(world.store, caller, world.now) if risk}
 
 
 def labelled(made, labels):

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmlet.display.reads import ReadResult
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.dashboard import Board
+from swarmlet.model.risks import Risk
 from swarmlet.tui.core.local_lists import CONTEXTS, ContextRow
 from swarmlet.tui.core.screen import render
 from swarmlet.tui.core.state import (
@@ -78,6 +79,15 @@ def test_the_header_and_each_dialog_name_the_cluster(context, name, title):
     user.press("ctrl-d")
     assert user.lines[0].startswith(f" swarmlet  {title}   4 problems")
     assert f"In the cluster {title} " in user.text
+
+
+def test_the_header_counts_the_risks():
+    board = trouble.board()
+    risks = (Risk(kind="no-backup", title="", advice=""),)
+    user = User(
+        replace(board, problems=replace(board.problems, risks=risks)), "services", (160, 24)
+    )
+    assert "1 risk: swarmlet status" in user.lines[0]
 
 
 @pytest.mark.parametrize("keys", ["1", "1 down", "0 G", "3 enter", "5", "V G", "V enter"])
