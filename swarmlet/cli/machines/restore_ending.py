@@ -1,13 +1,13 @@
 """The end of ``setup --restore``: waits until services serve, and says what is left to a person."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
+from swarmlet.cli.common.problems import fetch_problems_or_doubt
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.https.route import fetch_report
@@ -20,10 +20,8 @@ from swarmlet.model.recovery import Chore, RecoveryStatus
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.runtime.plain_text import one_line
 
-#: Seconds for which a service may have trouble until it is left to a person. It is less if
-#: something is left anyway, which that service may need.
-_PATIENCE: Final = wait.PROGRESS_DEADLINE
-_SHORT_PATIENCE: Final = 20.0
+#: Seconds for which a service's tasks may fail or find no node, in each of two rounds.
+_PATIENCE: Final = 30.0
 
 #: Seconds for the proxies to serve the routes of services that run.
 _ROUTES_WITHIN: Final = 30.0
@@ -50,11 +48,11 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
     name = one_line(status.cluster_name)
     verdict = "is back in part" if faults else "is back, and its services run"
     app.note(f"\nThe cluster {name} {verdict}. Commands now use its context {context}.")
+    chores = [*faults, *_other_problems(app, {chore.service for chore in faults})]
     if status.is_rehearsal:
         app.note(rehearsal.NOTICE)
-        chores = faults  # to move DNS or a pipeline is the one harm that a rehearsal can do
-    else:
-        chores = [*faults, *_dns_chores(routes, addresses), *_access_chores(app)]
+    else:  # to move DNS or a pipeline is the one harm that a rehearsal could do
+        chores += (*_dns_chores(routes, addresses), *_access_chores(app))
     if chores:
         app.note("\nLeft to you:")
     for chore in chores:
@@ -92,50 +90,63 @@ def _wait_for_data(app: App) -> RecoveryStatus:
 class _Troubles:
     """Gives up on each service by itself, so that one that fails does not hide the others."""
 
-    def __init__(self, app: App, patience: float) -> None:
+    def __init__(self, app: App) -> None:
         self._app = app
-        self._patience = patience
         self._since: dict[str, float] = {}
-        self.given_up: dict[str, Chore] = {}
+        #: Why, by the name of the service.
+        self.given_up: dict[str, str] = {}
 
     def has_hopeless(self, statuses: Sequence[ServiceProgress]) -> bool:
         now = self._app.monotonic()
         for status in statuses:
-            # A task that keeps crashing also runs for a moment, so its clock is never reset.
-            if status.failed or (status.troubles and not status.converged):
+            if status.failed:
+                self.given_up[status.name] = status.failed
+            elif status.problems and not status.converged:
+                # A task that keeps crashing also runs for a moment, which resets no clock.
                 waited = now - self._since.setdefault(status.name, now)
-                if status.failed or waited > self._patience:
-                    self.give_up(status.name, status.failed or str(status.troubles[0]))
+                if waited > _PATIENCE:
+                    self.given_up[status.name] = str(status.problems[0])
         return any(status.name in self.given_up for status in statuses)
-
-    def give_up(self, name: str, reason: str) -> None:
-        text = f"service {name} does not run as it did: {reason}"
-        self.given_up[name] = Chore(text=text, advice=f"swarmlet service why {name}", service=name)
 
 
 def _wait_for_services(app: App, blocked: Collection[str]) -> list[Chore]:
     """Wait until each service runs or is given up. Returns a chore for each of the latter."""
-    troubles = _Troubles(app, _SHORT_PATIENCE if blocked else _PATIENCE)
-    waiting = {
+    services = {
         service.spec.name: service.id
         for service in list_services(app)
-        if not service.stopped
+        if not (service.stopped or service.spec.is_job)  # a job has no clients, and may take hours
         if (main_name_in(service.spec.labels) or service.spec.name) not in blocked
     }
-    while waiting:
-        ids = list(waiting.values())
+    failing = _find_failing(app, services)
+    if 0 < len(failing) < len(services):
+        # They may have failed only for lack of a database that took long to start.
+        failing = _find_failing(app, {name: services[name] for name in failing})
+    return [
+        Chore(
+            text=f"service {name} does not run as asked: {reason}",
+            advice=f"swarmlet service why {name}",
+            service=name,
+        )
+        for name, reason in sorted(failing.items())
+    ]
+
+
+def _find_failing(app: App, services: Mapping[str, str]) -> dict[str, str]:
+    """Wait for services, given as IDs by name. Returns why each one that was given up fails."""
+    troubles = _Troubles(app)
+    while ids := [ident for name, ident in services.items() if name not in troubles.given_up]:
+        before = len(troubles.given_up)
         try:
             wait.wait_for_convergence(
                 app, ids, timeout=None, follow="", ends_with=troubles.has_hopeless, unchanged=ids
             )
         except wait.ServiceDidNotConverge as error:
-            troubles.give_up(error.service, error.why or error.message)
-        rest = {name: ident for name, ident in waiting.items() if name not in troubles.given_up}
-        if rest == waiting:
-            app.note(f" ✓ {count_of(len(waiting), 'service')} as before")
+            if error.service not in services:
+                raise
+            troubles.given_up[error.service] = error.why or error.message
+        if len(troubles.given_up) == before:
             break
-        waiting = rest
-    return list(troubles.given_up.values())
+    return troubles.given_up
 
 
 def _wait_for_routes(app: App, blocked: Collection[str]) -> RoutesReport:
@@ -159,6 +170,14 @@ def _why_unserved(route: RouteReport) -> str:
     if route.problems:
         return route.problems[0]
     return "" if route.serving_nodes else "no node has a proxy for it"
+
+
+def _other_problems(app: App, named: Collection[str]) -> Iterator[Chore]:
+    """What ``status`` lists beside these services. Warnings are left to it: copies take a while."""
+    for problem in fetch_problems_or_doubt(app).found:
+        is_named = bool(problem.service) and problem.service in named
+        if problem.severity != "warning" and not is_named:
+            yield Chore(text=f"{problem.title}: {problem.reason}", advice=problem.advice)
 
 
 def _dns_chores(report: RoutesReport, addresses: Sequence[str]) -> Iterator[Chore]:

@@ -53,6 +53,10 @@ def digest(view: StoreView) -> str:
         sorted(images_in_use(view)),
         # A restore must know where to look for a volume.
         [(g.names, sorted(r.repository for r in g.backups)) for g in view.volumes.ordered()],
+        # A restored cluster would roll back a deployment that was saved while it was open.
+        sorted((h[-1].id, h[-1].state.is_open) for h in view.deployments.values() if h),
+        # It would start what a user has stopped, and keep stopped what has been started since.
+        sorted(view.stopped),
     )
     checksum = hashlib.sha256(msgspec.msgpack.encode(facts))
     for service in sorted(view.services(), key=lambda service: service.id):

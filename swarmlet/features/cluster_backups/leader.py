@@ -75,7 +75,7 @@ class StateSaver(LeaderTask):
             self._wakeup.set()
         tables: tuple[Table, ...] = (
             *(view.secrets, view.configs, view.images, view.volumes),
-            *(view.certificates, view.backup_settings),
+            *(view.certificates, view.backup_settings, view.deployments),
         )
         may_differ = change.services or change.cluster or any(map(change.of, tables))
         if may_differ and self._compare_at == math.inf:

@@ -5,13 +5,17 @@ from msgspec.structs import replace
 from swarmlet.control.cluster_backups import contents, timing
 from swarmlet.model.autoscaling import CURRENT_LABEL
 from swarmlet.model.cluster_backups.settings import BackupProgress
+from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import (
     STALE,
+    BeginDeployment,
     NoteClusterBackup,
     RequestClusterBackup,
     SetClusterBackups,
+    SetDeploymentState,
+    SetStopped,
 )
 
 from tests.fakes.cluster_backups import BACKUPS, found_with_backups
@@ -110,6 +114,18 @@ def test_secrets_and_services_are_changes_but_autoscaling_is_none(world):
     digests.append(contents.digest(world.store))
     world.service(a_service(replicas=7, labels={CURRENT_LABEL: "7"}))
     assert (len(set(digests)), contents.digest(world.store)) == (3, digests[-1])
+
+
+def test_the_end_of_a_deployment_and_a_stop_are_changes(world):
+    world.service(a_service())
+    world.ok(BeginDeployment(stack="shop", deployment=Deployment(id="d", services=("name-web",))))
+    digests = [contents.digest(world.store)]
+    expect = world.store.deployments["shop"][-1].version
+    ended = DeploymentState.SUCCEEDED
+    world.ok(SetDeploymentState(stack="shop", id="d", state=ended, expect=expect))
+    digests.append(contents.digest(world.store))
+    world.ok(SetStopped(id="web", is_stopped=True))
+    assert len({*digests, contents.digest(world.store)}) == 3
 
 
 @pytest.mark.parametrize(
