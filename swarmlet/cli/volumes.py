@@ -204,7 +204,7 @@ def move(app: App, /, volume: str, timeout: str, *, detach: bool, **options: obj
 @TIMEOUT
 @pass_app
 def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: object) -> None:
-    """Back up a volume. The labels of its service give the defaults."""
+    """Back up a volume. Its service's labels or the cluster's backups give the defaults."""
     _run_operation(app, volume, "backup", options, timeout, detach=detach)
 
 

@@ -80,7 +80,7 @@ _DOCTOR: Final = "on {}: sudo swarmlet doctor"
 KINDS_SINCE_0_5: Final = {
     ProblemKind.BACKUP_FAILING: (
         _WARNING,
-        "the cluster's {} is not backed up",
+        "the cluster's {} is not protected",
         "swarmlet backup ls",
     ),
     ProblemKind.NETWORK_BROKEN: (_DEGRADED, "the network of node {} is broken", _DOCTOR),

@@ -28,6 +28,7 @@ from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.plain_text import one_line
 
 _PATH: Final = "/swarmlet/cluster-backups"
+_STATE: Final = "the state"
 
 #: Timeout in seconds for calls that wait for restic, which gives a silent store 90 s each time.
 _CALL_TIMEOUT: Final = 600.0
@@ -200,7 +201,8 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
     if not detach:
         run.await_state(number)
     overview = _overview(app)
-    for line in _gaps(overview):
+    # The problems of a state that has just failed would repeat its error.
+    for line in overview["LeftOut"] if _STATE in run.failed else _gaps(overview):
         app.warn(line)
     if run.failed:
         raise CliError(
@@ -260,7 +262,7 @@ class _Run:
         if not state:
             raise CliError("the cluster's backups were turned off meanwhile")
         if state["Error"]:
-            self._fail("the state", state["Error"])
+            self._fail(_STATE, state["Error"])
         else:
             images = f"{state['Images']} stored image{'' if state['Images'] == 1 else 's'}"
             self._app.note(f"state and {images}: backed up to {state['Repository']}")
