@@ -18,9 +18,8 @@ RESTORE_FILE: Final = f"restore only this file from a backup; or {JOIN_ANEW}"
 
 #: What to do on a worker that has outlived its managers.
 IF_MANAGERS_LOST: Final = (
-    "if all managers are lost for good, this brings the cluster back and keeps the data on its "
-    "remaining machines: swarmlet setup --restore PLACE USER@HOST...; with a file of swarmlet "
-    "system backup, this does too: swarmlet system restore FILE"
+    "if all managers are lost for good, restore a backup here, which keeps this machine's data: "
+    "swarmlet setup --restore PLACE USER@HOST..., or swarmlet system restore FILE"
 )
 
 UNLOCK: Final = (

@@ -178,6 +178,7 @@ class MembershipOperations:
         with trio.CancelScope(shield=True):
             await survivor.agent.tear_down(notify_managers=False)
             await self._membership_state.end()
+        self._state.audit_log.flush()  # closes its deleted file, or the next write would fail
         log.info("left-cluster", lost=True)
 
     async def _start_cluster(self, founded: ClusterBootstrap, file: NodeFile) -> str:
