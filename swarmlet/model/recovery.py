@@ -13,6 +13,17 @@ class LostNode(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     labels: dict[str, str] = {}
 
 
+class Survivor(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
+    """A machine that has outlived the lost cluster, with its ID in that.
+
+    ``services`` are the IDs of those whose folders and unmanaged volumes it still has.
+    """
+
+    id: str
+    hostname: str
+    services: tuple[str, ...] = ()
+
+
 class VolumeGap(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """Why a volume was not restored, and what would bring it back; "" if nothing is known to."""
 
@@ -30,7 +41,10 @@ class Recovery(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_default
     taken_at: Instant
     #: All services were stopped at this time. That tells them from those that a user has stopped.
     began_at: Instant
+    #: The ID that the lost cluster had, and its nodes. The survivors are among them.
+    cluster_id: str = ""
     nodes: tuple[LostNode, ...] = ()
+    survivors: tuple[Survivor, ...] = ()
     #: The ID of the latest request to load the data; "" until all machines have joined.
     request_id: str = ""
     #: That request has tried all images. ``image_error`` is why one that is in use is missing.
@@ -58,6 +72,8 @@ class RecoveryRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"
     taken: str = ""
     #: The networks in which the new machines have addresses.
     subnets: tuple[str, ...] = ()
+    #: The machines that were nodes of a cluster: by the cluster's ID, each node's ID and host name.
+    members: dict[str, dict[str, str]] = {}
     encrypt: bool = False
     rehearsal: bool = False
     listen_addr: str = ""
@@ -74,12 +90,15 @@ class FoundVolume(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     repository: str = ""
     taken: str = ""
     problem: str = ""
+    #: The host name of the survivor that had them when the state was saved.
+    survivor: str = ""
 
 
 class FoundBackup(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """What a recovery would bring back. ``id`` is restic's snapshot, or "" for a file."""
 
     id: str = msgspec.field(default="", name="ID")
+    cluster_id: str = msgspec.field(default="", name="ClusterID")
     cluster_name: str
     taken: str
     nodes: tuple[str, ...] = ()
@@ -115,6 +134,9 @@ class RecoveryStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     backup_id: str = msgspec.field(default="", name="BackupID")
     taken: str
     cluster_name: str = ""
+    #: The ID of the lost cluster, and the host names of its nodes that have no successor.
+    lost_cluster_id: str = msgspec.field(default="", name="LostClusterID")
+    lost_nodes: tuple[str, ...] = ()
     is_rehearsal: bool = False
     is_busy: bool = False
     #: A line for each part that is being loaded, and for each one that is back.

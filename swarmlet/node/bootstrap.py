@@ -1,6 +1,9 @@
 """Builds the initial state of a new cluster, or of one that is restored from a backup."""
 
+from collections.abc import Collection
+
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from swarmlet.api.backend import FormerNode, InitRequest
@@ -107,14 +110,50 @@ async def require_cluster_lost(store: Store, *, besides: str = "") -> None:
     """
     assert store.cluster is not None
     managers = [addr for node_id, addr in store.manager_addrs().items() if node_id != besides]
+    # A recovery that has just begun will restore volumes by itself, and has no --force.
+    recovery = store.recovery if store.recovery and not store.recovery.request_id else None
     alive = await join.find_alive(managers, store.cluster.root_ca.cert)
+    message = f"the cluster of this backup still runs: one of its managers answers at {alive}"
+    if alive and recovery:
+        raise FailedPrecondition(
+            message,
+            advice="to try the backup beside it, add --rehearse; if it has no quorum, run swarmlet "
+            "init --force-new-cluster on that manager, which keeps what has changed since",
+        )
     if alive:
         raise FailedPrecondition(
-            f"the cluster of this backup still runs: one of its managers answers at {alive}",
+            message,
             advice="join that cluster (swarmlet join-token manager, on that manager, shows how); "
             "if it has no quorum, run swarmlet init --force-new-cluster on that manager, which "
             "keeps what has changed since the backup; if that manager has an older state, or to "
             "create a second cluster all the same, use --force",
+        )
+    if recovery:
+        await _require_workers_named(store, {survivor.id for survivor in recovery.survivors})
+
+
+async def _require_workers_named(store: Store, named: Collection[str]) -> None:
+    """Refuse to leave out a worker that still runs. Backups would take the place of its data."""
+    assert store.cluster is not None
+    authority = store.cluster.root_ca.cert
+    # The state has only the managers' ports. ``setup`` gives all nodes the same.
+    ports = {addresses.split_host_port(addr)[1] for addr in store.manager_addrs().values()}
+    running: list[str] = []
+
+    async def ask(node: Node) -> None:
+        addrs = [addresses.join_host_port(node.status.addr, port) for port in sorted(ports)]
+        if await join.find_alive(addrs, authority, name=node.id):
+            running.append(f"{node.hostname} ({node.status.addr})")
+
+    async with trio.open_nursery() as nursery:
+        for node in store.nodes():
+            if node.status.addr and node.id not in named and not node.manager_addr:
+                nursery.start_soon(ask, node)
+    if running:
+        raise FailedPrecondition(
+            f"these nodes of the lost cluster still run, and may have newer data than the backups: "
+            f"{', '.join(sorted(running))}",
+            advice="name their machines too, which keeps that data; or switch them off",
         )
 
 

@@ -114,7 +114,9 @@ def _describe(found: FoundBackup) -> Iterator[tuple[str, str]]:
         yield f"image {name}", "NOT in the backup"
     for volume in found.volumes:
         title = f"volume {' + '.join(volume.names)}"
-        if volume.problem:
+        if volume.survivor:
+            yield title, f"was on {volume.survivor}, whose data goes before any backup"
+        elif volume.problem:
             yield title, f"NOT restored: {volume.problem}"
         else:
             yield title, f"saved {ago.describe_age(volume.taken)}"
@@ -130,12 +132,16 @@ def begin(first: Machine, request: RecoveryRequest, found: FoundBackup) -> None:
     # By its ID: the real cluster beside a rehearsal may have saved a later state meanwhile.
     _post(first, "begin", replace(request, backup=found.id))
     first.check()
-    first.report(f"restored the cluster's state at {request.advertise_addr}")
+    first.report("restored the cluster's state")
+
+
+def read_status(manager: Machine) -> RecoveryStatus:
+    return msgspec.convert(manager.call_api("GET", "/swarmlet/recovery"), RecoveryStatus)
 
 
 def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
     """Refuse to go on with a cluster that another command has made. Raises CliError."""
-    status = msgspec.convert(manager.call_api("GET", "/swarmlet/recovery"), RecoveryStatus)
+    status = read_status(manager)
     anew = "name empty machines; sudo swarmlet leave --force deletes a machine's cluster"
     if not status.source:
         raise CliError(

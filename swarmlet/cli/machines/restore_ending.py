@@ -52,7 +52,7 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
     if status.is_rehearsal:
         app.note(rehearsal.NOTICE)
     else:  # to move DNS or a pipeline is the one harm that a rehearsal could do
-        chores += (*_dns_chores(routes, addresses), *_access_chores(app))
+        chores += (*_dns_chores(routes, addresses), *_access_chores(app), *_lost_chores(status))
     if chores:
         app.note("\nLeft to you:")
     for chore in chores:
@@ -204,4 +204,13 @@ def _access_chores(app: App) -> Iterator[Chore]:
         yield Chore(
             text="keep the key that unlocks the managers after a restart",
             advice="swarmlet unlock-key",
+        )
+
+
+def _lost_chores(status: RecoveryStatus) -> Iterator[Chore]:
+    if status.lost_nodes:
+        names = name_first(status.lost_nodes, _NAMED)
+        yield Chore(
+            text=f"keep {names} off: a machine that returns goes on with the old cluster",
+            advice="if one does: swarmlet -H ssh://USER@HOST leave --force",
         )

@@ -37,7 +37,8 @@ def name_after(cluster: str, machines: Sequence[Machine]) -> str:
         if name not in store.names():
             return name != contexts.DEFAULT
         with suppress(CliError):  # a damaged context is nobody's
-            return bool(urls & set(store.get(name).hosts))
+            context = store.get(name)
+            return bool(urls & {*context.hosts, *context.machines.values()})
         return False
 
     return next(filter(is_usable, _numbered(cluster)))

@@ -16,7 +16,7 @@ from swarmlet.cli.common import current_context
 from swarmlet.cli.common.options import NODE
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.errors import BadValue, CliError, DidNotConverge, UsageError
-from swarmlet.cli.machines import removal, restore, restore_ending, saved_context, ssh
+from swarmlet.cli.machines import removal, restore, restore_ending, saved_context, ssh, survivors
 from swarmlet.cli.machines.core import network, plan
 from swarmlet.cli.machines.core.facts import DeviceAddress, NodeFacts
 from swarmlet.cli.machines.machine import (
@@ -183,14 +183,16 @@ def _recover(app: App, destinations: Sequence[str], *, encrypt: bool, **options:
         run.ports = plan.BESIDE_SWARM if options["beside_swarm"] else plan.ClusterPorts()
         run.log_in()
         restore.require_mounted(app, request, machines)
+        run.may_reset = lambda _: not is_rehearsal
         run.inspect()
+        run.add_survivors(survivors.find(machines, is_rehearsal=is_rehearsal))
         context = options["name"] and saved_context.choose_name(options["name"], machines)
-        first = _find_manager(machines)
+        first = next((machine for machine in machines if machine.node.is_manager), machines[0])
 
         def read(path: str) -> Json:
             return first.call_api("GET", path)
 
-        nodes = parse_nodes(read("/nodes")) if first.node.is_member else []
+        nodes = parse_nodes(read("/nodes")) if first.node.is_manager else []
         if nodes:
             restore.require_same(app, first, request)
         run.check(read, nodes)
@@ -200,6 +202,9 @@ def _recover(app: App, destinations: Sequence[str], *, encrypt: bool, **options:
         new_managers = run.choose_managers(nodes, options["managers"])
         run.install()
         addresses = {} if nodes else _restore_state(run, first, request, options["network"])
+        if others := [machine for machine in run.survivors if machine is not first]:
+            run.check_reach(read, parse_nodes(read("/nodes")))  # while their tasks still serve
+            survivors.leave_lost_cluster(app, first, others)
         run.join(read, new_managers, addresses)
         # Before the checks, which then run while the data is loaded.
         restore.load(first)
@@ -220,11 +225,21 @@ def _restore_state(
     """Read a backup, and make the first machine its manager. Returns the machines' addresses."""
     run.outcome = "swarmlet is installed on the machines, and nothing was restored."
     request = restore.with_subnets(request, run.machines)
+    request = replace(request, members=survivors.members(run.machines))
     found = restore.survey(run.app, first, request)
+    survivors.require_of(run.survivors, found.cluster_id)
     run.ports = run.ports._replace(data=found.data_port)
     encrypt = request.encrypt or found.is_encrypted
     ports = run.ports.needed(encrypt=encrypt)
-    addresses = find_addresses(run.app, run.machines, chosen_network, ports, encrypt=encrypt)
+    if not run.survivors:
+        addresses = find_addresses(run.app, run.machines, chosen_network, ports, encrypt=encrypt)
+    elif first in run.survivors and not chosen_network:
+        addresses = {first.name: ""}  # it keeps its address
+    else:
+        # Survivors hold the ports that a probe needs. So the others join as in ``node add``.
+        own = {machine.name: _addresses(machine, encrypt=encrypt) for machine in run.machines}
+        best = network.candidate_addresses(own, chosen_network, allows_public=encrypt)
+        addresses = {first.name: best[first.name][0]}
     listen = f"0.0.0.0:{run.ports.control}"
     request = replace(request, listen_addr=listen, advertise_addr=addresses[first.name])
     restore.begin(first, request, found)
@@ -457,6 +472,8 @@ class Enrolment:
         self.machines = machines
         #: The machines that were in no cluster at the start.
         self.new: list[Machine] = []
+        #: Those of them that are still nodes of a lost cluster.
+        self.survivors: list[Machine] = []
         self.ports = plan.ClusterPorts()
         self.outcome = "No machine was changed."
         #: Whether the user has given up a machine's state, if that turns out to be damaged.
@@ -513,6 +530,16 @@ class Enrolment:
                 machine.node = replace(machine.node, is_member=False)
         self.new = [machine for machine in self.machines if not machine.node.is_member]
 
+    def add_survivors(self, machines: Sequence[Machine]) -> None:
+        """Treat nodes of a lost cluster as new machines, whose tasks go on for now."""
+        for machine in machines:
+            machine.refuse_downgrade(allow_older=True)
+            # Else it would stop its tasks, and then fail to join.
+            problems = [p for p in machine.node.problems if p.check in {"engine", "disk"}]
+            machine.refuse(problems, "cannot be a node")
+        self.survivors = list(machines)
+        self.new = [m for m in self.machines if m in self.new or m in machines]
+
     def check(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
         """Refuse machines that cannot join a cluster with these nodes, or with none yet."""
         if nodes:
@@ -523,13 +550,20 @@ class Enrolment:
             plan.check_ports_beside_swarm(
                 machine.name, machine.node, self.ports, exists=bool(nodes)
             )
-        self._on_each(
-            self.machines, lambda m: plan.check_joinable(m.name, m.system.hostname, m.node, nodes)
-        )
+        self._on_each(self.machines, lambda machine: self._check_joinable(machine, nodes))
         plan.check_own_disks({m.name: m.system for m in self.new if not m.node.version})
         for machine in self.machines:
             system = f"{machine.system.system}, {machine.system.architecture}"
-            machine.report("is a node already" if machine.node.is_member else f"checked ({system})")
+            if machine in self.survivors:
+                machine.report("has outlived its managers")
+            elif machine.node.is_member:
+                machine.report("is a node already")
+            else:
+                machine.report(f"checked ({system})")
+
+    def _check_joinable(self, machine: Machine, nodes: Sequence[plan.ClusterNode]) -> None:
+        facts = NodeFacts() if machine in self.survivors else machine.node
+        plan.check_joinable(machine.name, machine.system.hostname, facts, nodes)
 
     def check_reach(self, read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:
         """Refuse new machines if a manager is unreachable, or public without encryption."""
@@ -567,6 +601,11 @@ class Enrolment:
         self._on_each(self.machines, lambda m: self._install(m) if m in self.new else m.complete())
 
     def _install(self, machine: Machine) -> None:
+        if machine in self.survivors:
+            machine.complete()
+            if not machine.node.is_current:  # an earlier release cannot take part in a recovery
+                machine.request("activate")
+            return
         if machine.node.node_id:  # it was removed from this cluster
             machine.call_api("POST", "/swarm/leave?force=1")
         failure = machine.install_packages()

@@ -1,9 +1,10 @@
 """What a service had on the lost machines, and so needs before it may start again."""
 
 from collections.abc import Iterator
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from swarmlet.control.images.store import image_users, with_parts
+from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.sidecars import is_sidecar
@@ -12,6 +13,10 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup, slot_volumes
 from swarmlet.state.sidecars import sidecars_of
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import policy_of
+
+#: The operations that bring a lost volume back.
+LOADING: Final = (OperationKind.RESTORE, OperationKind.FAILOVER)
 
 
 class NeededVolume(NamedTuple):
@@ -48,7 +53,8 @@ def missing_volumes(view: StoreView, service: Service) -> list[NeededVolume]:
     """The volumes that a service would find empty, or would wait for; each one once."""
     missing: dict[str, NeededVolume] = {}
     for needed in needed_volumes(view, service):
-        if not _is_back_for(view, needed, service):
+        is_kept = is_unmanaged(view, needed, service) and _stays_on_survivors(view, service)
+        if not (is_kept or _is_back_for(view, needed, service)):
             missing.setdefault(needed.name, needed)
     return list(missing.values())
 
@@ -62,6 +68,29 @@ def unmanaged_volumes(view: StoreView) -> set[str]:
             if group is None or not follows(needed, service, group):
                 names.add(needed.name)
     return names
+
+
+def is_unmanaged(view: StoreView, needed: NeededVolume, main: Service) -> bool:
+    if group := view.volumes.get(needed.name):
+        return not follows(needed, main, group)
+    return not (needed.slot and policy_of(view, needed.service))
+
+
+def survivors_of(view: StoreView, service: Service) -> list[str]:
+    """The host names of the machines that still have a service's folders and unmanaged volumes."""
+    survivors = view.recovery.survivors if view.recovery else ()
+    return sorted(survivor.hostname for survivor in survivors if service.id in survivor.services)
+
+
+def _stays_on_survivors(view: StoreView, service: Service) -> bool:
+    """Whether a service can start only on machines that have its data from before."""
+    if not (hostnames := survivors_of(view, service)):
+        return False
+    nodes = [node for node in view.nodes() if suits_group(view, service, node)]
+    for needed in needed_volumes(view, service):
+        if (group := view.volumes.get(needed.name)) and _is_back_for(view, needed, service):
+            nodes = [node for node in nodes if node.id == group.primary]
+    return bool(nodes) and all(node.hostname in hostnames for node in nodes)
 
 
 def _is_back_for(view: StoreView, needed: NeededVolume, main: Service) -> bool:
@@ -81,13 +110,15 @@ def follows(needed: NeededVolume, main: Service, group: VolumeGroup) -> bool:
 
 
 def is_loading(group: VolumeGroup) -> bool:
-    """Whether a restore of a group is asked for or under way. One that keeps failing is not."""
+    """Whether a backup or a copy is to replace a group's data. One that keeps failing is not."""
     operations = filter(None, (group.requested, *group.operations))
-    return any(op.kind is OperationKind.RESTORE and not op.failed for op in operations)
+    return any(op.kind in LOADING and not op.failed for op in operations)
 
 
 def written_folders(view: StoreView, service: Service) -> list[str]:
     """The folders of its node in which a service keeps data. No backup has them."""
+    if _stays_on_survivors(view, service):
+        return []
     mounts = (m for member in _members(view, service) for m in unmanaged_mounts(view, member))
     return sorted({_host_path(mount) for mount in mounts if not labels.is_local_volume(mount)})
 

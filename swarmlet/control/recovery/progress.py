@@ -15,7 +15,7 @@ from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Chore, Recovery, VolumeGap
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.stacks import stack_of
-from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.stopping import held_services, is_held
 from swarmlet.state.store import StoreView
 
@@ -66,9 +66,21 @@ def loading_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
 
 def loaded_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
     for group in view.volumes.ordered():
-        result = group.result(OperationKind.RESTORE)
-        if result and result.request_id == recovery.request_id and not result.failures:
-            yield f"{group.title}: {result.message}"
+        results = [
+            r for r in group.results if r.kind in needs.LOADING and r.at >= recovery.began_at
+        ]
+        for result in results:
+            if result.request_id == recovery.request_id and not result.failures:
+                yield f"{group.title}: {result.message}"
+        node = view.node(group.primary)
+        if node and not results and node.hostname in {s.hostname for s in recovery.survivors}:
+            yield f"{group.title}: keeps the data that is on {node.hostname}"
+
+
+def absent_nodes(view: StoreView, recovery: Recovery) -> list[str]:
+    """The host names of the lost cluster that no node of this one has."""
+    present = {node.hostname for node in view.nodes()}
+    return sorted({lost.hostname for lost in recovery.nodes} - present - {""})
 
 
 # --- what is left to a person ---------------------------------------------------------------------
@@ -142,6 +154,8 @@ def _image_chores(view: StoreView, recovery: Recovery, service: Service) -> Iter
 def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
     name = service.spec.name
     start = f"swarmlet start {name}"
+    if hostnames := needs.survivors_of(view, service):
+        yield from _survivor_chores(view, service, hostnames)
     for needed in needs.missing_volumes(view, service):
         group = view.volumes.get(needed.name)
         if group is None:
@@ -149,7 +163,7 @@ def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Itera
         else:
             follows = needs.follows(needed, service, group)
         gap = _gap_of(view, recovery, needed.name) if follows else _unmanaged_gap(group)
-        if gap is None:
+        if gap is None or (hostnames and not follows):
             continue
         empty = start
         if follows and group and recovery.has_lost(group.primary):
@@ -160,12 +174,30 @@ def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Itera
             advice="; ".join(filter(None, (gap.advice, f"to start it empty: {empty}"))),
             service=name,
         )
-    for folder in needs.written_folders(view, service):
+    for folder in () if hostnames else needs.written_folders(view, service):
         yield Chore(
             text=f"service {name} stays stopped, because no backup has its folder {folder}",
             advice=f"put that folder on {_node_of(view, service)}, then: {start}",
             service=name,
         )
+
+
+def _survivor_chores(view: StoreView, service: Service, hostnames: list[str]) -> Iterator[Chore]:
+    """A service that has unmanaged data on survivors, and might start on another node."""
+    missing = needs.missing_volumes(view, service)
+    data = [needed.name for needed in missing if needs.is_unmanaged(view, needed, service)]
+    data += needs.written_folders(view, service)
+    if not data:
+        return
+    name = service.spec.name
+    advice = f"swarmlet start {name}; its tasks on other nodes start without that data"
+    if len(hostnames) == 1 and not service.spec.is_global:
+        advice = (
+            f"swarmlet service update --constraint-add node.hostname=={hostnames[0]} {name} && "
+            f"swarmlet start {name}"
+        )
+    text = f"service {name} stays stopped, because only {', '.join(hostnames)} has {data[0]}"
+    yield Chore(text=text, advice=advice, service=name)
 
 
 def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | None:

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from swarmlet.control.recovery import needs
+from swarmlet.control.recovery import needs, survivors
 from swarmlet.control.sidecars.status import suits_group
 from swarmlet.control.volumes import grouping, operations, settings
 from swarmlet.errors import InvalidInput, SwarmletError
@@ -195,14 +195,22 @@ def suitable_nodes(view: StoreView, group: VolumeGroup) -> list[Node]:
     return [node for node in ready if all(suits_group(view, each, node) for each in services)]
 
 
-def decide(view: StoreView, lists: BackupLists) -> list[AnyCommand]:
+def decide(view: StoreView, lists: BackupLists, listings: survivors.Listings) -> list[AnyCommand]:
     """Ask for the restores that are due, and note the volumes that cannot come back."""
     recovery = view.recovery
     assert recovery is not None
     commands: list[AnyCommand] = []
     gaps = dict(recovery.gaps)
     placed = list(_present_places(view))
-    for group in due_groups(view):
+    for group in open_groups(view):
+        if kept := _from_survivors(view, group, lists, listings):
+            if isinstance(kept, VolumeGap):
+                gaps |= dict.fromkeys(group.names, kept)
+            else:
+                commands.append(operations.write(kept))
+            continue
+        if not suitable_nodes(view, group):
+            continue
         if gap := _after_failures(recovery, group):
             gaps |= dict.fromkeys(group.names, gap)
             continue
@@ -227,6 +235,20 @@ def decide(view: StoreView, lists: BackupLists) -> list[AnyCommand]:
     if gaps != recovery.gaps:
         commands.append(PutRecovery(recovery=replace(recovery, gaps=gaps)))
     return commands
+
+
+def _from_survivors(
+    view: StoreView, group: VolumeGroup, lists: BackupLists, listings: survivors.Listings
+) -> VolumeGroup | VolumeGap | None:
+    """A group with the data of a survivor, or why a person must choose; None if it has none."""
+    if own := survivors.with_own_data(view, group, listings):
+        return own
+    if not suitable_nodes(view, group):
+        return None  # its backups are not read yet, and a copy may be older
+    if any(isinstance(lists[access_of(place)], str) for place in needed_lists(view, [group])):
+        return None  # that repository may have a later backup than the saved state knows
+    newest = max(group.backed_up_at, *(origin.data_at for origin in origins(view, group, lists)))
+    return survivors.with_newer_copy(view, group, listings, newest)
 
 
 def _after_failures(recovery: Recovery, group: VolumeGroup) -> VolumeGap | None:

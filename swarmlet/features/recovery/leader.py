@@ -7,12 +7,13 @@ import structlog
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.recovery import needs, progress, volumes
+from swarmlet.control.recovery import needs, progress, survivors, volumes
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.recovery.lists import read_lists, temporary_cache
+from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node import files
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.cluster_backups import layout
@@ -81,11 +82,14 @@ class RecoveryLeader(LeaderTask):
         view = self._replica.view
         places = volumes.needed_lists(view, volumes.due_groups(view))
         lists = await read_lists(view, places)
+        listings: survivors.Listings = {}
+        if volumes.open_groups(view) and survivors.needs_listings(view):
+            listings = (await VolumeClient(self._node.nodes).survey()).listings
         view = self._replica.view
         # A group or a setting may have changed while the lists were read.
         if places != volumes.needed_lists(view, volumes.due_groups(view)):
             return False
-        commands = volumes.decide(view, lists)
+        commands = volumes.decide(view, lists, listings)
         return not commands or await self._propose(*commands)
 
     # --- images ---------------------------------------------------------------------------------

@@ -3,8 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.control.recovery import beginning, needs, volumes
+from swarmlet.control.recovery import beginning, needs, survivors, volumes
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.cluster_backups.repository import ClusterRepository, SavedState
@@ -67,6 +69,11 @@ def _begin(store: Store, request: RecoveryRequest, recovery: Recovery) -> None:
     if backups and not request.state:
         # The bucket may have been copied, or have got new keys.
         backups = backups.reached_at(recovery.source, request.secret)
+    assert store.cluster is not None
+    own = {} if request.rehearsal else request.members.get(store.cluster.id, {})
+    recovery = replace(
+        recovery, cluster_id=store.cluster.id, survivors=survivors.describe(store, own)
+    )
     commands = beginning.begin(store, recovery, backups)
     if request.encrypt:
         commands.append(beginning.encrypt(store))
@@ -88,27 +95,35 @@ async def describe(opened: OpenedBackup) -> FoundBackup:
     lists = await read_lists(store, volumes.needed_lists(store, groups))
     if chosen and store.cluster_backups:
         _require_volumes(store.cluster_backups.volumes_repository, lists)
+    hostnames = {survivor.id: survivor.hostname for survivor in recovery.survivors}
     found = [
         FoundVolume(
             names=origin.names,
             repository=origin.backup.repository if origin.backup else "",
             taken=rfc3339(origin.data_at) if origin.backup else "",
             problem=origin.gap.reason if origin.gap else "",
+            survivor=hostnames.get(group.primary, ""),
         )
         for group in groups
         for origin in volumes.origins(store, group, lists)
     ]
     unmanaged = needs.unmanaged_volumes(store).difference(*(volume.names for volume in found))
-    found += (FoundVolume(names=(n,), problem=volumes.NOT_SAVED) for n in sorted(unmanaged))
+    kept = survivors.used_volumes(store, recovery)
+    for name in sorted(unmanaged):
+        found.append(
+            FoundVolume(names=(name,), problem=volumes.NOT_SAVED, survivor=kept.get(name, ""))
+        )
 
     keys = {key for state in opened.states for key in state.images}
     saved = [i for i in needs.missing_images(store) if layout.image_key(i.blobs) in keys]
     lacking = needs.missing_pushed_images(store).difference(image.id for image in saved)
+    lacking -= {i.id for i in store.images.ordered() if not hostnames.keys().isdisjoint(i.holders)}
     if chosen is None and store.cluster_backups:
         lacking = set()  # the place that this state names may have them, and was not asked
     blobs = {digest: size for image in saved for digest, size in image.blobs.items()}
     return FoundBackup(
         id=chosen.id if chosen else "",
+        cluster_id=cluster.id,
         cluster_name=cluster.spec.name,
         taken=rfc3339(recovery.taken_at),
         nodes=tuple(sorted(node.hostname for node in store.nodes())),

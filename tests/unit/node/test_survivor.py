@@ -14,7 +14,7 @@ from tests.unit.node.test_lifecycle_guards import cluster_id, halt
 KEPT = ("images/blobs/layer", "set-aside/1/raft/log")
 
 
-async def with_database(manager, worker):
+async def with_database(manager, worker, files=KEPT):
     """Run a database on the worker, give it files that only it has, and return a backup."""
     spec = service_spec(
         "db",
@@ -25,7 +25,7 @@ async def with_database(manager, worker):
     assert (await manager.call("POST", "/services/create", spec)).ok
     await trio.sleep(SETTLED)
     assert worker.engine.running("db")
-    for name in KEPT:
+    for name in files:
         (worker.disk.root / name).parent.mkdir(parents=True)
         (worker.disk.root / name).write_text("only here")
     return backup_of(manager)
@@ -132,6 +132,27 @@ async def test_a_survivor_joins_a_cluster_that_was_restored_at_its_managers_addr
     assert not worker.engine.running("db")
     assert (await join(worker, manager)).ok
     assert kept_files(worker) == KEPT
+
+
+@scenario("Worker", "")
+async def test_a_recovery_does_not_leave_out_a_worker_that_still_runs(manager, worker, new):
+    """A backup would take the place of its data."""
+    state, lost_id = await with_database(manager, worker, files=()), await cluster_id(manager)
+    body = {"Source": "file", "State": state, "Taken": "2030-01-01T00:00:00Z"}
+    assert "still runs" in (await new.call("POST", "/swarmlet/recovery/begin", body)).body
+    await lose(manager)
+    for cluster, is_named in (("another", False), (lost_id, True)):
+        members = {"Members": {cluster: {worker.node_id: worker.name}}}
+        answer = await new.call("POST", "/swarmlet/recovery/begin", body | members)
+        assert answer.ok if is_named else f"backups: {worker.name} (" in answer.body
+
+    assert (await worker.call("POST", f"/swarm/leave?lost={lost_id}")).ok
+    assert (await join(worker, new)).ok
+    assert (await new.call("POST", "/swarmlet/recovery/load")).ok
+    await trio.sleep(3 * SETTLED)
+    status = (await new.call("GET", "/swarmlet/recovery")).body
+    assert status["Loaded"] == [f"volume data: keeps the data that is on {worker.name}"]
+    assert worker.engine.running("db")
 
 
 @scenario("", "")

@@ -40,6 +40,7 @@ from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
 from swarmlet.node.state_dir import StateDir
 from swarmlet.runtime import durable, systemd
+from swarmlet.security.identity import Identity
 
 #: Seconds for a new daemon to answer.
 _START_WITHIN: Final = 90.0
@@ -65,7 +66,11 @@ def check() -> NodeFacts:
     if not _can_run(program):
         results = [_without_own_command(result, facts.engine.advice) for result in results]
     has_unit = systemd.is_installed() or not uses_systemd
-    node_id, managers = _read_membership(StateDir(Path(settings.state_dir)))
+    state = StateDir(Path(settings.state_dir))
+    node_id, managers = _read_membership(state)
+    present = _read_identity(state)
+    damaged = None if facts.remains else _read_identity(StateDir(state.damaged))
+    identity = present or damaged
     return NodeFacts(
         socket=str(socket),
         pid=daemon.pid if daemon else 0,
@@ -80,6 +85,8 @@ def check() -> NodeFacts:
         has_state=facts.remains,
         is_in_swarm=facts.engine.swarm not in {"", "inactive"},
         node_id=swarm.get("NodeID", node_id),
+        damaged_id=damaged.node_id if damaged else "",
+        cluster_id=identity.cluster_id if identity else "",
         managers=managers,
         is_member=swarm.get("LocalNodeState", "inactive") != "inactive",
         is_manager=bool(swarm.get("ControlAvailable")),
@@ -97,9 +104,15 @@ def _without_own_command(result: HostCheckResult, engine_advice: str) -> HostChe
 def _read_membership(state: StateDir) -> tuple[str, list[str]]:
     """Return the IDs of the node and its managers, which a locked or dead daemon cannot tell."""
     with suppress(SwarmletError):
-        if identity := state.identity.load(locked=True):
+        if identity := _read_identity(state):
             return identity.node_id, [peer.id for peer in state.load_node().managers]
     return "", []
+
+
+def _read_identity(state: StateDir) -> Identity | None:
+    with suppress(SwarmletError):
+        return state.identity.load(locked=True)
+    return None
 
 
 def _command() -> str:

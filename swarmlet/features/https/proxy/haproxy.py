@@ -69,7 +69,7 @@ class ProxyFailed(Unavailable):
     """HAProxy did not start, did not answer, or refused a command."""
 
 
-class PortTaken(ProxyFailed):
+class ProxyPortTaken(ProxyFailed):
     def __init__(self, port: str) -> None:
         super().__init__(
             f"another program listens at port {port}",
@@ -143,7 +143,7 @@ class HaProxy:
                 new_socket = cleanup.enter_context(short_socket_path(path))
             try:
                 await self._run(command, folder, new_socket)
-            except PortTaken as taken:
+            except ProxyPortTaken as taken:
                 if old is not None or not await _end_forgotten_proxy(taken.port):
                     raise
                 await self._run(command, folder, new_socket)
@@ -376,5 +376,5 @@ def _jailed_processes(jail: Path) -> list[int]:
 def _start_failure(output: str, status: int) -> ProxyFailed:
     alerts = [line.partition(" : ")[2] for line in output.splitlines() if line.startswith("[ALERT")]
     if taken := next((alert for alert in alerts if "Address already in use" in alert), None):
-        return PortTaken(taken.rpartition(":")[2].strip("]. "))
+        return ProxyPortTaken(taken.rpartition(":")[2].strip("]. "))
     return ProxyFailed(f"HAProxy does not start: {next(iter(alerts), f'exit status {status}')}")

@@ -100,7 +100,9 @@ class LostCluster(VolumeWorld):
             starts = [
                 commands.SetStopped(id=s.id, is_stopped=False) for s in progress.startable(view)
             ]
-            if view.recovery.request_id and (due := starts or volumes.decide(view, self.lists())):
+            if view.recovery.request_id and (
+                due := starts or volumes.decide(view, self.lists(), self.listings())
+            ):
                 self.ok(*due)
             self.rest()
             if view.index == before:
