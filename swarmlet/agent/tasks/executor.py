@@ -429,7 +429,8 @@ async def require_volumes(engine: Engine, task: Assignment, protected: Collectio
             reason = f"volume {name} cannot be read: {exc.strerror}"
         if reason:
             # Only the managers know whether a copy or a backup exists, and which is newer.
-            raise PreparationFailed(f"{reason}; swarmlet volume inspect {name} shows the ways on")
+            advice = f"swarmlet volume inspect {name} shows its copies and backups"
+            raise PreparationFailed(f"{reason}; {advice}")
 
 
 async def require_confined_volumes(engine: Engine, task: Assignment) -> None:
