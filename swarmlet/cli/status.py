@@ -92,7 +92,7 @@ def _stopped_note(app: App, report: ProblemReport) -> list[str]:
     held = {p.service for p in report.found if p.kind == ProblemKind.RECOVERY_UNFINISHED}
     stopped = (service.spec.name for service in list_services(app) if service.stopped)
     names = [name for name in stopped if name not in held]
-    if not names or "" in held:  # a recovery has stopped them, or all services
+    if not names or report.has(ProblemKind.RECOVERY_UNFINISHED, "cluster"):  # it holds them all
         return []
     return [f"Stopped on purpose: {name_first(names, _NAMED)} (swarmlet start NAME)"]
 

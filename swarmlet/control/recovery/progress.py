@@ -1,5 +1,6 @@
 """Which services a recovery may start now, and what it leaves to a person."""
 
+import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Chore, Recovery, VolumeGap
 from swarmlet.model.sidecars import is_sidecar
+from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.stopping import held_services, is_held
@@ -22,7 +24,7 @@ from swarmlet.state.store import StoreView
 
 def _groups_under_way(view: StoreView) -> list[VolumeGroup]:
     loading = [group for group in volumes.lost_groups(view) if needs.is_loading(group)]
-    return loading + volumes.due_groups(view)
+    return loading + [g for g in volumes.open_groups(view) if volumes.expected_nodes(view, g)]
 
 
 def startable(view: StoreView) -> list[Service]:
@@ -70,7 +72,7 @@ def loaded_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
             r for r in group.results if r.kind in needs.LOADING and r.at >= recovery.began_at
         ]
         for result in results:
-            if result.request_id == recovery.request_id and not result.failures:
+            if not result.failures:
                 yield f"{group.title}: {result.message}"
         node = view.node(group.primary)
         if node and not results and node.hostname in {s.hostname for s in recovery.survivors}:
@@ -122,18 +124,19 @@ def _placement_chores(view: StoreView, recovery: Recovery, service: Service) -> 
 
 def _constraint_advice(recovery: Recovery, service: str, rule: str) -> str:
     constraint = parse_constraint(rule)
+    removal = f"swarmlet service update --constraint-rm {shlex.quote(rule)} {service}"
     if isinstance(constraint, Constraint) and constraint.equal:
         value = constraint.value
         if label := FORMER_LABELS.get(constraint.key):
             return f"let a node stand in: swarmlet node update --label-add {label}={value} NODE"
+        if constraint.key == "node.role" and value == Role.WORKER:
+            return f"all nodes are managers; swarmlet node demote NODE, or: {removal}"
         if constraint.key == "node.labels.":
             label = constraint.label
             owners = [node.hostname for node in recovery.nodes if node.labels.get(label) == value]
             earlier = f" (it was on {', '.join(owners)})" if owners else ""
             return f"swarmlet node update --label-add {label}={value} NODE{earlier}"
-    return (
-        f"add a machine that does, or: swarmlet service update --constraint-rm '{rule}' {service}"
-    )
+    return f"add a machine that does, or: {removal}"
 
 
 def _image_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
@@ -205,7 +208,7 @@ def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | Non
     if gap := recovery.gaps.get(volume):
         return gap
     for group in volumes.open_groups(view):
-        if volume in group.names and not volumes.suitable_nodes(view, group):
+        if volume in group.names and not volumes.expected_nodes(view, group):
             services = ", ".join(s.spec.name for s in volumes.users_of(view, group))
             return VolumeGap(f"no node suits {services}", "it is restored as soon as one does")
     return None
@@ -244,6 +247,14 @@ def recovery_problems(view: StoreView) -> Iterator[ClusterProblem]:
             advice=f"swarmlet setup --restore {recovery.source} MACHINE...",
         )
         return
+    if recovery.image_error:
+        reason = "an image cannot be loaded, and until it is, the cluster's state is not backed up"
+        problem = ClusterProblem.of(kind, "images", reason, recovery.began_at)
+        yield replace(
+            problem,
+            headline="the images have not come back from their backup",
+            advice=f"swarmlet setup --restore {recovery.source} MACHINE... names the cause",
+        )
     for service in held_services(view):
         left = (*_placement_chores(view, recovery, service), *_data_chores(view, recovery, service))
         reason = left[0].text if left else "the data and the images of its stack are being loaded"

@@ -12,6 +12,7 @@ from swarmlet.control.volumes import grouping, operations, settings
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.recovery import Recovery, VolumeGap
+from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import earlier_volume, labels
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.requests import ListedBackup
@@ -190,9 +191,18 @@ def due_groups(view: StoreView) -> list[VolumeGroup]:
 
 
 def suitable_nodes(view: StoreView, group: VolumeGroup) -> list[Node]:
+    return [node for node in expected_nodes(view, group) if node.schedulable]
+
+
+def expected_nodes(view: StoreView, group: VolumeGroup) -> list[Node]:
+    """The nodes that suit a group, also those that have yet to connect to a new leader."""
     services = users_of(view, group)
-    ready = (node for node in view.nodes() if node.schedulable)
-    return [node for node in ready if all(suits_group(view, each, node) for each in services)]
+    return [
+        node
+        for node in view.nodes()
+        if node.spec.availability is Availability.ACTIVE and node.id not in view.down_nodes()
+        if all(suits_group(view, service, node) for service in services)
+    ]
 
 
 def decide(view: StoreView, lists: BackupLists, listings: survivors.Listings) -> list[AnyCommand]:

@@ -12,7 +12,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.images.node import NodeImages
-from swarmlet.features.recovery.lists import read_lists, temporary_cache
+from swarmlet.features.recovery.lists import READ_FAILURES, read_lists, temporary_cache
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node import files
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
@@ -137,7 +137,7 @@ class RecoveryLeader(LeaderTask):
                 for image in images:
                     if snapshot := snapshots.get(layout.image_key(image.blobs)):
                         errors.append(await self._try_image(repository, snapshot, image))
-        except (SwarmletError, OSError) as exc:
+        except READ_FAILURES as exc:
             log.warning("image-not-recovered", image="all", reason=str(exc))
             return str(exc)
         return next(filter(None, errors), "")
@@ -147,7 +147,7 @@ class RecoveryLeader(LeaderTask):
     ) -> str:
         try:
             await self._restore_image(repository, snapshot, image)
-        except (SwarmletError, OSError) as exc:
+        except READ_FAILURES as exc:
             log.warning("image-not-recovered", image=image.id, reason=str(exc))
             return "" if image.cached else str(exc)  # its registry has it too
         return ""

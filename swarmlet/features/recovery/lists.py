@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
+import msgspec
 import trio
 
 from swarmlet.control.recovery.volumes import BackupLists, RepositoryAccess, access_of
@@ -15,6 +16,9 @@ from swarmlet.features.volumes.node.restores import read_backups
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.state.store import StoreView
+
+#: What reading can fail with: restic, the disk, or an answer of restic that cannot be read.
+READ_FAILURES: Final = (SwarmletError, OSError, msgspec.DecodeError)
 
 #: Repositories that are read at once. restic takes up to 100 MB to open one.
 _AT_ONCE: Final = 3
@@ -36,9 +40,7 @@ async def read_lists(view: StoreView, places: Iterable[BackupSpec]) -> BackupLis
             async with limiter:
                 with temporary_cache() as cache:
                     lists[access_of(place)] = await read_backups(place.repository, secret, cache)
-        except SwarmletError as exc:
-            lists[access_of(place)] = exc.message
-        except OSError as exc:
+        except READ_FAILURES as exc:
             lists[access_of(place)] = str(exc)
 
     async with trio.open_nursery() as nursery:

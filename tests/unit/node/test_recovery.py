@@ -35,6 +35,7 @@ async def test_a_recovery_goes_on_without_its_client_and_under_a_new_leader(old,
     refusal = await x.call("POST", "/swarmlet/recovery/begin", request)
     assert "still runs" in refusal.body
     old.power_off()
+    old.world.volumes.accounts["rows"].expected = set(rows)  # later ones may be in no backup
 
     found = (await x.call("POST", "/swarmlet/recovery/survey", request)).body
     assert [volume["Problem"] for volume in found["Volumes"]] == [""]

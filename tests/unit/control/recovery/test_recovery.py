@@ -8,7 +8,7 @@ from swarmlet.control.volumes import operations, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, StoredImage, TaskState
-from swarmlet.model.specs import Mount, Placement
+from swarmlet.model.specs import Mount, Placement, Role
 from swarmlet.model.volumes.records import OperationKind, OperationPhase
 from swarmlet.state import commands
 
@@ -317,6 +317,21 @@ def test_an_unmet_constraint_is_named_and_its_advice_lets_the_recovery_go_on(rul
     assert (world.runs(), world.data(), world.chores()) == ({"db"}, {"y": (0,)}, [])
 
 
+def test_a_service_for_workers_is_named_if_all_new_machines_are_managers():
+    world = backed_up(changed(with_volumes("db", "data"), constraints=("node.role == worker",)))
+    world.recover(a_node("x", role=Role.MANAGER))
+    assert "swarmlet node demote NODE" in world.chores()[0]
+    assert "--constraint-rm 'node.role == worker' name-db" in world.chores()[0]
+
+
+def test_a_node_that_has_yet_to_connect_is_waited_for():
+    world = backed_up()
+    world.recover(a_node("x", state=NodeState.DISCONNECTED))
+    assert (world.is_busy(), world.chores()) == (True, [])
+    world.node_state("x", NodeState.DOWN)
+    assert (world.is_busy(), len(world.chores())) == (False, 1)
+
+
 def test_a_global_service_that_no_node_suits_is_named_although_it_lacks_no_task():
     world = LostCluster()
     world.deploy(changed(a_service("edge", replicas=None), constraints=("node.labels.edge==1",)))
@@ -399,3 +414,10 @@ def test_an_image_that_no_backup_has_is_named():
     world.note(has_tried_images=True)
     assert "the image app of service name-web is not back: it is in no backup" in world.chores()[0]
     assert not world.store.is_recovering
+
+
+def test_a_cluster_that_saves_no_state_for_lack_of_an_image_has_a_problem():
+    world = with_image()
+    world.note(has_tried_images=True, image_error="the bucket is silent")
+    assert "the bucket is silent" in world.chores()[0]
+    assert "state is not backed up" in problems(world)["images"].reason
