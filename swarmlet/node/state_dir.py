@@ -142,6 +142,9 @@ class StateDir:
             "other managers, join again: swarmlet node add --replace NODE USER@HOST",
         )
 
+    def has_member_files(self) -> bool:
+        return bool(self._leftovers())
+
     def _leftovers(self) -> list[str]:
         """The names of the member's files and folders that exist."""
         paths = (self.identity.directory, self._node, self.raft, self.keyring.path, self.tasks)

@@ -185,7 +185,7 @@ def _recover(app: App, destinations: Sequence[str], *, encrypt: bool, **options:
         restore.require_mounted(app, request, machines)
         run.may_reset = lambda _: not is_rehearsal
         run.inspect()
-        run.add_survivors(survivors.find(machines, is_rehearsal=is_rehearsal))
+        run.add_survivors(survivors.find(app, machines, is_rehearsal=is_rehearsal))
         context = options["name"] and saved_context.choose_name(options["name"], machines)
         first = next((machine for machine in machines if machine.node.is_manager), machines[0])
 
@@ -231,14 +231,15 @@ def _restore_state(
     run.ports = run.ports._replace(data=found.data_port)
     encrypt = request.encrypt or found.is_encrypted
     ports = run.ports.needed(encrypt=encrypt)
-    if not run.survivors:
+    if not any(m in run.survivors or m.node.was_damaged for m in run.machines):
         addresses = find_addresses(run.app, run.machines, chosen_network, ports, encrypt=encrypt)
     elif first in run.survivors and not chosen_network:
         addresses = {first.name: ""}  # it keeps its address
     else:
-        # Survivors hold the ports that a probe needs. So the others join as in ``node add``.
+        # Former nodes hold the ports that a probe needs. So the others join as in ``node add``.
         own = {machine.name: _addresses(machine, encrypt=encrypt) for machine in run.machines}
-        best = network.candidate_addresses(own, chosen_network, allows_public=encrypt)
+        allows_public = encrypt or len(own) == 1
+        best = network.candidate_addresses(own, chosen_network, allows_public=allows_public)
         addresses = {first.name: best[first.name][0]}
     listen = f"0.0.0.0:{run.ports.control}"
     request = replace(request, listen_addr=listen, advertise_addr=addresses[first.name])

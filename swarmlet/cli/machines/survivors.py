@@ -1,6 +1,7 @@
 """The steps of ``setup --restore`` for machines that have outlived their cluster's managers."""
 
 from collections.abc import Sequence
+from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.errors import CliError
@@ -9,8 +10,11 @@ from swarmlet.cli.machines.core.plan import is_newer
 from swarmlet.cli.machines.machine import Machine, run_on_each
 from swarmlet.client.api import quote_segment
 
+#: Seconds after which a daemon that has no leader says so.
+_NOTICES_WITHIN: Final = 5.0
 
-def find(machines: Sequence[Machine], *, is_rehearsal: bool) -> list[Machine]:
+
+def find(app: App, machines: Sequence[Machine], *, is_rehearsal: bool) -> list[Machine]:
     """The machines that are nodes of a cluster without a manager. Raises CliError.
 
     It comes before the installation, which would restart the daemons of a cluster that runs.
@@ -33,15 +37,22 @@ def find(machines: Sequence[Machine], *, is_rehearsal: bool) -> list[Machine]:
                 f"{machine.name} is a node of a cluster, and a rehearsal must not harm that",
                 advice="name only empty machines",
             )
-        # Release 0.1 does not say so. Its successor checks it before the node gives anything up.
-        says_if_alone = not is_newer("0.2.0", machine.node.version)
-        if says_if_alone and not _fails(machine, "membership"):
+        if not _misses_its_managers(app, machine):
             raise CliError(
                 f"{machine.name} is a node of a cluster whose manager answers",
                 advice="if an earlier run of this command has made that manager, name it too; to "
                 "restore one volume: swarmlet volume restore VOLUME",
             )
     return found
+
+
+def _misses_its_managers(app: App, machine: Machine) -> bool:
+    # Release 0.1 does not say. Its successor checks it again before the node gives anything up.
+    if is_newer("0.2.0", machine.node.version) or _fails(machine, "membership"):
+        return True
+    app.sleep(_NOTICES_WITHIN)  # its daemon may have been started just now
+    machine.check()
+    return _fails(machine, "membership")
 
 
 def _fails(machine: Machine, check: str) -> bool:

@@ -150,8 +150,8 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     ``is_current``: the daemon runs the client's own files. ``is_from_setup``: it runs files that
     ``setup`` or ``upgrade`` installed. ``has_state``: the disk has the state of a node.
     ``is_in_swarm``: the engine is in a Docker Swarm. ``managers``: the IDs that the node remembers.
-    ``damaged_id``: the node that it was until its state was set aside; ``cluster_id`` is then that
-    node's.
+    ``was_damaged``: it is in no cluster since its state was set aside. ``damaged_id`` and
+    ``cluster_id`` are then those of that state, if they can be read.
     """
 
     socket: str = ""
@@ -167,6 +167,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     has_state: bool = False
     is_in_swarm: bool = False
     node_id: str = ""
+    was_damaged: bool = False
     damaged_id: str = ""
     cluster_id: str = ""
     managers: list[str] = []

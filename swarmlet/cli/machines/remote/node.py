@@ -68,16 +68,16 @@ def check() -> NodeFacts:
     has_unit = systemd.is_installed() or not uses_systemd
     state = StateDir(Path(settings.state_dir))
     node_id, managers = _read_membership(state)
-    present = _read_identity(state)
-    damaged = None if facts.remains else _read_identity(StateDir(state.damaged))
-    identity = present or damaged
+    was_damaged = state.damaged.exists() and not facts.remains
+    identity = _read_identity(StateDir(state.damaged) if was_damaged else state)
+    has_files = facts.remains or state.has_member_files()  # its identity may be what is lost
     return NodeFacts(
         socket=str(socket),
         pid=daemon.pid if daemon else 0,
         program=program if _can_run(program) else "",
         version=version,
         build=_installed_build(Path(program).parent.parent),
-        is_broken=facts.remains and not (version and has_unit and _can_run(_command())),
+        is_broken=has_files and not (version and has_unit and _can_run(_command())),
         is_current=bool(daemon and version and daemon.is_current),
         is_from_setup=Path(program).is_relative_to(VERSIONS),
         has_systemd=uses_systemd,
@@ -85,7 +85,8 @@ def check() -> NodeFacts:
         has_state=facts.remains,
         is_in_swarm=facts.engine.swarm not in {"", "inactive"},
         node_id=swarm.get("NodeID", node_id),
-        damaged_id=damaged.node_id if damaged else "",
+        was_damaged=was_damaged,
+        damaged_id=identity.node_id if identity and was_damaged else "",
         cluster_id=identity.cluster_id if identity else "",
         managers=managers,
         is_member=swarm.get("LocalNodeState", "inactive") != "inactive",

@@ -1,5 +1,7 @@
 """Which machines ``setup --restore`` takes as survivors, and which it must not touch."""
 
+from unittest.mock import Mock
+
 import pytest
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines import survivors
@@ -15,13 +17,14 @@ class Host:
         member = {"is_member": True, "node_id": f"id-{name}"} if cluster else {}
         fields = {"cluster_id": cluster, "checks": checks, "version": version} | member | facts
         self.node = NodeFacts(**fields)
+        self.check = Mock()
 
 
 def test_only_nodes_without_a_manager_are_survivors():
     """``x`` and ``y`` are what an interrupted run has made."""
     alone, oldest = Host("b", "old", fails="membership"), Host("c", "old", version="0.1.0")
     hosts = [Host("x", "new", is_manager=True), Host("y", "new"), Host("z"), alone, oldest]
-    assert survivors.find(hosts, is_rehearsal=False) == [alone, oldest]
+    assert survivors.find(Mock(), hosts, is_rehearsal=False) == [alone, oldest]
 
 
 @pytest.mark.parametrize(
@@ -34,8 +37,14 @@ def test_only_nodes_without_a_manager_are_survivors():
 )
 def test_a_node_of_a_cluster_that_may_go_on_is_refused(host, is_rehearsal, advice):
     with pytest.raises(CliError) as refusal:
-        survivors.find([Host("x"), host], is_rehearsal=is_rehearsal)
+        survivors.find(Mock(), [Host("x"), host], is_rehearsal=is_rehearsal)
     assert advice in refusal.value.advice
+
+
+def test_a_daemon_that_has_just_started_gets_time_to_miss_its_managers():
+    host = Host("b", "old")
+    host.check = lambda: setattr(host, "node", Host("b", "old", fails="membership").node)
+    assert survivors.find(Mock(), [host], is_rehearsal=False) == [host]
 
 
 def test_a_survivor_of_another_cluster_is_refused():
