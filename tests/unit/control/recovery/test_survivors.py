@@ -118,16 +118,37 @@ def test_an_older_volume_of_the_same_name_on_a_survivor_does_not_replace_the_bac
     assert (world.data(), world.disks["n2+"].aside) == ({"n2+": (0,)}, [("of long ago",)])
 
 
-@pytest.mark.parametrize(("is_newer", "data"), [(True, (0, 1)), (False, (0,))])
-def test_a_survivors_copy_is_used_only_if_it_is_newer_than_the_backup(is_newer, data):
+def copied_since_backup():
+    """The world, and the node whose copy has the writes 0 and 1."""
     world = written_since_backup(with_volumes("db", "data", volumes_copies="2"))
     world.pass_time(3000)
     world.rest()
+    world.copied_at = world.now
     [copy] = world.group().copies
-    world.copied_at = world.now if is_newer else world.group().backed_up_at - 1
-    world.outlive(copy.node_id)
+    return world, copy.node_id
+
+
+@pytest.mark.parametrize(
+    ("is_newer", "is_known", "data"),
+    [(True, True, (0, 1)), (False, True, (0,)), (True, False, (0,))],
+)
+def test_only_a_survivors_copy_is_used_and_only_if_it_is_newer_than_the_backup(
+    is_newer, is_known, data
+):
+    world, holder = copied_since_backup()
+    if not is_newer:
+        world.copied_at = world.group().backed_up_at - 1
+    world.outlive(holder, is_known=is_known)
     world.load()
     assert (list(world.data().values()), world.runs(), world.is_busy()) == ([data], {"db"}, False)
+
+
+def test_no_copy_is_used_while_the_repository_cannot_say_whether_it_has_a_later_backup():
+    world, holder = copied_since_backup()
+    world.unreadable.add("/place/volumes")
+    world.outlive(holder)
+    world.load()
+    assert not world.runs()
 
 
 def test_what_an_operation_has_left_on_a_survivor_is_no_copy():
@@ -212,3 +233,33 @@ def test_unmanaged_data_counts_if_its_service_can_run_only_on_its_survivor(
     world.load()
     assert world.runs() == (set() if chore else {"db"})
     assert [chore in text for text in world.chores()] == [True] * bool(chore)
+
+
+def test_a_service_stays_stopped_if_one_of_its_replicas_had_its_data_on_a_lost_machine():
+    world = Outlived(a_service("other"), policy="none")
+    world.deploy(with_volumes("db", "data", replicas=3))
+    world.save_state()
+    world.outlive(world.running("db")[0].node_id)
+    world.load()
+    assert world.runs() == {"other"}
+
+
+@pytest.mark.parametrize(("later", "primary"), [(1, "n2+"), (0, None)])
+def test_of_two_survivors_with_the_volume_the_higher_stamp_wins_or_else_a_person(later, primary):
+    """It has failed over from n1 to n2 since the state was saved."""
+    world = written_since_backup()
+    world.disks["n2"].volumes["data"] = (0, 1, "after the failover")
+    world.disks["n2"].stamps["data"] = world.disks["n1"].stamps["data"] + later
+    world.outlive("n1", "n2")
+    world.load()
+    assert [task.node_id for task in world.running("db")] == ([primary] if primary else [])
+
+
+def test_a_person_chooses_if_a_restore_had_begun_to_replace_the_survivors_volume():
+    world = written_since_backup()
+    world.ok(operations.write(replace(world.group(), incomplete=True)))
+    world.save_state()
+    world.outlive("n1")
+    world.load()
+    assert not world.runs()
+    assert "a restore had begun" in world.chores()[0]
