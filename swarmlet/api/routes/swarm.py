@@ -29,7 +29,12 @@ from swarmlet.state import commands, formats
 # The labels that stay if an update of the cluster omits them.
 _KEPT_LABELS: Final = frozenset(
     label.name
-    for label in (LABEL, risks.ACCEPTED, *default_policy.GROUP.labels, *daemon_ports.GROUP.labels)
+    for label in (
+        LABEL,
+        *risks.GROUP.labels,
+        *default_policy.GROUP.labels,
+        *daemon_ports.GROUP.labels,
+    )
 )
 
 
