@@ -114,6 +114,8 @@ def _update(service: Service, options: str) -> str:
 
 
 def _no_backup(view: StoreView, data: Sequence[_Data], *, is_admin: bool) -> Risk | None:
+    if view.is_recovering:
+        return None  # that is a problem, and backups wait for its end
     progress = progress_of(view)
     lacks_state = is_admin and not (progress.saved_at or progress.failures)
     lacking = [each for each in data if _lacks_backups(view, each)]
@@ -141,7 +143,7 @@ def _lacks_backups(view: StoreView, data: _Data) -> bool:
 
 def _backup_advice(view: StoreView, data: _Data, *, is_admin: bool) -> str:
     if labels.REPOSITORY.name not in data.labels:
-        return _ENABLE_BACKUPS
+        return _ENABLE_BACKUPS if is_admin else f"ask an admin for {_ENABLE_BACKUPS}"
     if labels.SCHEDULE.name not in data.labels:
         return _update(data.owners[0], f"{labels.SCHEDULE.flag} @daily")
     if is_admin and view.cluster_backups:
@@ -222,21 +224,29 @@ def _lacks_copies(view: StoreView, data: _Data) -> bool:
 
 
 def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
-    """Copies are advised only where a node can take one. Otherwise they would be a problem."""
+    """Copies are advised only where one could take over. Otherwise they would be a problem."""
     for data in single[:_NAMED]:  # to try all volumes on all nodes would hold up the daemon
-        if any(_could_have_copy(view, data, node) for node in view.nodes()):
-            options = f"{labels.COPIES.flag} 2"
-            if labels.POLICY.name not in data.labels:
-                # Any setting ends the default policy, and the next drain would stop the service.
-                policy = volumes.group_policy(view, data.group)
-                options = f"{labels.POLICY.flag} {policy} {options}"
-            return _update(data.owners[0], options)
-    owner = single[0].owners[0]
-    # No new node would help a service that names its node.
+        if not data.group.anchor and any(_could_have_copy(view, data, n) for n in view.nodes()):
+            return _set_copies(view, data, 2)
+    data = single[0]
+    owner = data.owners[0]
     pins = labels.pinning_constraints(owner.spec)
+    has_folders = any(m.type in {"", "bind"} for m in owner.spec.task_template.container.mounts)
+    # Without its constraint, such a service could start on a node that lacks its folders.
+    if data.group.anchor or (pins and has_folders):
+        choice = _set_copies(view, data, 1)
+        return f"only backups help a service that needs its node's folders; to accept it: {choice}"
     if pins and len(view.nodes()) > 1:
         return _update(owner, f"--constraint-rm {shlex.quote(pins[0])}")
     return "a second node that suits the service, with swarmlet node add USER@HOST"
+
+
+def _set_copies(view: StoreView, data: _Data, copies: int) -> str:
+    options = f"{labels.COPIES.flag} {copies}"
+    if labels.POLICY.name not in data.labels:
+        # Any setting ends the default policy, and the next drain would stop the service.
+        options = f"{labels.POLICY.flag} {volumes.group_policy(view, data.group)} {options}"
+    return _update(data.owners[0], options)
 
 
 def _could_have_copy(view: StoreView, data: _Data, node: Node) -> bool:

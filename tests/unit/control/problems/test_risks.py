@@ -9,6 +9,7 @@ from swarmlet.model.cluster_backups.settings import ROW, BackupProgress
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.notifications.records import NotificationReceiver, ReceiverForm
 from swarmlet.model.objects import NodeState
+from swarmlet.model.recovery import Recovery
 from swarmlet.model.risks import ACCEPTED
 from swarmlet.model.specs import ClusterSpec, Driver, Mount, Role, ServiceMode, VolumeOptions
 from swarmlet.model.volumes.records import OperationKind
@@ -88,6 +89,7 @@ def test_a_deployer_learns_only_of_its_own_data():
         "volume shop_data has no backup",
         "volume shop_data is on one disk only, whose loss costs that data",
     ]
+    assert found["no-backup"].advice.startswith("ask an admin")
     assert not any(risk.acceptance for risk in found.values())
     assert found["one-disk"].advice.startswith("in its stack file, or with swarmlet service update")
     choose(world, "none")
@@ -152,6 +154,13 @@ def test_a_volume_is_left_out_only_if_all_its_services_opt_out():
     assert "volume data" in risks(world)["no-backup"].title
 
 
+def test_no_backup_is_advised_while_a_recovery_holds_backups_back():
+    world, _ = with_database()
+    enable_backups(world)
+    world.store.put(world.store.recoveries, ROW, Recovery(source="/p", taken_at=1, began_at=1))
+    assert "no-backup" not in risks(world)
+
+
 def test_a_backup_that_fails_is_a_problem_and_not_repeated_as_a_risk():
     world, _ = with_database()
     enable_backups(world)
@@ -186,6 +195,23 @@ def test_no_copy_is_advised_that_no_node_could_take():
     for node_id in ("n2", "n3"):
         world.store.delete_node(node_id)
     assert risks(world)["one-disk"].advice.endswith("swarmlet node add USER@HOST")
+
+
+@pytest.mark.parametrize(
+    ("node", "mount"),
+    [
+        ("n1", Mount(type="bind", source="/srv/conf", target="/c", read_only=True)),
+        ("", Mount(type="volume", source="srv.anchor", target="/dev/.srv", read_only=True)),
+    ],
+    ids=["constraint", "anchor"],
+)
+def test_a_service_is_not_advised_away_from_the_folders_of_its_node(node, mount):
+    world = cluster()
+    data = Mount(type="volume", source="data", target="/d")
+    deploy(world, mounting(service("db", on=node, volumes_policy="stay"), data, mount))
+    risk = risks(world)["one-disk"]
+    assert risk.title.startswith("volume data is")
+    assert risk.advice.endswith("swarmlet service update --volume-copies 1 name-db")
 
 
 @pytest.mark.parametrize(
