@@ -71,7 +71,8 @@ class StateSaver(LeaderTask):
             self._running[1].cancel()  # it may hang at a place that an admin has just given up
         if view.cluster_backups is None:
             return
-        if any(map(change.of, (view.backup_settings, view.backup_progress, view.recoveries))):
+        urgent: tuple[Table, ...] = (view.backup_settings, view.backup_progress, view.recoveries)
+        if any(map(change.of, urgent)):
             self._wakeup.set()
         tables: tuple[Table, ...] = (
             *(view.secrets, view.configs, view.images, view.volumes),
