@@ -107,7 +107,7 @@ def _volumes(data: Sequence[_Data], one: str, several: str) -> str:
 def _update(service: Service, options: str) -> str:
     command = f"swarmlet service update {options} {service.spec.name}"
     # The next deployment undoes a change by hand.
-    return f"in its stack file, or with {command}" if stack_of(service.spec) else command
+    return f"now, and then in its stack file: {command}" if stack_of(service.spec) else command
 
 
 # --- backups --------------------------------------------------------------------------------------

@@ -91,7 +91,7 @@ def test_a_deployer_learns_only_of_its_own_data():
     ]
     assert found["no-backup"].advice.startswith("ask an admin")
     assert not any(risk.acceptance for risk in found.values())
-    assert found["one-disk"].advice.startswith("in its stack file, or with swarmlet service update")
+    assert found["one-disk"].advice.startswith("now, and then in its stack file: swarmlet")
     choose(world, "none")
     change_cluster(world, spec=ClusterSpec(), volume_policy="none")
     deploy(world, labelled(service("late", "bank_late"), {STACK_LABEL: "bank"}))
