@@ -9,7 +9,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, StoredImage, TaskState
 from swarmlet.model.specs import Mount, Placement, Role
-from swarmlet.model.volumes.records import OperationKind, OperationPhase
+from swarmlet.model.volumes.records import OperationKind, OperationPhase, VolumeGroup
 from swarmlet.state import commands
 
 from tests.fakes.volumes import with_volumes
@@ -158,6 +158,26 @@ def test_a_service_that_was_scaled_up_does_not_get_its_old_data_on_one_node():
     world.deploy(with_volumes("db", "data", replicas=3))
     world.recover()
     assert not world.runs()
+
+
+def test_a_service_with_its_own_volume_of_that_name_does_not_get_the_data_of_the_other():
+    first = changed(with_volumes("db", "data"), constraints=("node.labels.disk!=slow",))
+    world = LostCluster()
+    world.nodes(a_node("n2", labels={"disk": "slow"}))
+    world.deploy(first)
+    world.deploy(changed(with_volumes("other", "data"), constraints=("node.labels.disk==slow",)))
+    world.back_up()
+    world.recover(a_node("x"), a_node("y", labels={"disk": "slow"}))
+    assert (world.runs(), list(world.data())) == ({"db"}, ["x"])
+
+
+def test_a_volume_that_was_made_by_hand_on_a_file_server_is_not_made_anew_on_the_disk():
+    world = LostCluster()
+    world.ok(operations.write(VolumeGroup(names=("data",), shared=True)))
+    world.deploy(with_volumes("db", "data", volumes_policy="stay"))
+    world.recover()
+    assert not world.runs()
+    assert "it was made by hand" in world.chores()[0]
 
 
 def test_a_volume_that_was_added_after_the_backup_does_not_start_empty_beside_the_other():

@@ -30,7 +30,7 @@ from tests.fakes.backend import FakeBackend
 from tests.fakes.nodes import feature_context, leader_context
 from tests.fakes.restic import add_key, create_repository
 from tests.fakes.volumes import with_volumes
-from tests.fakes.world import a_service
+from tests.fakes.world import a_network, a_service
 from tests.unit.api.http_client import ask
 from tests.unit.control.recovery.lost_cluster import LostCluster
 from tests.unit.manager.rig import Rig
@@ -70,6 +70,7 @@ class Place:
         services = (a_service("web", image=PUSHED.id), a_service("api", image=PRIVATE.id))
         world.deploy(with_volumes("db", "data"), *services)
         world.back_up()
+        world.networks(a_network("shop", subnet="10.0.1.0/24"))
 
     async def save(self, layer=LAYER, cluster_id="c"):
         work = self.root / "work"
@@ -141,6 +142,7 @@ async def test_a_survey_names_each_part_with_its_time_and_writes_nothing(api, ba
         ({"Source": "/nowhere"}, "no backups of a cluster were found in /nowhere"),
         ({"Source": "relative"}, "invalid place"),
         ({"Backup": "ffff"}, "has no backup ffff"),
+        ({"Subnets": ["10.0.0.0/16"]}, "overlaps the subnet 10.0.1.0/24"),
         ({"Subnets": ["x"]}, "invalid Subnets"),
         ({"State": "AAAA", "Taken": "2026-03-01T03:00:00Z"}, "this backup cannot be restored"),
     ],
