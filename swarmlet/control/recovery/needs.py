@@ -97,8 +97,7 @@ def _is_back_for(view: StoreView, needed: NeededVolume, main: Service) -> bool:
     group = view.volumes.get(needed.name)
     if group is None or not follows(needed, main, group):
         return False
-    has_node = view.node(group.primary) is not None and not _is_lost(view, group.primary)
-    return has_node and not group.incomplete and not is_loading(group)
+    return view.node(group.primary) is not None and not _is_lost(view, group.primary)
 
 
 def follows(needed: NeededVolume, main: Service, group: VolumeGroup) -> bool:

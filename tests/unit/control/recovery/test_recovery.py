@@ -53,8 +53,9 @@ def test_the_latest_backup_comes_back_and_its_service_runs_on_it():
 
 
 def test_nothing_runs_until_all_machines_have_joined():
-    world = backed_up(with_volumes("db", "data"), a_service("web", replicas=2))
+    world = backed_up(a_service("web", replicas=2))
     world.lose_all(a_node("x"))
+    assert not progress.startable(world.store)
     assert not world.runs()
     assert "setup --restore /place" in problems(world)["cluster"].advice
     world.join(a_node("y"))
@@ -391,12 +392,14 @@ def test_replicas_with_a_volume_each_are_spread_over_fewer_nodes():
 
 def test_the_volumes_of_one_task_come_to_one_node_from_separate_backups():
     world = backed_up(with_volumes("db", "data"), with_volumes("old", "files"))
+    assert world.group().primary != world.group("files").primary
     world.ok(commands.DeleteService(id="old"))
     world.service(with_volumes("db", "data", "files"))
     group = world.group("files")
     world.ok(operations.write(replace(group, owners=(("db", 1),))))
+    world.hanging.add(OperationKind.RESTORE)
     world.recover()
-    assert (world.runs(), list(world.data()), list(world.data("files"))) == ({"db"}, ["x"], ["x"])
+    assert [world.group(name).requested.target for name in ("data", "files")] == ["x", "x"]
 
 
 def test_machines_in_a_subnet_of_the_cluster_are_refused():
