@@ -112,7 +112,12 @@ async def require_cluster_lost(store: Store, *, besides: str = "") -> None:
     managers = [addr for node_id, addr in store.manager_addrs().items() if node_id != besides]
     # A recovery that has just begun will restore volumes by itself, and has no --force.
     recovery = store.recovery if store.recovery and not store.recovery.request_id else None
-    alive = await join.find_alive(managers, store.cluster.root_ca.cert)
+    running: list[str] = []
+    async with trio.open_nursery() as nursery:  # at once: a lost machine takes seconds to time out
+        if recovery:
+            named = {survivor.id for survivor in recovery.survivors}
+            nursery.start_soon(_find_running_workers, store, named, running)
+        alive = await join.find_alive(managers, store.cluster.root_ca.cert)
     message = f"the cluster of this backup still runs: one of its managers answers at {alive}"
     if alive and recovery:
         raise FailedPrecondition(
@@ -128,17 +133,20 @@ async def require_cluster_lost(store: Store, *, besides: str = "") -> None:
             "keeps what has changed since the backup; if that manager has an older state, or to "
             "create a second cluster all the same, use --force",
         )
-    if recovery:
-        await _require_workers_named(store, {survivor.id for survivor in recovery.survivors})
+    if running:  # backups would take the place of their data
+        raise FailedPrecondition(
+            f"these nodes of the lost cluster still run, and may have newer data than the backups: "
+            f"{', '.join(sorted(running))}",
+            advice="name their machines too, which keeps that data; or switch them off",
+        )
 
 
-async def _require_workers_named(store: Store, named: Collection[str]) -> None:
-    """Refuse to leave out a worker that still runs. Backups would take the place of its data."""
+async def _find_running_workers(store: Store, named: Collection[str], running: list[str]) -> None:
+    """Add to ``running`` each worker of a backup that still answers, unless it is ``named``."""
     assert store.cluster is not None
     authority = store.cluster.root_ca.cert
     # The state has only the managers' ports. ``setup`` gives all nodes the same.
     ports = {addresses.split_host_port(addr)[1] for addr in store.manager_addrs().values()}
-    running: list[str] = []
 
     async def ask(node: Node) -> None:
         addrs = [addresses.join_host_port(node.status.addr, port) for port in sorted(ports)]
@@ -149,12 +157,6 @@ async def _require_workers_named(store: Store, named: Collection[str]) -> None:
         for node in store.nodes():
             if node.status.addr and node.id not in named and not node.manager_addr:
                 nursery.start_soon(ask, node)
-    if running:
-        raise FailedPrecondition(
-            f"these nodes of the lost cluster still run, and may have newer data than the backups: "
-            f"{', '.join(sorted(running))}",
-            advice="name their machines too, which keeps that data; or switch them off",
-        )
 
 
 def former_nodes(store: Store) -> tuple[FormerNode, ...]:

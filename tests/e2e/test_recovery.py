@@ -84,6 +84,7 @@ def test_a_bucket_and_a_password_bring_a_lost_cluster_back(old_laptop, tmp_path_
         assert "is back, and its services run" in laptop.run(*command)
         for host in "bc":
             assert "before the fire" in _visit(laptop, host, home / "root.pem")
+        eventually(lambda: "1/2" not in laptop.run("image", "ls"), "the images have their copies")
         assert "No problems" in laptop.run("status")
         assert "ci" in laptop.run("client", "ls", "-q").split()
 

@@ -197,7 +197,7 @@ def _access_chores(app: App) -> Iterator[Chore]:
         yield Chore(text=f"give the clients of {name_first(published, _NAMED)} the new addresses")
     if names := sorted(client["Name"] for client in app.client.get("/swarmlet/clients") or ()):
         yield Chore(
-            text=f"the clients {name_first(names, _NAMED)} still have the old managers' addresses",
+            text=f"give the new managers' addresses to the clients: {name_first(names, _NAMED)}",
             advice="for each: swarmlet client renew NAME --credential",
         )
     if (app.client.get("/swarm")["Spec"].get("EncryptionConfig") or {}).get("AutoLockManagers"):

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from swarmlet.control.problems.subjects import service_problem
 from swarmlet.control.recovery import needs, volumes
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import notes
 from swarmlet.model.constraints import Constraint, node_matches, parse_constraint
 from swarmlet.model.naming import FORMER_LABELS
 from swarmlet.model.objects import Service
@@ -18,6 +17,7 @@ from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.state.lookup import node_name
 from swarmlet.state.stopping import held_services, is_held
 from swarmlet.state.store import StoreView
 
@@ -62,8 +62,8 @@ def loading_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
     if recovery.request_id and not recovery.has_tried_images and needs.missing_images(view):
         yield "images: reading the backup"
     for group in filter(needs.is_loading, volumes.lost_groups(view)):
-        for op in group.operations[:1] or filter(None, [group.requested]):
-            yield f"{group.title}: {notes.operation_line(view, group, op)}"
+        for op in group.operations:
+            yield f"{group.title}: loading on node {node_name(view, op.target)}"
 
 
 def loaded_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:

@@ -203,7 +203,8 @@ class ImageLeaderTask(LeaderTask):
         lacks_copy = any(service and mirror.missing_copy(view, service) for service in services)
         if lacks_copy:
             self._is_wanted.set()
-        if lacks_copy or change.nodes or change.cluster:
+        # A recovery brings each image to one node, and its other copies must follow.
+        if lacks_copy or change.nodes or change.cluster or change.of(view.recoveries):
             self._changed.set()
 
     async def leader(self) -> ImageLeader:
