@@ -3,6 +3,7 @@
 import os
 import shlex
 import stat
+import tarfile
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -77,6 +78,8 @@ async def _extract(stream: ArchiveStream, folder: Path) -> None:
     if compressor:
         files.require_program(compressor)
         options.append(f"--{compressor}")
+    else:
+        _require_header(head)
     tail = head
     try:
         async with files.piped(*TAR, *_EXTRACT, *options, end="stdin", cwd=folder) as pipe:
@@ -85,10 +88,24 @@ async def _extract(stream: ArchiveStream, folder: Path) -> None:
                 await pipe.send_all(piece)
                 tail = tail[-len(_END) :] + piece[-len(_END) :]
     except files.ProgramFailed as exc:
-        raise InvalidInput(f"the archive cannot be unpacked: {exc.message}") from exc
+        raise InvalidInput(
+            f"the archive cannot be unpacked: {exc.message}",
+            advice="make it again, or upload a folder",
+        ) from exc
     # tar accepts an archive that is cut off between two files. A compressor notices that itself.
     if not compressor and not tail.endswith(_END):
-        raise InvalidInput("the archive ends early, or is no tar archive", advice="make it again")
+        raise InvalidInput("the archive ends early", advice="make it again")
+
+
+def _require_header(head: bytes) -> None:
+    """Refuse what is no archive at once. tar would search all of it for a header first."""
+    try:
+        tarfile.TarInfo.frombuf(head[: tarfile.BLOCKSIZE], "utf-8", "surrogateescape")
+    except tarfile.HeaderError:
+        raise InvalidInput(
+            "the upload is no tar archive, or an empty one",
+            advice="unpack it on your machine, and upload the folder; --no-unpack keeps a file",
+        ) from None
 
 
 def _entries(folder: Path) -> list[str]:
