@@ -186,7 +186,11 @@ def conclude(
         group = with_earlier_backup(view, group, op.backup.repository, reply.earlier)
         if op.backup.is_new:
             group = as_chosen(group, op.names)
-    group = _with_result(_after_success(group, op, reply, now), op, message, now)
+    group = _after_success(group, op, reply, now)
+    if reply.has_failed_part:
+        # It has served the schedule: a part that always fails must not cause endless retries.
+        return fail(view, group, op, message, now)
+    group = _with_result(group, op, message, now)
     # A cleanup has a message only if it has set data aside, which may hold writes that are missed.
     is_warning = op.kind is Kind.CLEANUP or bool(reply.warnings)
     return write(group, message, warning=is_warning)

@@ -216,3 +216,5 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backups: tuple[ListedBackup, ...] = ()
     #: The last backup of an earlier volume, if the one that was just made is marked as a new one's.
     earlier: ListedBackup | None = None
+    #: The backup was saved, but counts as failed, since a part of its command has.
+    has_failed_part: bool = False

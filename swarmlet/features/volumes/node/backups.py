@@ -16,7 +16,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.commands import BackupCommands
+from swarmlet.features.volumes.node.commands import BackupCommands, CommandResult
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
     INCOMPLETE,
@@ -79,10 +79,10 @@ class VolumeBackups:
                 hidden.update(hidden_data_warnings(details, request.names))
         return replace(reply, warnings=(*reply.warnings, *sorted(hidden)))
 
-    async def _run_command(self, request: BackUpVolumes) -> tuple[str, ...]:
-        """Run the command that comes before the backup, if any. Returns warnings."""
+    async def _run_command(self, request: BackUpVolumes) -> CommandResult:
+        """Run the command that comes before the backup, if any."""
         if not (request.backup.command and request.container):
-            return ()
+            return CommandResult()
         return await self._commands.run(request.backup.command, request.container, request.names)
 
     # --- tar --------------------------------------------------------------------------------------
@@ -91,7 +91,7 @@ class VolumeBackups:
         path = trio.Path(request.backup.repository)
         if await path.exists():
             raise FailedPrecondition(f"{path} exists already")
-        warnings = await self._run_command(request)
+        command = await self._run_command(request)
         partial = path.with_name(path.name + durable.TEMPORARY)
         await partial.unlink(missing_ok=True)
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
@@ -117,7 +117,11 @@ class VolumeBackups:
         finally:
             with trio.CancelScope(shield=True):
                 await partial.unlink(missing_ok=True)
-        return VolumeReply(message=f"backed up to {path}", warnings=warnings)
+        return VolumeReply(
+            message=f"backed up to {path}",
+            warnings=command.warnings,
+            has_failed_part=command.has_failed_part,
+        )
 
     # --- restic -----------------------------------------------------------------------------------
 
@@ -133,7 +137,8 @@ class VolumeBackups:
         foreign = earlier_volume.earlier_backup([b.listed for b in earlier], new_since, last)
         if foreign:
             repository.marks = [NEW_VOLUME]
-        warnings = list(await self._run_command(request))
+        command = await self._run_command(request)
+        warnings = list(command.warnings)
         saved = await self._save(request, repository, earlier)
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
@@ -156,7 +161,8 @@ class VolumeBackups:
             )
         else:
             since = Instant(0)
-        warnings += await _forget_expired(repository, request, backups, since)
+        if not command.has_failed_part:  # bad dumps must not push out the good ones
+            warnings += await _forget_expired(repository, request, backups, since)
         ident = backups[-1].id
         return VolumeReply(
             message=f"backed up as {ident[:8]} to {spec.repository}",
@@ -168,6 +174,7 @@ class VolumeBackups:
                 since=since,
             ),
             earlier=foreign,
+            has_failed_part=command.has_failed_part,
         )
 
     async def _save(

@@ -1,12 +1,6 @@
-"""Runs a user's shell command in a container, so that it fails if any of its parts fails.
+"""Runs the user's command that comes before a backup."""
 
-A plain ``sh -c`` reports only the last part: ``pg_dump | gzip`` would succeed without a dump.
-"""
-
-import re
-import shlex
-import signal
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -15,59 +9,28 @@ import trio
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
 from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes.node.shells import choose_shell
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.json_types import Json
 from swarmlet.model.volumes.requests import COMMAND_TIMEOUT
-
-#: The status of a pipe whose reader has ended before its writer, as ``head`` and ``grep -q`` do.
-PIPE_CLOSED: Final = 128 + signal.SIGPIPE
-
-#: The shells that see a failure inside a pipe. The ``sh`` of Debian 12 and Ubuntu does not, but
-#: their images have bash. Its options keep what that ``sh`` does with ``echo`` and ``$(…)``.
-_PIPE_SHELLS: Final = (
-    ("sh", "-e", "-o", "pipefail"),
-    ("bash", "-e", "-o", "pipefail", "-O", "xpg_echo", "-O", "inherit_errexit"),
-)
-
-_PIPE: Final = re.compile(r"(?<!\|)\|(?!\|)")
-
-_PIPE_UNCHECKED: Final = (
-    "the image has no shell that notices a failure before a pipe (|), so the command may have "
-    "failed there; write to a file in place of the pipe"
-)
-
-#: A pipe that another shell runs, as in ``su postgres -c "pg_dump | gzip"``.
-_INNER_PIPE: Final = re.compile(r"""\b(sh|bash|su)\b[^|;\n]* -\w*c +["'][^"']*?""" + _PIPE.pattern)
-
-_INNER_PIPE_UNCHECKED: Final = (
-    "the command's inner shell overlooks a failure before its pipe (|); "
-    "move the pipe out of the quotes, or set pipefail there"
-)
 
 #: Docker closes even a detached command's output, 4 s after its end. A background process that
 #: printed to it would die of SIGPIPE. This line also marks a backup's command, of any release.
 _FIRST_LINE: Final = "exec >/dev/null 2>&1\n"
 
 
-class Shell(NamedTuple):
-    """A shell with its options, and warnings of the failures that it would miss."""
+_PART_FAILED: Final = (
+    "a part of the command before the backup has failed, so its dump may be bad, and no backup "
+    "expires; to see its output, run it with swarmlet exec; if that part may fail, add || true"
+)
 
-    argv: tuple[str, ...]
+
+class CommandResult(NamedTuple):
+    """What there is to say of a command that has ended well."""
+
     warnings: tuple[str, ...] = ()
-
-
-async def strict_shell(
-    command: str, run: Callable[[Sequence[str]], Awaitable[int | None]]
-) -> Shell:
-    """The shell for a command. ``run`` runs a program in its container, and returns the status."""
-    if not _PIPE.search(command):
-        return Shell(("sh", "-e"))
-    has_inner_pipe = _INNER_PIPE.search(command) and "pipefail" not in command
-    for argv in _PIPE_SHELLS:
-        # Through sh: engines differ in how they report a program that does not exist.
-        if await run(("sh", "-c", shlex.join((*argv, "-c", ":")))) == 0:
-            return Shell(argv, (_INNER_PIPE_UNCHECKED,) if has_inner_pipe else ())
-    return Shell(("sh", "-e"), (_PIPE_UNCHECKED,))
+    #: That part may be the dump, or one without meaning. So the backup fails, but is saved.
+    has_failed_part: bool = False
 
 
 class BackupCommands:
@@ -84,22 +47,22 @@ class BackupCommands:
         #: The exec IDs of the commands that have had their hour.
         self._overdue: set[str] = set()
 
-    async def run(self, command: str, container: str, names: Collection[str]) -> tuple[str, ...]:
-        """Run a command for the backup of some volumes. Returns warnings; raises SwarmletError."""
+    async def run(self, command: str, container: str, names: Collection[str]) -> CommandResult:
+        """Run a command for the backup of some volumes. Raises SwarmletError."""
 
         async def probe(argv: Sequence[str]) -> int | None:
             async with self._pauser.between_pauses():  # the engine cannot enter a frozen container
                 ident = await self._engine.execute(container, argv)
             return await self._wait(ident)
 
-        shell = await strict_shell(command, probe)
-        ident = await self._start_alone(
-            container, (*shell.argv, "-c", _FIRST_LINE + command), names
-        )
+        shell = await choose_shell(command, probe)
+        ident = await self._start_alone(container, (*shell.argv, _FIRST_LINE + command), names)
         status = await self._wait(ident)
+        if shell.is_partial_failure(status):
+            return CommandResult((_PART_FAILED,), has_failed_part=True)
         if status != 0:
             raise FailedPrecondition(f"the command before the backup {_failure(status)}")
-        return shell.warnings
+        return CommandResult(shell.warnings)
 
     async def _start_alone(
         self, container: str, argv: Sequence[str], names: Collection[str]
@@ -149,9 +112,4 @@ def _is_running_command(details: Json) -> bool:
 def _failure(status: int | None) -> str:
     if status is None:
         return "did not end within an hour; no other starts while it runs"
-    if status == PIPE_CLOSED:
-        return f"ended with status {status}: a part of a pipe was cut off, as by head or grep -q"
-    return (
-        f"ended with status {status}, and each of its parts must succeed; "
-        "to see its output, run it with swarmlet exec"
-    )
+    return f"ended with status {status}; to see its output, run it with swarmlet exec"

@@ -17,7 +17,7 @@ from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import Container, HealthCheck
 from swarmlet.errors import EngineError, FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import RequestRefused, VerifyBackup
-from swarmlet.features.volumes.node.commands import PIPE_CLOSED, strict_shell
+from swarmlet.features.volumes.node.shells import Shell, choose_shell
 from swarmlet.model.secret_files import files_of, mount_at
 from swarmlet.model.specs import ContainerSpec, Mount, VolumeOptions
 from swarmlet.model.volumes.labels import VERIFY_COMMAND
@@ -107,10 +107,13 @@ class VerificationRunner:
             passed.append("its health check")
         if command:  # without a health check, only the command tells when the service is up
             retry_for = 0 if check else START_TIME
-            shell = await strict_shell(command, partial(self._status_of, container_id))
-            argv = (*shell.argv, "-c", command)
-            await self._require(container_id, "the command", argv, retry_for, COMMAND_TIMEOUT)
-            passed.append("; ".join(("the command", *shell.warnings)))
+            shell = await choose_shell(command, partial(self._status_of, container_id))
+            argv = (*shell.argv, command)
+            status = await self._require(
+                container_id, "the command", argv, retry_for, COMMAND_TIMEOUT, shell=shell
+            )
+            warnings = ("a part before its last one has failed",) if status else shell.warnings
+            passed.append("; ".join(("the command", *warnings)))
         return f"the service passed {' and '.join(passed)}"
 
     async def _status_of(self, container_id: str, argv: Sequence[str]) -> int | None:
@@ -126,8 +129,13 @@ class VerificationRunner:
         argv: Sequence[str],
         retry_for: float,
         run_limit: float,
-    ) -> None:
-        """Retry a command for ``retry_for`` seconds until it passes. Raises FailedPrecondition."""
+        *,
+        shell: Shell | None = None,
+    ) -> int | None:
+        """Retry a command for ``retry_for`` seconds until it passes, and return its status.
+
+        Raises FailedPrecondition.
+        """
         deadline = trio.current_time() + retry_for
         while True:
             status = None
@@ -138,12 +146,8 @@ class VerificationRunner:
                 status, output = await run_attached(self._engine, exec_id, run_limit, _LAST_BYTES)
             except (EngineError, NotFound) as exc:
                 outcome = f"could not be run: {exc.message}"
-            if status == 0:
-                return
-            if status == PIPE_CLOSED and "pipefail" in argv:
-                # ``zcat dump.gz | grep -q orders`` has found its answer, and is no failure.
-                argv = ("sh", "-e", "-c", argv[-1])
-                continue
+            if status == 0 or (shell and shell.is_partial_failure(status)):
+                return status
             _require_running(convert.parse_container(await self._engine.inspect(container_id)))
             if trio.current_time() >= deadline:
                 outcome = f"ended with status {status}" if status else outcome

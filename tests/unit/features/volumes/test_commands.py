@@ -15,12 +15,14 @@ from swarmlet.model.volumes.records import BackupSpec
 
 from tests.unit.features.volumes.test_server import FolderEngine, server_of
 
-#: The programs of each image, besides ``cat``, ``head``, ``sleep`` and ``yes``.
+#: The programs of each image, besides TOOLS.
 IMAGES = {
     "alpine": {"sh": "busybox"},
     "debian": {"sh": "dash", "bash": "bash"},
     "only dash": {"sh": "dash"},
 }
+
+TOOLS = ("cat", "grep", "head", "ls", "mkdir", "rm", "sleep", "yes")
 
 #: It notes its start and its end, and runs until the file ``go`` exists.
 SLOW_DUMP = "echo begin >>log; until [ -e go ]; do sleep 0.02; done; echo end >>log"
@@ -35,7 +37,7 @@ class ShellEngine(FolderEngine):
         self.execs = {}
         self.waits = 0
         (root / "bin").mkdir()
-        programs = {name: name for name in ("cat", "head", "sleep", "yes")} | IMAGES[image]
+        programs = {name: name for name in TOOLS} | IMAGES[image]
         for name, program in programs.items():
             (root / "bin" / name).symlink_to(shutil.which(program) or pytest.skip(program))
 
@@ -114,6 +116,17 @@ async def node(request, tmp_path, monkeypatch):
         await process.wait()
 
 
+@pytest.fixture
+def without_probes(monkeypatch):
+    """bash is chosen without asking, so that the engine's execs are only the dumps."""
+
+    async def probe(argv):
+        return 0 if argv[-1].startswith("bash") else 1
+
+    choose = commands.choose_shell
+    monkeypatch.setattr(commands, "choose_shell", lambda command, _: choose(command, probe))
+
+
 usual_images = pytest.mark.parametrize("node", ["alpine", "debian"], indirect=True)
 
 
@@ -122,25 +135,66 @@ usual_images = pytest.mark.parametrize("node", ["alpine", "debian"], indirect=Tr
     "command",
     [
         "no_dump | cat >dump",
-        "no_dump >dump; echo done",
-        "no_dump >one\necho >two\n",
-        "{ no_dump; echo rest; } | cat >dump",
-        "for db in a b; do [ $db = b ] >$db; done",
-        "rows=$(no_dump); echo $rows | cat >dump",
+        "no_dump | grep -v noise | cat >dump",
         "no_dump | cat >new && echo renamed",
-        "yes | head -n 1 >dump",
+        "echo lock; no_dump",
+        "set -e; no_dump; echo done",
+        "echo lock; exit 113",
     ],
 )
-async def test_a_command_that_fails_in_any_part_fails_the_backup(node, command):
+async def test_a_command_whose_last_part_fails_saves_nothing(node, command):
     with pytest.raises(FailedPrecondition, match="the command before the backup ended with status"):
         await node.back_up(command)
     assert not list(node.root.glob("*.tar"))
 
 
 @usual_images
-async def test_a_part_may_fail_if_the_command_says_so(node):
-    reply = await node.back_up("no_cleanup || true; echo rows | cat >log")
-    assert (node.log(), reply.warnings) == (["rows"], ())
+@pytest.mark.parametrize(
+    "dump",
+    [
+        "no_dump >dump",
+        "no_dump | cat >dump",
+        "for db in a b; do [ $db = b ] >$db; done",
+        "rows=$(no_dump)",
+        "rm old.sql; no_dump",
+        "rm old.sql || true; no_dump",
+        "if rm old.sql; then :; fi; no_dump",
+        "trap 'echo bye' EXIT; no_dump",
+    ],
+)
+async def test_all_parts_run_after_one_that_fails_and_the_backup_is_saved_as_failed(node, dump):
+    reply = await node.back_up(f"echo lock >log; {dump}\necho unlock >>log; exit 0")
+    assert (node.log(), reply.has_failed_part) == (["lock", "unlock"], True)
+    assert list(node.root.glob("*.tar"))
+
+
+@usual_images
+@pytest.mark.parametrize(
+    "before",
+    [
+        "no_cleanup || true;",
+        "rm old.sql;",
+        "mkdir dumps; mkdir dumps; rm old.sql\n",
+        "rm old.sql; [ $? = 1 ] &&",
+        "yes | grep -q y &&",
+        "yes | head -n 1;",
+        "ls *.sql 2>&1 | cat &&",
+        "ls dump ||",
+        "echo new | grep old | cat;",
+    ],
+)
+async def test_a_step_that_fails_in_a_working_command_does_not_fail_the_backup(node, before):
+    reply = await node.back_up(f"{before} echo rows | cat >log")
+    assert (node.log(), reply.has_failed_part) == (["rows"], False)
+
+
+@usual_images
+@pytest.mark.parametrize(
+    "command",
+    ["{ no_dump; echo; } | cat", "for db in a b; do [ $db = b ]; done | cat", "no_dump | head"],
+)
+async def test_a_failure_that_a_shell_can_miss_gets_at_least_a_warning(node, command):
+    assert (await node.back_up(command)).warnings
 
 
 @usual_images
@@ -151,13 +205,15 @@ async def test_a_trap_undoes_the_first_step_of_a_command_that_fails(node):
 
 
 async def test_a_command_that_was_written_for_dash_prints_the_same_in_bash(node):
-    await node.back_up(r"echo -n 'a\tb' | cat >log")
-    assert (node.engine.folder() / "log").read_text() == "a\tb"
+    await node.back_up(r"echo -n 'a\tb' {c,d} | cat >log")
+    assert (node.engine.folder() / "log").read_text() == "a\tb {c,d}"
 
 
 @pytest.mark.parametrize("node", ["only dash"], indirect=True)
 async def test_a_pipe_that_no_shell_of_the_image_can_check_gets_a_warning(node):
-    assert (await node.back_up("true || false")).warnings == ()
+    assert (await node.back_up("true && true\n")).warnings == ()
+    assert "semicolon" in (await node.back_up("no_dump; echo unlock >log")).warnings[0]
+    assert node.log() == ["unlock"]
     assert "before a pipe" in (await node.back_up("no_dump | cat")).warnings[0]
     assert "before a pipe" in await node.verify("no_query | cat")
 
@@ -176,6 +232,7 @@ async def test_a_pipe_in_an_inner_shell_gets_a_warning(node, command, is_warned)
     assert ("inner shell" in "".join((await node.back_up(command)).warnings)) is is_warned
 
 
+@pytest.mark.usefixtures("without_probes")
 @pytest.mark.parametrize("after", ["a new leader", "a new daemon", "another replica"])
 async def test_a_dump_waits_for_the_one_that_an_abandoned_backup_has_left_running(node, after):
     async with trio.open_nursery() as abandoned:
@@ -192,6 +249,7 @@ async def test_a_dump_waits_for_the_one_that_an_abandoned_backup_has_left_runnin
     assert node.log() == ["begin", "end", "begin", "end"]
 
 
+@pytest.mark.usefixtures("without_probes")
 async def test_a_dump_that_hangs_fails_later_backups_at_once_until_it_has_ended(node, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(commands, "COMMAND_TIMEOUT", 0.0)
@@ -211,8 +269,8 @@ async def test_a_users_own_exec_does_not_hold_up_a_backup(node):
 
 
 @usual_images
-@pytest.mark.parametrize("command", ["no_dump | cat", "no_query; true", "yes | head -n 0; false"])
-async def test_a_verification_fails_if_any_part_of_its_command_does(node, command, monkeypatch):
+@pytest.mark.parametrize("command", ["no_dump | cat", "yes | head -n 0; false"])
+async def test_a_verification_fails_if_its_last_part_or_pipe_does(node, command, monkeypatch):
     monkeypatch.setattr(verification, "START_TIME", 0.0)
     monkeypatch.setattr(node.engine, "wait_exit_code", lambda i, _: node.engine.execs[i][1].wait())
     with pytest.raises(FailedPrecondition, match="the command ended with status"):
@@ -221,4 +279,9 @@ async def test_a_verification_fails_if_any_part_of_its_command_does(node, comman
 
 @usual_images
 async def test_a_verification_may_stop_reading_a_pipe_when_it_has_its_answer(node):
-    assert await node.verify("yes | head -n 0") == "the service passed the command"
+    assert "the service passed the command" in await node.verify("yes | head -n 0")
+
+
+@usual_images
+async def test_a_verification_passes_with_its_last_part_and_mentions_an_earlier_failure(node):
+    assert "a part before its last one has failed" in await node.verify("no_setup; true")

@@ -169,3 +169,11 @@ async def test_a_restore_takes_its_own_volumes_latest_backup_from_a_shared_repos
     listed = (await node.server.handle(rpc.ListBackups("data", backup, SECRET))).backups
     await node.handle(rpc.FetchVolumes, backup=backup, secret=SECRET)
     assert [entry.id for entry in listed] == restored == ["own"]
+
+
+async def test_a_backup_after_a_failed_part_of_its_command_expires_nothing(node, program):
+    program.snapshots = {"old": "volume:data"}
+    last = BackupRecord(repository="/restic", repository_id="repository", backup_id="old")
+    node.engine.wait_exit_code = mock.AsyncMock(side_effect=[0, 113])  # the probe, the command
+    reply = await back_up(node, last=last, keep=1, command="dump; unlock")
+    assert (set(program.snapshots), reply.has_failed_part) == ({"old", "new"}, True)
