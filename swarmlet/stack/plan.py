@@ -17,6 +17,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.validate.network import network_problems
 from swarmlet.model.validate.specs import restart_limit_warning, service_problems
 from swarmlet.model.volumes import default_policy
+from swarmlet.model.volumes.labels import missing_place
 from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
 from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
@@ -141,7 +142,7 @@ def validate_stack(
 
 
 def volume_warnings(root: YamlNode, stack: Stack, namespace: str) -> Sequence[Diagnostic]:
-    """What the default volume policy cannot do for a valid stack, as far as its file tells."""
+    """What the cluster may not do for the volumes of a valid stack, as far as its file tells."""
     findings = Diagnostics()
     services = FieldReader(root, "", findings).child("services")
     specs = {
@@ -156,6 +157,8 @@ def volume_warnings(root: YamlNode, stack: Stack, namespace: str) -> Sequence[Di
             if text not in said:  # both services that share a volume have the same warning
                 services.child(name).warn("volumes", text)
             said.add(text)
+        if reason := missing_place(spec):
+            services.warn(name, f"{reason}, unless the cluster's backups are on")
     return sort_diagnostics(findings.warnings)
 
 

@@ -50,6 +50,7 @@ from swarmlet.model import host_access
 from swarmlet.model.json_types import Json
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import PortConfig, ServiceSpec
+from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
@@ -255,11 +256,27 @@ def _require_workable(
     desired = {spec.name: spec for spec in decode(loaded.stack.services, list[ServiceSpec])}
     current = {name: service.details.spec for name, service in existing.items()}
     meaning.require_same_data(app, desired, current)
+    _require_backup_places(app, desired, current)
     if loaded.as_compose:
         require_privileges(app, loaded.stack.services)
     else:
         meaning.require_passable_checks(desired, current)
         meaning.require_mounted_paths(app, loaded.local_paths, desired, current)
+
+
+def _require_backup_places(
+    app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
+) -> None:
+    """The cluster refuses such a service too, but only after others have been changed."""
+    for name, spec in desired.items():
+        if reason := volume_labels.missing_place(spec, current.get(name)):
+            try:
+                backups = app.client.find("/swarmlet/cluster-backups") or {}
+            except SwarmletError:
+                return  # only an admin may ask
+            if backups.get("Place"):
+                return
+            raise InvalidSpec(f"service {name}: {reason}", advice=volume_labels.GIVE_PLACE)
 
 
 def _name_unchecked(app: App, images: Sequence[str]) -> None:

@@ -311,16 +311,8 @@ def require_backup_place(view: StoreView, spec: ServiceSpec, old: ServiceSpec | 
         # It would take the label for a setting, and place tasks by other rules than this manager.
         subject = f"{labels.REPOSITORY.name}={labels.NO_BACKUP}"
         raise formats.older_manager("does not know this value", subject=subject)
-    if view.cluster_backups or labels.REPOSITORY.name in spec.labels:
-        return
-    # What a service had while the cluster's backups were on must not block its other changes.
-    kept = old.labels if old and labels.REPOSITORY.name not in old.labels else {}
-    for label in labels.NEED_PLACE:
-        if label.name in spec.labels and label.name not in kept:
-            raise InvalidInput(
-                f"service {spec.name}: label {label.name} needs {labels.REPOSITORY.name}",
-                advice="set that label, or let an admin run swarmlet backup enable PLACE",
-            )
+    if view.cluster_backups is None and (reason := labels.missing_place(spec, old)):
+        raise InvalidInput(f"service {spec.name}: {reason}", advice=labels.GIVE_PLACE)
 
 
 def cluster_spec(view: StoreView) -> BackupSpec | None:

@@ -268,6 +268,8 @@ _REQUIRES: Final = (
 #: Labels that have no effect without a place for backups: the service's own, or the cluster's.
 NEED_PLACE: Final = (SCHEDULE, KEEP, VERIFY, VERIFY_COMMAND)
 
+GIVE_PLACE: Final = "set that label, or let an admin run swarmlet backup enable PLACE"
+
 
 def max_age(labels: Mapping[str, str]) -> int:
     """The maximum age of a volume copy for an automatic failover, in nanoseconds."""
@@ -282,6 +284,18 @@ def is_opted_out(labels: Mapping[str, str]) -> bool:
 def wants_no_backup(labels: Mapping[str, str]) -> bool:
     """Whether a service has opted out of the cluster's backups."""
     return labels.get(REPOSITORY.name) == NO_BACKUP
+
+
+def missing_place(spec: ServiceSpec, old: ServiceSpec | None = None) -> str:
+    """Says which new setting has no effect unless the cluster's backups are on; "" if none."""
+    if REPOSITORY.name in spec.labels:
+        return ""
+    # What a service had while the cluster's backups were on must not block its other changes.
+    kept = old.labels if old and REPOSITORY.name not in old.labels else {}
+    for label in NEED_PLACE:
+        if label.name in spec.labels and label.name not in kept:
+            return f"label {label.name} needs {REPOSITORY.name}"
+    return ""
 
 
 def has_settings(spec: ServiceSpec) -> bool:

@@ -722,6 +722,26 @@ def test_validate_and_config_need_no_daemon(cli, api, shop):
     assert not api.requests
 
 
+def test_a_schedule_without_a_place_is_told_before_any_service_is_changed(cli, api, tmp_path):
+    file = tmp_path / "data.yml"
+    file.write_text("""\
+services:
+  web: {image: a}
+  db: {image: a, volumes: ["rows:/d"], deploy: {x-swarmlet: {backup: {schedule: "@daily"}}}}
+volumes: {rows: {}}
+""")
+    checked = cli("stack", "validate", str(file))
+    assert "needs swarmlet.backup.to, unless the cluster's backups are on" in checked.err
+    assert checked.status == 0
+    api.on("GET /services", [])
+    api.on("GET /swarmlet/cluster-backups", {"Place": ""})
+    refused = cli("stack", "deploy", "-c", str(file), "shop")
+    assert "shop_db: label swarmlet.backup.schedule needs swarmlet.backup.to" in refused.err
+    assert {request.method for request in api.requests} == {"GET"}
+    api.on("GET /swarmlet/cluster-backups", {"Place": "/backups"})
+    assert "needs" not in cli("stack", "deploy", "--dry-run", "-c", str(file), "shop").err
+
+
 def test_validate_says_where_the_default_volume_policy_cannot_apply(cli, tmp_path):
     file = tmp_path / "data.yml"
     file.write_text("""\
