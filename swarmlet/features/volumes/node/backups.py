@@ -16,7 +16,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.commands import BackupCommands, CommandResult
+from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutcome
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
     INCOMPLETE,
@@ -79,10 +79,10 @@ class VolumeBackups:
                 hidden.update(hidden_data_warnings(details, request.names))
         return replace(reply, warnings=(*reply.warnings, *sorted(hidden)))
 
-    async def _run_command(self, request: BackUpVolumes) -> CommandResult:
+    async def _run_command(self, request: BackUpVolumes) -> CommandOutcome:
         """Run the command that comes before the backup, if any."""
         if not (request.backup.command and request.container):
-            return CommandResult()
+            return CommandOutcome()
         return await self._commands.run(request.backup.command, request.container, request.names)
 
     # --- tar --------------------------------------------------------------------------------------

@@ -25,7 +25,7 @@ _PART_FAILED: Final = (
 )
 
 
-class CommandResult(NamedTuple):
+class CommandOutcome(NamedTuple):
     """What there is to say of a command that has ended well."""
 
     warnings: tuple[str, ...] = ()
@@ -47,7 +47,7 @@ class BackupCommands:
         #: The exec IDs of the commands that have had their hour.
         self._overdue: set[str] = set()
 
-    async def run(self, command: str, container: str, names: Collection[str]) -> CommandResult:
+    async def run(self, command: str, container: str, names: Collection[str]) -> CommandOutcome:
         """Run a command for the backup of some volumes. Raises SwarmletError."""
 
         async def probe(argv: Sequence[str]) -> int | None:
@@ -59,10 +59,10 @@ class BackupCommands:
         ident = await self._start_alone(container, (*shell.argv, _FIRST_LINE + command), names)
         status = await self._wait(ident)
         if shell.is_partial_failure(status):
-            return CommandResult((_PART_FAILED,), has_failed_part=True)
+            return CommandOutcome((_PART_FAILED,), has_failed_part=True)
         if status != 0:
             raise FailedPrecondition(f"the command before the backup {_failure(status)}")
-        return CommandResult(shell.warnings)
+        return CommandOutcome(shell.warnings)
 
     async def _start_alone(
         self, container: str, argv: Sequence[str], names: Collection[str]

@@ -118,7 +118,7 @@ async def node(request, tmp_path, monkeypatch):
 
 @pytest.fixture
 def without_probes(monkeypatch):
-    """bash is chosen without asking, so that the engine's execs are only the dumps."""
+    """The shell is chosen without asking, so that the engine's execs are only the dumps."""
 
     async def probe(argv):
         return 0 if argv[-1].startswith("bash") else 1
