@@ -79,7 +79,7 @@ def test_a_bucket_and_a_password_bring_a_lost_cluster_back(old_laptop, tmp_path_
         assert laptop.shell("b", "docker volume ls -q") == "", "nothing has started empty"
 
         laptop.run("node", "update", "--label-add=disk=fast", "c")
-        laptop.run("volume", "rm", "-f", "guestbook_notes")
+        laptop.run("volume", "rm", "-f", "--yes", "guestbook_notes")
         laptop.run("start", "guestbook_notes")
         assert "is back, and its services run" in laptop.run(*command)
         for host in "bc":
