@@ -48,7 +48,8 @@ def serving(playground: Playground, folder: Path, key: str) -> Iterator[Bucket]:
     options = (f"--addr={host}:{port}", f"--auth-key={','.join(keys.values())}", "--config=")
     # Without hashes, or it would read each file once more for each request.
     command = ["rclone", "serve", "s3", "--quiet", "--etag-hash=", *options, str(folder)]
-    with subprocess.Popen(command) as server:
+    # It logs an error whenever restic removes a file from a folder that has others.
+    with subprocess.Popen(command, stderr=subprocess.DEVNULL) as server:
         try:
             eventually(lambda: _listens(host, port), "the S3 server listens")
             yield Bucket(f"s3:http://{host}:{port}/bucket/prod", keys)
