@@ -355,8 +355,8 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     if not repository:
         raise InvalidInput(
             f"{group.title} has no place for backups",
-            advice=f"name one, or set the service label {labels.REPOSITORY.name}; for all "
-            "volumes: swarmlet backup enable PLACE",
+            advice="name one with --to (to read a backup: --from), or set the service label "
+            f"{labels.REPOSITORY.name}; for all volumes: swarmlet backup enable PLACE",
         )
     cluster = view.cluster_backups
     if cluster and cluster.is_for_volumes(repository) and labels.SECRET.name not in overrides:
