@@ -16,10 +16,11 @@ from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 
 
 def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]:
+    saver = StateSaver(leader, node)
     return [
         Autoscaler(leader, node),
         CertificateLeader(leader, node),
-        StateSaver(leader, node),
+        saver,
         ImageLeaderTask(leader, node),
         NotificationLeader(leader, node),
         UsageRecorder(leader, node),
@@ -27,5 +28,5 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         ReleaseMonitor(leader, node),
         JobLogCollector(leader, node),
         deployment_loop(leader, node),
-        VolumeController(leader, node),
+        VolumeController(leader, node, saver.permit_backup),
     ]

@@ -82,6 +82,7 @@ class Leader:
         members: MembershipServer,
         reachability: ReachabilityMonitor,
         *,
+        generation: int,
         feature_tasks: LeaderTaskFactory,
         now: WallClock,
         rng: Rng,
@@ -89,6 +90,7 @@ class Leader:
         self._replica = replica
         self._proposer = proposer
         self._members = members
+        self.generation = generation
         self._reachability = reachability
         self._now = now = SteadyClock(now, trio.current_time)
         self._rng = rng
@@ -123,6 +125,7 @@ class Leader:
             usage=self.dispatcher.usage,
             traffic=self.dispatcher.traffic,
             format_of=self._format_of,
+            generation=generation,
         )
         loops = [
             ReconcileLoop(spec, replica=replica, proposer=proposer, now=now)

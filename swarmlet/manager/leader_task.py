@@ -29,6 +29,8 @@ class LeaderContext(NamedTuple):
     traffic: TrafficTable
     #: The newest format that a node reads; 0 if it has no session.
     format_of: Callable[[str], int]
+    #: It grows with each ``init --force-new-cluster``.
+    generation: int
 
 
 class LeaderTask:

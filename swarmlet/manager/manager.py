@@ -7,6 +7,7 @@ from typing import Final, Protocol
 import structlog
 import trio
 
+from swarmlet.consensus.core.replication import generation_of
 from swarmlet.consensus.interface import Consensus, NotLeader, OutcomeUnknown
 from swarmlet.control import roles
 from swarmlet.errors import (
@@ -298,6 +299,7 @@ class Manager:
             self.proposer,
             self.members,
             self.reachability,
+            generation=generation_of(term),
             feature_tasks=self._feature_tasks,
             now=self._now,
             rng=self._rng,

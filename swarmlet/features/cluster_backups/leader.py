@@ -1,7 +1,7 @@
 """Saves the cluster's state and its images, on the leader. It is idle while backups are off."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
@@ -11,18 +11,19 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
-from swarmlet.control.cluster_backups import contents, timing
-from swarmlet.errors import OutOfSequence, SwarmletError
+from swarmlet.control.cluster_backups import contents, succession, timing
+from swarmlet.errors import FailedPrecondition, OutOfSequence, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.cluster_backups.node import BackupPlace
-from swarmlet.features.cluster_backups.repository import ClusterRepository, SavedState
+from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.volumes.node import files
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
+from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
 from swarmlet.model.objects import StoredImage
 from swarmlet.obs.metrics import Metric, MetricSample
-from swarmlet.runtime.clock import SECOND, Instant, format_time
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import NoteClusterBackup
@@ -36,9 +37,6 @@ _MAX_SLEEP: Final = 60.0
 
 #: Seconds between attempts to commit the result of a backup.
 _COMMIT_RETRY: Final = 1.0
-
-#: Another cluster counts as writing to the place for this long after it last has.
-_RIVAL_COUNTS: Final = 2 * 86_400 * SECOND
 
 _MAX_ERROR: Final = 1000
 
@@ -58,6 +56,7 @@ class StateSaver(LeaderTask):
         self._replica = leader.replica
         self._proposer = leader.proposer
         self._now = leader.now
+        self._generation = leader.generation
         self._node = node
         self._wakeup = Wakeup()
         #: When the state is next compared with its last backup, and whether it differed then.
@@ -65,6 +64,9 @@ class StateSaver(LeaderTask):
         self._has_changed = False
         #: The settings of the backup under way, and the scope that ends it.
         self._running: tuple[ClusterBackups, trio.CancelScope] | None = None
+        #: The last look at the place for a volume's backup: its end, and the states or the error.
+        self._looking = trio.Lock()
+        self._seen: tuple[float, list[SavedState] | str] = (-math.inf, "")
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
         if self._running and self._running[0] != view.cluster_backups:
@@ -96,7 +98,7 @@ class StateSaver(LeaderTask):
             settings = view.cluster_backups
             if trio.current_time() >= self._compare_at:
                 self._compare_at = math.inf
-                self._has_changed = contents.digest(view) != progress_of(view).contents
+                self._has_changed = self._digest(view) != progress_of(view).contents
             wait = timing.time_until_backup(view, self._now(), has_changed=self._has_changed)
             if settings is None or wait is None:
                 await self._wakeup.wait_until(self._compare_at)
@@ -108,6 +110,35 @@ class StateSaver(LeaderTask):
                     self._running = settings, scope
                     await self._back_up(settings, progress_of(view))
                 self._running = None
+
+    def _digest(self, view: StoreView) -> str:
+        # A forced cluster saves at once, since only that stops the managers that it has left out.
+        return f"{contents.digest(view)}/{self._generation}"
+
+    async def permit_backup(self, repository: str) -> None:
+        """Refuse a volume's backup if this cluster was replaced. Raises FailedPrecondition."""
+        settings = self._replica.view.cluster_backups
+        if settings is None:
+            return
+        states = await self._present_states(settings)
+        if not isinstance(states, str):
+            succession.require_own_place(self._replica.view, self._generation, states)
+        elif settings.is_for_volumes(repository):  # another repository must not fail with this one
+            raise FailedPrecondition(states)
+
+    async def _present_states(self, settings: ClusterBackups) -> list[SavedState] | str:
+        """The states in the place, or why it cannot be read. Callers at one time share a look."""
+        asked_at = trio.current_time()
+        async with self._looking:
+            if self._seen[0] <= asked_at:
+                place = self._node.part(BackupPlace)
+                try:
+                    states = await place.repository(settings.place, settings.secret).states()
+                    self._seen = trio.current_time(), states
+                except _FAILURES as exc:
+                    reason = f"the leader cannot read {settings.place}: {_describe(exc)}"
+                    self._seen = trio.current_time(), reason
+            return self._seen[1]
 
     async def _back_up(self, settings: ClusterBackups, progress: BackupProgress) -> None:
         """Make one backup, and commit how it has ended."""
@@ -134,6 +165,7 @@ class StateSaver(LeaderTask):
         repository = place.repository(settings.place, settings.secret)
         await repository.open_known(settings.cluster_repository_id)
         earlier = await repository.states()
+        succession.require_own_place(self._replica.view, self._generation, earlier)
         snapshots = {key: ident for state in earlier for key, ident in state.images.items()}
         errors = await self._save_images(repository, snapshots)
 
@@ -147,8 +179,9 @@ class StateSaver(LeaderTask):
             errors[key] for key, image in in_use.items() if key in errors and not image.cached
         ]
         manifest = contents.manifest(view, now, needed, rfc3339)
-        digest = contents.digest(view)
-        warning = _place_warning(view, settings, earlier, now)
+        manifest = replace(manifest, generation=self._generation)
+        digest = self._digest(view)
+        warning = _password_warning(view, settings)
         state = await files.in_own_thread(self._replica.snapshot())
 
         after = earlier[-1].taken_at if earlier else Instant(0)
@@ -200,26 +233,12 @@ def _describe(exc: Exception) -> str:
     return (exc.message if isinstance(exc, SwarmletError) else str(exc))[:_MAX_ERROR]
 
 
-def _place_warning(
-    view: StoreView, settings: ClusterBackups, states: Sequence[SavedState], now: Instant
-) -> str:
-    """Why the backups may be read by the wrong people, or may not be what a restore takes."""
-    assert view.cluster is not None
+def _password_warning(view: StoreView, settings: ClusterBackups) -> str:
     if name := contents.secret_with_password(view, settings.password):
         return (
             f"secret {name} has the password of the cluster's backups, with which its nodes and "
             "deployers can read all secrets; remove it"
         )
-    own_id = view.cluster.id
-    # States from before this cluster's first are those of the cluster that it was restored from.
-    first = next((n for n, state in enumerate(states) if state.cluster_id == own_id), len(states))
-    for state in reversed(states[first:]):
-        if state.cluster_id != own_id and abs(now - state.taken_at) < _RIVAL_COUNTS:
-            return (
-                f"another cluster has saved its state there at {format_time(state.taken_at)}, and "
-                "a restore takes the latest of either; on the one that is a copy or was replaced: "
-                "swarmlet backup disable"
-            )
     return ""
 
 

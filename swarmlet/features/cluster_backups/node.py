@@ -11,7 +11,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.cluster_backups import contents
+from swarmlet.control.cluster_backups import contents, succession
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.cluster_backups.repository import ClusterRepository, WrongBackupPassword
@@ -116,6 +116,8 @@ class BackupPlace(NodePart):
         cluster_id = await _open_as_admin(states, new.cluster_repository)
         if old is None or old.cluster_repository_id != cluster_id:
             await self._require_no_other_cluster(states, new.place)
+        generation = self._context.leading()[1].generation
+        succession.require_own_place(self._view(), generation, await states.states())
         volumes_id = await _open_as_admin(volumes, new.volumes_repository)
 
         # Always the same for a repository: restic tries only 20 keys, so they must not pile up.
@@ -141,7 +143,7 @@ class BackupPlace(NodePart):
         """After a loss, the backups of a new, empty cluster would hide those with the real data."""
         states = await repository.states()
         cluster = self._view().cluster
-        if states and cluster and states[-1].cluster_id != cluster.id:
+        if states and cluster and succession.latest(states).cluster_id != cluster.id:
             raise FailedPrecondition(
                 f"{place} has the backups of another cluster; the latest is of "
                 f"{format_time(states[-1].taken_at)}",

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 
@@ -19,7 +19,7 @@ from swarmlet.features.volumes.node.restic import (
     time_options,
 )
 from swarmlet.model.cluster_backups import layout
-from swarmlet.model.cluster_backups.layout import BackupManifest
+from swarmlet.model.cluster_backups.layout import BackupManifest, SavedState
 from swarmlet.model.volumes.labels import password_in
 from swarmlet.runtime import clock, durable
 from swarmlet.runtime.clock import Instant
@@ -31,16 +31,6 @@ _HOST: Final = "--host=swarmlet"
 
 class WrongBackupPassword(FailedPrecondition):
     """A repository of the cluster's backups has no key for this password."""
-
-
-class SavedState(NamedTuple):
-    """A snapshot of a cluster's state."""
-
-    id: str
-    taken_at: Instant
-    cluster_id: str
-    #: The snapshots of its images, by :func:`layout.image_key`.
-    images: Mapping[str, str]
 
 
 class ClusterRepository(Repository):
@@ -77,7 +67,8 @@ class ClusterRepository(Repository):
             images = {key: ident for key, _, ident in needs if ident in present}
             for cluster_id in snapshot.values(layout.CLUSTER_TAG):
                 date = parse_instant(snapshot.time)
-                states.append(SavedState(snapshot.id, date, cluster_id, images))
+                generation = snapshot.number(layout.GENERATION_TAG) or 0
+                states.append(SavedState(snapshot.id, date, cluster_id, images, generation))
         return sorted(states, key=lambda state: state.taken_at)
 
     async def read_manifest(self, ident: str) -> BackupManifest:
@@ -131,6 +122,7 @@ class ClusterRepository(Repository):
             work,
             contents,
             f"--tag={layout.CLUSTER_TAG}:{manifest.cluster_id}",
+            f"--tag={layout.GENERATION_TAG}:{manifest.generation}",
             *(f"--tag={layout.NEEDS_TAG}:{key}:{snapshot}" for key, snapshot in images.items()),
             *time_options(after, clock.wall_clock()),
         )

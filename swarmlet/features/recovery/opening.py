@@ -6,12 +6,14 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
+from swarmlet.control.cluster_backups import succession
 from swarmlet.control.recovery import beginning, needs, survivors, volumes
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
-from swarmlet.features.cluster_backups.repository import ClusterRepository, SavedState
+from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.recovery.lists import read_lists, temporary_cache
 from swarmlet.model.cluster_backups import layout
+from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.encryption import encryption_of
 from swarmlet.model.recovery import FoundBackup, FoundVolume, Recovery, RecoveryRequest
 from swarmlet.model.stacks import stack_of
@@ -60,7 +62,7 @@ def _choose(place: str, states: Sequence[SavedState], ident: str) -> SavedState:
     if not matching:
         latest = (f"{state.id[:8]} ({format_time(state.taken_at)})" for state in states[:-11:-1])
         raise NotFound(f"{place} has no backup {ident}", advice=f"the latest: {', '.join(latest)}")
-    return matching[-1]
+    return succession.latest(matching)
 
 
 def _begin(store: Store, request: RecoveryRequest, recovery: Recovery) -> None:

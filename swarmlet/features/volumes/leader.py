@@ -1,7 +1,7 @@
 """Runs volume operations on the leader, with one trio task for each volume group that has work."""
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -20,7 +20,7 @@ from swarmlet.control.volumes import (
     protection,
     sources,
 )
-from swarmlet.control.volumes.settings import is_lost, is_ready
+from swarmlet.control.volumes.settings import is_backed_up_to, is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.volumes.client import VolumeClient
@@ -29,6 +29,8 @@ from swarmlet.features.volumes.searches import DataSearch
 from swarmlet.manager.core.assignments import all_payloads, build_assignment, service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    BackupSpec,
     OperationKind,
     OperationPhase,
     VolumeCopy,
@@ -79,9 +81,18 @@ class _Attempt:
 
 
 class VolumeController(LeaderTask):
-    """Commits what :mod:`swarmlet.control.volumes.planner` decides, and calls the nodes."""
+    """Commits what :mod:`swarmlet.control.volumes.planner` decides, and calls the nodes.
 
-    def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
+    ``permit_backup`` gets a repository, and raises SwarmletError if no backup may go there.
+    """
+
+    def __init__(
+        self,
+        leader: LeaderContext,
+        node: FeatureContext,
+        permit_backup: Callable[[str], Awaitable[None]],
+    ) -> None:
+        self._permit_backup = permit_backup
         self._replica = leader.replica
         self._proposer = leader.proposer
         self._client = VolumeClient(node.nodes)
@@ -282,6 +293,8 @@ class VolumeController(LeaderTask):
 
     async def _call_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
         reply = VolumeReply()
+        if op.kind is OperationKind.BACKUP and op.backup:
+            await self._check_place(ident, op.backup)
         addrs = await self._client.addresses()
         view = self._replica.view
         group = self._group(ident)
@@ -298,6 +311,13 @@ class VolumeController(LeaderTask):
                 message = _verify_request(view, group, op, request)
             reply = await self._client.call(node_id, message, addrs)
         return reply
+
+    async def _check_place(self, ident: str, backup: BackupSpec) -> None:
+        """Ask before a backup goes where a restore looks. A user may save the data elsewhere."""
+        group = self._group(ident)
+        is_usual = group and is_backed_up_to(self._replica.view, group, backup.repository)
+        if is_usual or backup.secret_id == CLUSTER_KEY:
+            await self._permit_backup(backup.repository)
 
     def _recheck_copies(self, ident: str) -> None:
         self._checked.pop(ident, None)

@@ -6,13 +6,14 @@ blobs as files that are named by their digests.
 """
 
 import hashlib
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
 
 import msgspec
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.volumes.labels import is_archive, parse_repository
+from swarmlet.runtime.clock import Instant
 
 FORMAT: Final = 1
 
@@ -20,9 +21,10 @@ FORMAT: Final = 1
 STATE_FILE: Final = "state.swarm"
 MANIFEST_FILE: Final = "manifest.json"
 
-#: The kinds of tags, which have the form ``KIND:VALUE``. A state has ``cluster:ID``, and
-#: ``needs:KEY:SNAPSHOT`` for each of its images. An image has ``image:NAME@DIGEST``.
+#: The kinds of tags, which have the form ``KIND:VALUE``. A state has ``cluster:ID``,
+#: ``generation:N``, and ``needs:KEY:SNAPSHOT`` for each image. An image has ``image:NAME@DIGEST``.
 CLUSTER_TAG: Final = "cluster"
+GENERATION_TAG: Final = "generation"
 NEEDS_TAG: Final = "needs"
 IMAGE_TAG: Final = "image"
 
@@ -48,6 +50,17 @@ def volumes_repository(place: str) -> str:
 def image_key(digests: Iterable[str]) -> str:
     """Identifies an image's files. Its ID would not: a copy can gain another platform's layers."""
     return hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()[:32]
+
+
+class SavedState(NamedTuple):
+    """A snapshot of a cluster's state."""
+
+    id: str
+    taken_at: Instant
+    cluster_id: str
+    #: The snapshots of its images, by :func:`image_key`.
+    images: Mapping[str, str]
+    generation: int = 0
 
 
 class ManifestNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,6 +98,8 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int = FORMAT
     cluster_id: str
+    #: It grows with each ``init --force-new-cluster``.
+    generation: int = 0
     cluster_name: str = ""
     #: The release that wrote it, and the time of the state in RFC 3339.
     version: str

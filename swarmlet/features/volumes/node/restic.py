@@ -60,6 +60,10 @@ class _Snapshot(msgspec.Struct):
         """The values of the snapshot's tags of the form ``kind:value``."""
         return [tag.partition(":")[2] for tag in self.tags if tag.startswith(f"{kind}:")]
 
+    def number(self, kind: str) -> int | None:
+        match = re.fullmatch(r"\d{1,19}", "".join(self.values(kind)))
+        return int(match[0]) if match else None
+
 
 class _Config(msgspec.Struct):
     id: str
@@ -396,15 +400,10 @@ def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
     date = parse_instant(snapshot.time)
     is_of_new_volume = NEW_VOLUME in snapshot.tags
     backup = Backup(snapshot.id, date, names, _read_times(snapshot))
-    backup = backup._replace(is_of_new_volume=is_of_new_volume, size=_number(snapshot, "size"))
-    if (made := _number(snapshot, "made")) is not None:
+    backup = backup._replace(is_of_new_volume=is_of_new_volume, size=snapshot.number("size"))
+    if (made := snapshot.number("made")) is not None:
         return backup._replace(data_at=Instant(made), postdated_to=date)
     return backup
-
-
-def _number(snapshot: _Snapshot, kind: str) -> int | None:
-    match = re.fullmatch(r"\d{1,19}", "".join(snapshot.values(kind)))
-    return int(match[0]) if match else None
 
 
 def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:

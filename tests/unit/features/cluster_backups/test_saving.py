@@ -78,7 +78,8 @@ class Cluster:
         for name in network.members:
             network.add(name).handle(VOLUME, self._answer_as(name))
         images = mock.Mock(NodeImages, service=mock.AsyncMock(return_value=self))
-        manager = SimpleNamespace(replica=self.rig.replica, proposer=self.rig.proposer, leader=1)
+        manager = SimpleNamespace(replica=self.rig.replica, proposer=self.rig.proposer)
+        manager.leader = self.leadership = SimpleNamespace(generation=0)
         self.context = feature_context(
             nodes=network.nodes["m1"], manager=lambda: manager, directory=root, parts=[images]
         )
@@ -116,7 +117,7 @@ class Cluster:
     def lead(self):
         rig = self.rig
         leader = leader_context(replica=rig.replica, proposer=rig.proposer, now=wall_clock)
-        saver = StateSaver(leader, self.context)
+        self.saver = saver = StateSaver(leader._replace(generation=0), self.context)
         self.nursery.start_soon(saver.run)
         self.nursery.start_soon(feed_changes, rig.replica, [saver])
 
@@ -142,6 +143,8 @@ class Cluster:
 
     def become(self, cluster_id):
         self.view.cluster = replace(self.view.cluster, id=cluster_id)
+        for node in list(self.view.nodes()):
+            self.view.put_node(replace(node, created_at=wall_clock()))
 
 
 @pytest.fixture
@@ -243,15 +246,57 @@ async def test_a_restored_cluster_goes_on_in_its_place_but_a_new_one_is_refused(
     cluster.lead()
     await cluster.back_up()
     cluster.become("restored")
-    assert (await cluster.back_up()).warning == ""
-    cluster.become("c1")  # the original has come back
-    assert "another cluster has saved" in (await cluster.back_up()).warning
+    assert (await cluster.back_up()).error == ""
     await cluster.rig.proposer.propose(SetClusterBackups(settings=None))
     cluster.become("new")
     with pytest.raises(FailedPrecondition, match="backups of another cluster"):
         await cluster.enable()
     with pytest.raises(FailedPrecondition, match="has another password"):
         await cluster.enable(b"")
+
+
+async def test_a_lost_manager_that_returns_saves_nothing_until_it_has_another_place(cluster):
+    await cluster.enable()
+    cluster.lead()
+    await cluster.back_up()
+    cluster.become("restored")
+    await cluster.back_up()
+    volumes = cluster.view.cluster_backups.volumes_repository
+    await cluster.saver.permit_backup(volumes)
+    before = await cluster.repository().states()
+
+    cluster.become("c1")
+    assert "has taken over its backups" in (await cluster.back_up()).error
+    for repository in (volumes, "/of/a/service"):
+        with pytest.raises(FailedPrecondition, match="has taken over"):
+            await cluster.saver.permit_backup(repository)
+    with pytest.raises(FailedPrecondition, match="has taken over"):
+        await cluster.enable()
+    assert await cluster.repository().states() == before
+
+    cluster.place += "2"
+    await cluster.enable()
+    assert (await cluster.back_up()).error == ""
+    await cluster.saver.permit_backup("/of/a/service")
+
+
+async def test_managers_that_a_forced_cluster_has_left_out_save_nothing(cluster):
+    await cluster.enable()
+    cluster.lead()
+    first = await cluster.back_up()
+    cluster.saver._generation = 1
+    assert (await cluster.back_up()).contents != first.contents
+    cluster.saver._generation = 0
+    assert "has taken over" in (await cluster.back_up()).error
+
+
+async def test_a_place_that_cannot_be_read_stops_only_the_backups_that_go_there(cluster):
+    await cluster.enable()
+    shutil.rmtree(f"{cluster.place}/cluster")
+    cluster.lead()
+    await cluster.saver.permit_backup("/of/a/service")
+    with pytest.raises(FailedPrecondition, match="the leader cannot read"):
+        await cluster.saver.permit_backup(f"{cluster.place}/volumes")
 
 
 async def test_only_a_clusters_own_states_expire(cluster, monkeypatch):
