@@ -11,7 +11,7 @@ from swarmlet.cli.common import targets
 from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT, ObjectNameType
-from swarmlet.cli.common.services import set_stopped
+from swarmlet.cli.common.services import require_startable, set_stopped
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import wait
@@ -39,11 +39,15 @@ def stop_services(app: App, services: Sequence[ApiService], waiting: Waiting) ->
         _wait(app, services, waiting.timeout)
 
 
-def start_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
-    """Start stopped services together, and wait until all run."""
+def start_services(
+    app: App, services: Sequence[ApiService], waiting: Waiting, *, force: bool = False
+) -> None:
+    """Start stopped services together, and wait until all run; with ``force``, without data too."""
+    if not force:
+        require_startable(app, services)
     if _starts_several_of_a_stack(services):
         app.note("these start together; compose start and stack deploy follow depends_on")
-    _set_all(app, services, stopped=False)
+    _set_all(app, services, stopped=False, force=force)
     if waiting.detach:
         return
     # An update that has waited for the start may fail it. A rollback of last week must not.
@@ -124,7 +128,9 @@ def require_decided(status: ServiceProgress) -> None:
     )
 
 
-def _set_all(app: App, services: Sequence[ApiService], *, stopped: bool) -> None:
+def _set_all(
+    app: App, services: Sequence[ApiService], *, stopped: bool, force: bool = False
+) -> None:
     names = {service.spec.name for service in services}
 
     def turn(service: ApiService) -> int:
@@ -135,7 +141,7 @@ def _set_all(app: App, services: Sequence[ApiService], *, stopped: bool) -> None
         return 2 if main in names else 0
 
     for service in sorted(services, key=turn):
-        set_stopped(app, service.id, stopped=stopped)
+        set_stopped(app, service.id, stopped=stopped, force=force)
         app.out(service.spec.name)
 
 
@@ -151,7 +157,7 @@ def _wait(
 
 # --- commands -------------------------------------------------------------------------------------
 
-_ACTIONS: Final[dict[str, Callable[[App, Sequence[ApiService], Waiting], None]]] = {
+_ACTIONS: Final[dict[str, Callable[..., None]]] = {
     "stop": stop_services,
     "start": start_services,
     "restart": restart_services,
@@ -166,6 +172,10 @@ _HELP: Final = {
     "restart": "Replace the tasks of {} as an update does, one service after the other.\n\n"
     "Stopped services are started. Jobs do not run again. The order is not that of depends_on.",
 }
+
+_FORCE: Final = click.option(
+    "--force", is_flag=True, help="After a recovery: start also without the data that is not back."
+)
 
 _EXAMPLE_NAMES: Final = {targets.SERVICE: "shop_web shop_worker", targets.STACK: "shop"}
 
@@ -191,13 +201,15 @@ def _command(verb: str, *kinds: str) -> click.Command:
     @HUSH
     @TIMEOUT
     @pass_app
-    def command(app: App, names: tuple[str, ...], timeout: str, *, detach: bool) -> None:
+    def command(
+        app: App, names: tuple[str, ...], timeout: str, *, detach: bool, **own: bool
+    ) -> None:
         waiting = Waiting(detach, parse_timeout(timeout))
         services = targets.services_of(targets.find_targets(app, names, verb, kinds))
         require_allowed(app, Services=[service.id for service in services])
-        _ACTIONS[verb](app, services, waiting)
+        _ACTIONS[verb](app, services, waiting, **own)
 
-    return command
+    return _FORCE(command) if verb == "start" else command
 
 
 stop: Final = _command("stop", *targets.EITHER)

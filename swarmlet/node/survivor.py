@@ -24,7 +24,8 @@ async def require_survivor(membership: Membership, cluster_id: str) -> None:
         raise AlreadyInSwarm(
             _REFUSAL.format("as a manager with its state, which a restore would delete"),
             advice="to go on from that state without the other managers: swarmlet init "
-            "--force-new-cluster; to give it up for the backup, first run swarmlet leave --force",
+            "--force-new-cluster; to delete it and this node's stored images, first run swarmlet "
+            "leave --force",
         )
     # The node may know managers that are newer than the backup.
     known = [peer.addr for peer in membership.file.managers if peer.id != identity.node_id]

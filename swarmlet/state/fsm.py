@@ -52,6 +52,7 @@ from swarmlet.state import (
     serving,
     sidecars,
     stacks,
+    stopping,
     task_claims,
     volume_uses,
     volumes,
@@ -435,6 +436,9 @@ def _set_stopped(store: Store, command: commands.SetStopped, now: Instant) -> Ou
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
+    if command.is_stopped and stopping.is_held(store, old):
+        # As if stopped before the loss: the recovery does not start it, and its data still counts.
+        store.put(store.stopped, old.id, Instant(store.stopped[old.id] - 1))
     if command.is_stopped == (old.id in store.stopped):
         return None
     group = (old, *sidecars.sidecars_of(store, old))

@@ -22,6 +22,12 @@ def is_held(view: StoreView, service: Service) -> bool:
     return recovery is not None and view.stopped.get(service.id) == recovery.began_at
 
 
+def is_stopped_since_loss(view: StoreView, service: Service) -> bool:
+    """Whether a service has yet to start in a recovered cluster, whoever has stopped it."""
+    stopped_at = view.stopped.get(service.id)
+    return bool(view.recovery and stopped_at is not None and stopped_at <= view.recovery.began_at)
+
+
 def held_services(view: StoreView) -> list[Service]:
     services = filter(None, map(view.service, view.stopped))
     held = (service for service in services if is_held(view, service))

@@ -80,7 +80,7 @@ def test_a_bucket_and_a_password_bring_a_lost_cluster_back(old_laptop, tmp_path_
 
         laptop.run("node", "update", "--label-add=disk=fast", "c")
         laptop.run("volume", "rm", "-f", "--yes", "guestbook_notes")
-        laptop.run("start", "guestbook_notes")
+        laptop.run("start", "--force", "guestbook_notes")
         assert "is back, and its services run" in laptop.run(*command)
         for host in "bc":
             assert "before the fire" in _visit(laptop, host, home / "root.pem")

@@ -20,6 +20,7 @@ from swarmlet.control import admission, allowed_clients, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.control.https import route_notes
 from swarmlet.control.network_policies import records as network_policies
+from swarmlet.control.recovery.progress import require_data
 from swarmlet.control.releases.status import without_promotion
 from swarmlet.control.schedules import timing as schedules
 from swarmlet.control.sidecars import admission as sidecars
@@ -105,6 +106,11 @@ async def admit(
     warnings += map(SpecNotice, texts)
     admitted = Admitted(spec, requested, conflicts + warnings)
     return _with_replicas(call, admitted, old) if is_new else admitted
+
+
+def admit_start(call: ApiCall, service: Service) -> None:
+    """Check the start of a stopped service. Raises FailedPrecondition."""
+    require_data(call.unfiltered.view(), service)
 
 
 async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[SpecNotice]:

@@ -257,19 +257,25 @@ async def stop_service(call: ApiCall) -> ApiResponse:
 
 
 async def start_service(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/services/{id}/start``: give a stopped service its tasks again."""
+    """``POST /swarmlet/services/{id}/start``: give a stopped service its tasks again.
+
+    With ``force=true``, also without the data that a recovery could not bring back.
+    """
     return await _set_stopped(call, stops=False)
+
+
+async def check_start(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/services/{id}/start``: the refusal that a start would get, if any."""
+    admission.admit_start(call, find_service(await fresh_view(call), call.params["id"]))
+    return ApiResponse({})
 
 
 async def _set_stopped(call: ApiCall, *, stops: bool) -> ApiResponse:
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     policy.require_changeable(call, service)
-    if stops and is_held(view, service):
-        # A recovery starts what it has stopped itself, and knows that by the time of the stop.
-        start = SetStopped(id=service.id, is_stopped=False)
-        await call.backend.propose(start, replace(start, is_stopped=True))
-    if is_stopped(view, service) == stops:
+    # A recovery starts what it has stopped itself, so a user's stop is news then.
+    if is_stopped(view, service) == stops and not (stops and is_held(view, service)):
         return ApiResponse()
     if view.format < formats.V0_5:
         raise formats.older_manager("cannot keep a service stopped")
@@ -279,6 +285,8 @@ async def _set_stopped(call: ApiCall, *, stops: bool) -> ApiResponse:
             f"{service.spec.name} is a sidecar, which runs whenever {main.spec.name} does",
             advice=f"swarmlet service {verb} {main.spec.name}",
         )
+    if not (stops or call.flag("force")):
+        admission.admit_start(call, service)
     await call.backend.propose(SetStopped(id=service.id, is_stopped=stops))
     return ApiResponse()
 

@@ -87,6 +87,7 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/services/check-platform", DEPLOY, service_images.preview_platform),
     ("POST", "/swarmlet/services/{id}/login", DEPLOY, service_images.renew_login),
     ("POST", "/swarmlet/services/{id}/stop", DEPLOY, services.stop_service),
+    ("GET", "/swarmlet/services/{id}/start", VIEW, services.check_start),
     ("POST", "/swarmlet/services/{id}/start", DEPLOY, services.start_service),
     ("GET", "/swarmlet/services/{id}/history", VIEW, service_history.service_history),
     ("GET", "/swarmlet/clients", ADMIN, clients.list_clients),

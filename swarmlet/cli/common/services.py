@@ -57,7 +57,7 @@ def write_service(
     )
 
 
-def set_stopped(app: App, service_id: str, *, stopped: bool) -> None:
+def set_stopped(app: App, service_id: str, *, stopped: bool, force: bool = False) -> None:
     """Stop a service or start it, without waiting. Raises RemoteError or UnsupportedCommand."""
     too_old = UnsupportedCommand(
         "this manager's release of swarmlet cannot stop and start services",
@@ -65,7 +65,15 @@ def set_stopped(app: App, service_id: str, *, stopped: bool) -> None:
     )
     verb = "stop" if stopped else "start"
     with if_route_is_unknown(too_old):
-        app.client.post(f"/swarmlet/services/{quote_segment(service_id)}/{verb}")
+        path = f"/swarmlet/services/{quote_segment(service_id)}/{verb}"
+        app.client.post(f"{path}?force=true" if force else path)
+
+
+def require_startable(app: App, services: Iterable[ApiService]) -> None:
+    """Raise RemoteError if a stopped service lacks its data, before any of them is changed."""
+    for service in services:
+        if service.stopped:
+            app.client.find(f"/swarmlet/services/{quote_segment(service.id)}/start")
 
 
 def _natural_sort_key(name: str) -> list[tuple[int, str]]:

@@ -274,8 +274,9 @@ def _back_up(app: App, passphrase: str, file: str | None, node: ClusterNode, url
         port = address.rpartition(":")[2]
         restore += ["--advertise-addr", address, "--listen-addr", f"0.0.0.0:{port}"]
     restore += ["--passphrase-file", str(Path(file or stored).absolute()), str(path)]
-    leave = shlex.join(["swarmlet", "-H", url, "leave", "--force"])
-    app.note(f"   to go back to it, delete the cluster ({leave}), then run: {shlex.join(restore)}")
+    # Not ``leave --force``, which deletes the stored images. This backup has none.
+    step = f"set the state of {node.hostname} aside as in docs/installing.md#downgrades"
+    app.note(f"   to go back to it, {step}, then run: {shlex.join(restore)}")
 
 
 def _describe_stop(remaining: Sequence[ClusterNode]) -> str:

@@ -19,6 +19,7 @@ from swarmlet.client.api import encode_filters
 from swarmlet.display.cells import ENDED
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SIDECAR_LABEL
+from swarmlet.model.problems import ProblemKind
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name_in
@@ -44,6 +45,8 @@ def service(app: App, name: str) -> None:
     if report.doubt:
         app.warn(f"not everything was checked: {report.doubt}")
     lines = explanation_lines(status, details, has_problems=bool(listed or report.doubt))
+    if any(p.kind == ProblemKind.RECOVERY_UNFINISHED and p.service in group for p in report.found):
+        lines = []  # it is not stopped on purpose, and the problem has the way to start it
     lines += failure_log_tail(app, (problem.task_id for problem in status.problems))
     if any(reason.cause == SlotProblemCause.RESTARTING for reason in status.health.reasons):
         lines.append(

@@ -42,7 +42,7 @@ from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.patience import Patience, warn_of_unfinished
 from swarmlet.cli.stacks.reruns import with_reruns
-from swarmlet.cli.stacks.treatments import treated_services
+from swarmlet.cli.stacks.treatments import Treatment, treated_services
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
 from swarmlet.errors import FailedPrecondition, SwarmletError
@@ -146,6 +146,7 @@ def deploy_stack(
     prune = options.prune
     confined = access.check_stack(app, loaded, name, prune=prune)
     _require_workable(app, loaded, existing)
+    services.require_startable(app, _to_run(loaded, existing, options))
     images = resolve_images(app, loaded, name, existing, options)
     if built := build_images(app, loaded, name, dry=options.dry):
         existing = editable_services(app, name)  # a build takes minutes
@@ -264,6 +265,15 @@ def _require_workable(
         meaning.require_mounted_paths(app, loaded.local_paths, desired, current)
 
 
+def _to_run(
+    loaded: LoadedStack, existing: Mapping[str, EditableService], options: DeployOptions
+) -> Iterator[ApiService]:
+    """The existing services that run after a deployment."""
+    for spec in decode(loaded.stack.services, list[ServiceSpec]):
+        if spec.name in existing and options.treatments.get(spec.name) is not Treatment.IDLE:
+            yield existing[spec.name].details
+
+
 def _require_backup_places(
     app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
 ) -> None:
@@ -273,7 +283,7 @@ def _require_backup_places(
             try:
                 backups = app.client.find("/swarmlet/cluster-backups") or {}
             except SwarmletError:
-                return  # only an admin may ask
+                return  # a deployer may not ask, and has passed the check of its stack
             if backups.get("Place"):
                 return
             raise InvalidSpec(f"service {name}: {reason}", advice=volume_labels.GIVE_PLACE)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control.problems.subjects import service_problem
 from swarmlet.control.recovery import needs, volumes
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.constraints import Constraint, node_matches, parse_constraint
 from swarmlet.model.naming import FORMER_LABELS
 from swarmlet.model.objects import Service
@@ -18,7 +19,7 @@ from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.lookup import node_name
-from swarmlet.state.stopping import held_services, is_held
+from swarmlet.state.stopping import held_services, is_held, is_stopped_since_loss
 from swarmlet.state.store import StoreView
 
 
@@ -49,6 +50,20 @@ def startable(view: StoreView) -> list[Service]:
         if stack_of(service.spec) not in waiting
         if not needs.missing_volumes(view, service) and not needs.written_folders(view, service)
     ]
+
+
+def require_data(view: StoreView, service: Service) -> None:
+    """Refuse to start a service without the data that it had on the lost machines."""
+    if view.recovery is None or not is_stopped_since_loss(view, service):
+        return
+    if not (needs.missing_volumes(view, service) or needs.written_folders(view, service)):
+        return
+    if chore := next(_data_chores(view, view.recovery, service), None):
+        raise FailedPrecondition(chore.text, advice=chore.advice)
+    raise FailedPrecondition(
+        f"service {service.spec.name} stays stopped, because its data is not back yet",
+        advice="try again when swarmlet volume ls shows that it is restored",
+    )
 
 
 def is_busy(view: StoreView, recovery: Recovery) -> bool:
@@ -156,7 +171,7 @@ def _image_chores(view: StoreView, recovery: Recovery, service: Service) -> Iter
 
 def _data_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:
     name = service.spec.name
-    start = f"swarmlet start {name}"
+    start = f"swarmlet start --force {name}"
     if hostnames := needs.survivors_of(view, service):
         yield from _survivor_chores(view, service, hostnames)
     for needed in needs.missing_volumes(view, service):
@@ -193,7 +208,7 @@ def _survivor_chores(view: StoreView, service: Service, hostnames: list[str]) ->
     if not data:
         return
     name = service.spec.name
-    advice = f"swarmlet start {name}; its tasks on other nodes start without that data"
+    advice = f"swarmlet start --force {name}; its tasks on other nodes start without that data"
     if len(hostnames) == 1 and not service.spec.is_global:
         advice = (
             f"swarmlet service update --constraint-add node.hostname=={hostnames[0]} {name} && "

@@ -19,6 +19,7 @@ from swarmlet.control.access.denials import MAX_LISTED, Denial, StackScope
 from swarmlet.control.access.ownership import StackObject, stack_objects
 from swarmlet.control.access.pushes import push_denials
 from swarmlet.control.stacks.rollback import with_present_files
+from swarmlet.control.volumes.settings import require_backup_place
 from swarmlet.errors import About, NotAllowed, NotFound
 from swarmlet.features.base import Feature
 from swarmlet.features.volumes.client import VolumeClient
@@ -137,6 +138,9 @@ async def check_stack(call: ApiCall) -> ApiResponse:
         denials += push_denials(scope, ImageReference.parse(image).repository)
     if denials:
         call.record_step("stack.deploy", stack, refused=True, details=(d.path for d in denials))
+    else:
+        for service in planned:
+            require_backup_place(view, service.spec, service.previous_spec)
     answer = StackCheck(
         denials=tuple(DeniedSetting(d.path, d.reason, d.remedy) for d in denials[:MAX_LISTED]),
         denial_count=len(denials),

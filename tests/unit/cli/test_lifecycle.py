@@ -4,8 +4,10 @@ from functools import partial
 
 import pytest
 import trio
+from swarmlet.client.api import RemoteError
 from swarmlet.model.objects import NodeState, TaskState
-from swarmlet.state.commands import SetStopped
+from swarmlet.model.recovery import Recovery
+from swarmlet.state.commands import PutRecovery, SetStopped
 
 from tests.fakes import swarm
 from tests.fakes.deployers import upgrade_nodes
@@ -188,6 +190,28 @@ async def test_a_deployment_starts_what_is_stopped_with_the_new_version_only(clu
     assert running_names(cluster) == ["shop_web", "shop_worker"]
     tasks = cluster.store.tasks_of_service(cluster.world.named("shop_web").id)
     assert [task.spec.container.image for task in tasks if task.id not in known] == ["app:2"]
+
+
+async def test_only_force_starts_a_service_whose_data_a_recovery_lacks(cluster, run):
+    await run("service update --mount-add type=bind,src=/srv/rows,dst=/rows shop_worker")
+    world = cluster.world
+    stops = (SetStopped(id=service.id, is_stopped=True) for service in cluster.store.services())
+    recovery = Recovery(source="/place", taken_at=1, began_at=world.now, request_id="r")
+    world.ok(*stops, PutRecovery(recovery=recovery))
+    index = cluster.store.index
+    refused = [await cluster.deploy(web="app:2", worker="app:2")]
+    refused += [await run(line, refused[0].status) for line in ("start shop", "restart shop")]
+    for result in refused:
+        assert "no backup has its folder /srv/rows" in error_of(result)
+        assert "swarmlet start --force shop_worker" in error_of(result)
+    with pytest.raises(RemoteError, match="stays stopped"):
+        await trio.to_thread.run_sync(
+            cluster.cli.app().client.post, "/swarmlet/services/shop_worker/start"
+        )
+    assert cluster.store.index == index
+    await run("start --force shop_worker")
+    assert (await cluster.deploy()).status == 0
+    assert running_names(cluster) == ["shop_web", "shop_worker"]
 
 
 async def test_a_deployment_fails_if_the_start_rolls_back_an_unchanged_service(cluster, run):

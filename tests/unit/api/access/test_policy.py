@@ -665,6 +665,13 @@ async def test_a_deployment_warns_that_its_alias_in_a_shared_network_is_dropped(
         assert "shop_web loses its short name web" in reply["Warnings"][0]
 
 
+async def test_the_check_of_a_stack_refuses_a_backup_schedule_without_a_place(shop):
+    spec = shop_json()
+    spec["Labels"] |= {"swarmlet.backup.schedule": "@daily"}
+    reply = await shop.send("POST", "/swarmlet/stacks/shop/check", {"Services": [spec]})
+    assert "needs swarmlet.backup.to" in reply.json["message"]
+
+
 async def test_a_deployers_first_update_of_an_admins_service_warns_of_replaced_tasks(shop):
     await shop.write(shop_json(), as_admin=True)
     shop.backend.add_node("w1")

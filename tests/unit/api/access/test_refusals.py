@@ -98,6 +98,8 @@ async def test_each_request_for_another_stacks_object_is_audited_as_refused(
 
 async def test_reads_of_own_or_missing_objects_are_not_audited(api, ids, ended):
     for route in (route for route in finite_routes(DEPLOYER) if route.method == "GET"):
+        if title(route).endswith("/volumes/{name}/archive"):
+            continue  # whoever copies data out is audited
         own = ["shop"] if route.resource == "stacks" else ["shop_web", "shop_gone"]
         for reference in own:
             await request(api, DEPLOYER, route, reference)

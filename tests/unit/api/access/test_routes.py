@@ -42,7 +42,7 @@ VERDICTS = {
         GET /swarmlet/images/mirrored, GET /swarmlet/services/{id}/image-tag,
         GET /swarmlet/volumes, GET /swarmlet/volumes/{name}, GET /swarmlet/volume-protection,
         GET /swarmlet/services-at-risk, GET /swarmlet/peaks, GET /swarmlet/disks,
-        GET /swarmlet/volumes/{name}/requests/{id},
+        GET /swarmlet/volumes/{name}/requests/{id}, GET /swarmlet/services/{id}/start,
     """,
     Permission.VIEW_ALL: """
         GET /swarmlet/metrics, GET /swarmlet/rebalance, GET /swarmlet/images/usage,

@@ -346,7 +346,7 @@ def test_backup_before_an_upgrade_names_its_restore_command(cli, api, tmp_path, 
     rolling_upgrade._back_up(app, "", None, node, "ssh://root@a")
     _, backup, get_passphrase = save.call_args.args
     preparation, _, restore = app.note.call_args.args[0].partition(", then run: ")
-    assert "swarmlet -H ssh://root@a leave --force" in preparation
+    assert "set the state of a aside" in preparation
     *words, file, path = shlex.split(restore)
     assert " ".join(words) == (
         "swarmlet -H ssh://root@a system restore --advertise-addr 10.0.0.1:2378 "

@@ -119,19 +119,50 @@ def test_a_service_whose_data_has_no_backup_stays_stopped(policy, service, reaso
     world.recover()
     (chore,) = world.chores()
     assert reason in chore
-    assert chore.endswith("swarmlet start name-db")
+    assert chore.endswith("swarmlet start --force name-db")
     assert (world.runs(), world.is_busy(), world.data()) == ({"web"}, False, {})
     assert reason in problems(world)["db"].reason
+
+
+@pytest.mark.parametrize("stopped", ["by the recovery", "before the loss", "after the loss"])
+@pytest.mark.parametrize("service", [GLOBAL, FOLDER, with_volumes("db", "data")])
+def test_a_start_without_the_data_is_refused_until_the_service_has_run(service, stopped):
+    world = LostCluster()
+    stop = commands.SetStopped(id="db", is_stopped=True)
+    world.deploy(service)
+    if stopped == "before the loss":
+        world.ok(stop)
+    world.recover()
+    world.pass_time(1)
+    if stopped == "after the loss":
+        world.ok(stop, stop)
+    with pytest.raises(FailedPrecondition, match="stays stopped") as refusal:
+        progress.require_data(world.store, world.store.service("db"))
+    assert "swarmlet start --force name-db" in refusal.value.advice
+    world.ok(replace(stop, is_stopped=False), stop)
+    progress.require_data(world.store, world.store.service("db"))
+
+
+def test_a_start_waits_for_a_volume_that_is_being_restored():
+    world = backed_up()
+    world.ok(commands.SetStopped(id="db", is_stopped=True))
+    world.hanging.add(OperationKind.RESTORE)
+    world.recover()
+    with pytest.raises(FailedPrecondition, match="not back yet"):
+        progress.require_data(world.store, world.store.service("db"))
+    world.hanging.clear()
+    world.go_on()
+    progress.require_data(world.store, world.store.service("db"))
 
 
 def test_the_advice_to_start_empty_works():
     world = LostCluster()
     world.deploy(with_volumes("db", "data"))
     world.recover()
-    assert "swarmlet volume rm -f data && swarmlet start name-db" in world.chores()[0]
+    assert "swarmlet volume rm -f data && swarmlet start --force name-db" in world.chores()[0]
     world.ok(*user_requests.forget(world.store, "data", world.new_id))
     world.go_on()
-    assert world.chores()[0].endswith("to start it empty: swarmlet start name-db")
+    assert world.chores()[0].endswith("to start it empty: swarmlet start --force name-db")
     world.ok(commands.SetStopped(id="db", is_stopped=False))
     world.go_on()
     assert (world.runs(), world.chores(), problems(world)) == ({"db"}, [], {})

@@ -19,7 +19,7 @@ from swarmlet.manager.loops import feed_changes
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.images.manifests import digest_of
-from swarmlet.model.objects import StoredImage
+from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
 from swarmlet.model.recovery import FoundBackup
 from swarmlet.runtime.polling import poll_until
 from swarmlet.security import backups
@@ -212,6 +212,8 @@ class Recovering:
             await self.rig.proposer.propose(commands.DeleteNode(id=node.id, expect=node.version))
         if not self.view.node("m1"):
             await self.rig.node("m1")
+            ready = NodeStatus(state=NodeState.READY)
+            self.view.put_node(replace(self.view.node("m1"), status=ready))
         anew = replace(self.view.recovery, request_id=str(self.view.index), has_tried_images=False)
         await self.rig.proposer.propose(commands.PutRecovery(recovery=anew))
         with trio.fail_after(120):
