@@ -83,7 +83,7 @@ def viewer(hosts, browser, admin, tmp_path_factory):
 
 
 def test_a_login_link_works_once_and_its_token_is_removed_from_the_url(hosts, browser, admin):
-    expect(admin.get_by_role("heading", name="All is well")).to_be_visible()
+    expect(admin.get_by_role("heading", name="No problems")).to_be_visible()
     assert admin.url == f"{ORIGIN}/"
     link = hosts.swarmlet("m2", "web", "--role", "viewer").stdout
     assert link.startswith(f"https://{hosts.address('m2')}:{WEB_PORT}/#")
@@ -122,15 +122,15 @@ def test_a_dialog_works_by_keyboard_and_outlasts_updates(hosts, admin):
     expect(admin.locator("dialog")).to_be_visible()
     admin.go_back()
     expect(admin.locator("dialog")).to_be_hidden()
-    expect(admin.get_by_role("heading", name="All is well")).to_be_visible()
+    expect(admin.get_by_role("heading", name="No problems")).to_be_visible()
 
 
-def test_a_disconnected_page_stops_showing_all_is_well(hosts, admin):
-    expect(admin).to_have_title("All is well · swarmlet")
+def test_a_disconnected_page_stops_showing_that_it_has_no_problems(hosts, admin):
+    expect(admin).to_have_title(re.compile("^No problems.* · swarmlet$"))
     hosts.swarmlet("m1", "update", "--no-web")
     expect(admin).to_have_title("Not live · The present state is not known · swarmlet")
     hosts.swarmlet("m1", "web")
-    expect(admin).to_have_title("All is well · swarmlet")
+    expect(admin).to_have_title(re.compile("^No problems.* · swarmlet$"))
 
 
 def test_a_bad_release_shows_its_reason_and_its_log_outlives_the_rollback(

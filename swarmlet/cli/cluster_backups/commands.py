@@ -1,6 +1,7 @@
 """``backup enable``, ``now``, ``ls`` and ``disable``."""
 
 import base64
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
@@ -11,6 +12,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster_backups.secret import BACKUP_ENV_FILE, read_env_file
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import DETACH, TIMEOUT, YES, list_options
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
@@ -193,9 +195,8 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
     run = _Run(app, limit)
     names = [volume["Names"][0] for volume in overview["Volumes"] if volume["HasPlace"]]
     requests = {name: run.request_volume(name) for name in names}
-    for name, ident in requests.items():
-        if ident and not detach:
-            run.await_volume(name, ident)
+    if not detach:
+        run.await_volumes({name: ident for name, ident in requests.items() if ident})
     # Last, so that the saved state knows the backups of the volumes.
     number = app.client.post(f"{_PATH}/now")["Number"]
     if not detach:
@@ -229,10 +230,10 @@ class _Run:
         self._app.warn(f"{part}: {reason}")
         self.failed.append(part)
 
-    def _poll(self, path: str) -> Iterator[Json]:
+    def _poll(self, read: Callable[[], Json]) -> Iterator[Json]:
         app = self._app
         limit = None if self._deadline is None else self._deadline - app.monotonic()
-        yield from poll(app, lambda: app.client.get(path), limit)
+        yield from poll(app, read, limit)
         raise DidNotConverge(
             "the backup has not finished, and continues", advice="swarmlet backup ls shows it"
         )
@@ -246,18 +247,33 @@ class _Run:
             self._fail(f"volume {name}", error.message)
             return ""
 
-    def await_volume(self, name: str, ident: str) -> None:
-        with self._app.note_if_slow(f"backing up volume {name} …"):
-            statuses = self._poll(f"/swarmlet/volumes/{quote_segment(name)}/requests/{ident}")
-            status = next(status for status in statuses if status["State"] != "running")
-        if status["State"] == "done":
-            self._app.note(one_line(f"volume {name}: {status['Message']}"))
-        else:
-            self._fail(f"volume {name}", status["Message"])
+    def await_volumes(self, requests: dict[str, str]) -> None:
+        """Report each backup when it ends. The leader takes them in an order of its own."""
+        waiting = deque(requests)
+        if not waiting:
+            return
+
+        def read() -> Json:
+            name = waiting[0]
+            path = f"/swarmlet/volumes/{quote_segment(name)}/requests/{requests[name]}"
+            return self._app.client.get(path)
+
+        with self._app.note_if_slow(f"backing up {count_of(len(waiting), 'volume')} …"):
+            for status in self._poll(read):
+                name = waiting.popleft()
+                if status["State"] == "running":
+                    waiting.append(name)
+                elif status["State"] == "done":
+                    self._app.note(one_line(f"volume {name}: {status['Message']}"))
+                else:
+                    self._fail(f"volume {name}", status["Message"])
+                if not waiting:
+                    return
 
     def await_state(self, number: int) -> None:
         with self._app.note_if_slow("saving the state and the images …"):
-            states = (overview.get("State") for overview in self._poll(_PATH))
+            overviews = self._poll(lambda: self._app.client.get(_PATH))
+            states = (overview.get("State") for overview in overviews)
             state = next(state for state in states if not state or state["Answered"] >= number)
         if not state:
             raise CliError("the cluster's backups were turned off meanwhile")

@@ -1,6 +1,8 @@
 """Reads the password and the keys of a cluster's backups on the user's machine."""
 
+import codecs
 import os
+import re
 import sys
 from pathlib import Path
 from typing import Final
@@ -22,10 +24,30 @@ BACKUP_ENV_FILE: Final = click.option(
     help="File with the lines RESTIC_PASSWORD=…, AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=….",
 )
 
+_ASSIGNMENT: Final = re.compile(rb"[ \t]*(?:export[ \t]+)?(\w+)=([^\r\n]*)(\r?\n?)")
+_QUOTED: Final = re.compile(rb"""(?:'([^']*)'|"([^"$`\\]*)")(?:[ \t]+(?:#.*)?)?""")
+
 
 def read_env_file(file: str) -> bytes:
     """The content of a backup.env ("-" is stdin), with the CA that it names. Raises BadValue."""
-    return _with_ca(read_data(file), Path(file).parent, file)
+    return _with_ca(_without_shell_syntax(read_data(file), file), Path(file).parent, file)
+
+
+def _without_shell_syntax(data: bytes, source: str) -> bytes:
+    """Drop ``export`` and quotes, so that the values are those that restic gets from a shell."""
+    lines = data.removeprefix(codecs.BOM_UTF8).splitlines(keepends=True)
+    for position, line in enumerate(lines):
+        if match := _ASSIGNMENT.fullmatch(line):
+            name, value, ending = match.groups()
+            if quoted := _QUOTED.fullmatch(value):
+                value = quoted[1] or quoted[2] or b""
+            elif value.startswith((b'"', b"'")):
+                raise BadValue(
+                    f"{source}: line {position + 1} has quotes that a shell would interpret",
+                    advice=f"write the value in single quotes: {name.decode()}='…'",
+                )
+            lines[position] = name + b"=" + value + ending
+    return b"".join(lines)
 
 
 def _with_ca(data: bytes, folder: Path, source: str) -> bytes:

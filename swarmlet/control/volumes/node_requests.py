@@ -142,6 +142,7 @@ def _backup_request(
         is_scheduled=not op.request_id,
         verified_id=group.verified_id,
         new_since=group.new_since,
+        cluster_id=view.cluster.id if view.cluster else "",
     )
 
 

@@ -357,8 +357,17 @@ def with_earlier_backup(
     name = min(names, default="")
     if not name:
         return group  # a user has chosen its data meanwhile
+    if group.earlier_backup and group.earlier_backup.backup_id == earlier.id:
+        was_removed = group.earlier_backup.was_removed  # a recovery changes the cluster's ID
+    else:
+        # A cluster forgets a volume that it has backed up only when a user removes it.
+        was_removed = view.cluster is not None and earlier.cluster_id == view.cluster.id
     backup = EarlierBackup(
-        name=name, repository=repository, backup_id=earlier.id, data_at=earlier.data_at
+        name=name,
+        repository=repository,
+        backup_id=earlier.id,
+        data_at=earlier.data_at,
+        was_removed=was_removed,
     )
     return replace(group, earlier_backup=backup)
 

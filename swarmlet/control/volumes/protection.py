@@ -231,7 +231,9 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
 def earlier_volume_problem(view: StoreView, group: VolumeGroup) -> Problem | None:
     """The problem that tasks run on a new volume, while backups have the data of an earlier one."""
     earlier = group.earlier_backup
-    if earlier is None or not settings.is_backed_up_to(view, group, earlier.repository):
+    if earlier is None or earlier.was_removed:
+        return None
+    if not settings.is_backed_up_to(view, group, earlier.repository):
         return None
     name = earlier.name
     return Problem(

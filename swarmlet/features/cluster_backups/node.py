@@ -1,9 +1,10 @@
 """Turns the cluster's backups on: creates the repositories, and checks that nodes can use them."""
 
 import hmac
+import secrets
 from base64 import b32encode
 from collections.abc import AsyncGenerator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -38,6 +39,8 @@ from swarmlet.state.store import StoreView
 
 #: Timeout in seconds for a node's look at the place. Its restic is ended before that.
 _PROBE_TIMEOUT: Final = 120.0
+
+_EMPTY_ARCHIVE: Final = bytes(10_240)
 
 
 class EnableBackups(msgspec.Struct, frozen=True, kw_only=True):
@@ -178,13 +181,16 @@ class BackupPlace(NodePart):
             try:
                 with trio.move_on_after(_PROBE_TIMEOUT):
                     await client.call(node.id, ListBackups("any", spec, settings.volumes_secret))
+                    if probe and not await _sees(client, node, probe):
+                        raise FailedPrecondition("it has a copy of that folder, not the same one")
                     del errors[node.id]
             except SwarmletError as exc:
                 errors[node.id] = exc.message
 
         nodes = sorted(self._view().nodes(), key=lambda node: node.hostname)
         ready = [node for node in nodes if node.status.state is NodeState.READY]
-        await for_each_node(ready, check)
+        async with _probe_in(settings.place) as probe:
+            await for_each_node(ready, check)
         holders = {group.primary for group in contents.volumes_with_data(self._view())}
         warnings = [
             f"node {n.hostname} is down, and was not checked" for n in nodes if n not in ready
@@ -198,6 +204,33 @@ class BackupPlace(NodePart):
                 raise FailedPrecondition(message, advice=f"{need} every node, then try again")
             warnings.append(f"{message}; a volume on that node would get no backups")
         return warnings
+
+
+@asynccontextmanager
+async def _probe_in(place: str) -> AsyncGenerator[str]:
+    """A new file in a folder; "" for a bucket. A copy of the folder opens too, but lacks this."""
+    if not place.startswith("/"):
+        yield ""
+        return
+    # An empty tar archive, because nodes of every release can be asked to list one.
+    path = trio.Path(place, f"probe-{secrets.token_hex(8)}.tar")
+    try:
+        await path.write_bytes(_EMPTY_ARCHIVE)
+    except OSError as exc:
+        raise FailedPrecondition(f"cannot write to {place}: {exc.strerror}") from exc
+    try:
+        yield str(path)
+    finally:
+        with trio.CancelScope(shield=True), suppress(OSError):
+            await path.unlink()
+
+
+async def _sees(client: VolumeClient, node: Node, probe: str) -> bool:
+    try:
+        await client.call(node.id, ListBackups("any", BackupSpec(repository=probe), b""))
+    except FailedPrecondition:
+        return False
+    return True
 
 
 def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBackups:

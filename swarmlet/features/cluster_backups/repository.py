@@ -71,9 +71,6 @@ class ClusterRepository(Repository):
                 states.append(SavedState(snapshot.id, date, cluster_id, images, generation))
         return sorted(states, key=lambda state: state.taken_at)
 
-    async def read_manifest(self, ident: str) -> BackupManifest:
-        return layout.decode_manifest(await self._read(ident, layout.MANIFEST_FILE))
-
     async def read_state(self, ident: str) -> bytes:
         """The decrypted state of a snapshot, as ``POST /swarmlet/restore`` takes it."""
         sealed = await self._read(ident, layout.STATE_FILE)

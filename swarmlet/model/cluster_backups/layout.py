@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmlet.errors import InvalidInput
 from swarmlet.model.volumes.labels import is_archive, parse_repository
 from swarmlet.runtime.clock import Instant
 
@@ -94,7 +93,7 @@ class ManifestImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
-    """What a saved state holds, for people and for a restore that has yet to open it."""
+    """What a saved state holds, for people and their scripts. A restore reads the state."""
 
     format: int = FORMAT
     cluster_id: str
@@ -114,21 +113,3 @@ class BackupManifest(msgspec.Struct, frozen=True, kw_only=True):
 
 def encode_manifest(manifest: BackupManifest) -> bytes:
     return msgspec.json.format(msgspec.json.encode(manifest)) + b"\n"
-
-
-def decode_manifest(data: bytes) -> BackupManifest:
-    """Raises InvalidInput if this version cannot read the manifest."""
-    try:
-        manifest = msgspec.json.decode(data, type=BackupManifest)
-    except msgspec.DecodeError as exc:
-        raise InvalidInput(
-            f"{MANIFEST_FILE} of this backup cannot be read: {exc}",
-            advice="use the newest release of swarmlet, or an earlier backup",
-        ) from exc
-    if manifest.format > FORMAT:
-        raise InvalidInput(
-            f"this backup has format {manifest.format}, but this version reads only up to "
-            f"format {FORMAT}",
-            advice=f"use swarmlet {manifest.version}, which wrote it, or a later one",
-        )
-    return manifest

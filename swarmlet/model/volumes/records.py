@@ -89,6 +89,8 @@ class EarlierBackup(msgspec.Struct, frozen=True, kw_only=True):
     repository: str
     backup_id: str
     data_at: Instant
+    #: A user has removed that volume, so it is no problem that the new one lacks its data.
+    was_removed: bool = False
 
 
 def repository_key(repository: str) -> str:

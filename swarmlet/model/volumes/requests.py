@@ -123,6 +123,7 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     repository_id: str = ""
     #: See :attr:`.VolumeGroup.new_since`.
     new_since: dict[str, Instant] = {}
+    cluster_id: str = ""
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -189,6 +190,8 @@ class ListedBackup(msgspec.Struct, frozen=True):
     is_of_new_volume: bool = False
     #: The bytes of its files; None if the backup does not say.
     size: int | None = None
+    #: The cluster that has made it; "" if the backup does not say.
+    cluster_id: str = ""
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

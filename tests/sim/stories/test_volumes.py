@@ -436,17 +436,34 @@ async def test_advice_stops_naming_a_copy_and_a_backup_that_are_gone(world, n1, 
     n2.power_on()
 
 
-@story()
-async def test_a_service_that_starts_empty_beside_its_backups_is_a_problem_at_once(world, n1):
+async def start_empty_beside_a_backup(world, n1, *, is_own):
     account = await start_database(world, n1, BACKUPS)
     assert await world.keeper.request("backup", {})
     (earlier,) = account.group.backups
+    for snapshot in () if is_own else world.volumes.restic.snapshots.values():
+        snapshot["tags"] = [re.sub("^by:.*", "by:another", tag) for tag in snapshot["tags"]]
     await world.keeper.deploy("writes:1", "data", replicas=0)
     await world.until(lambda: not n1.engine.running("store"))
     await trio.sleep(5)
     await world.keeper.start_empty()
     await world.keeper.update()
     await world.until(lambda: account.group and account.group.earlier_backup)
+    return earlier
+
+
+@story()
+async def test_a_volume_that_a_user_has_reset_is_no_problem_but_no_restore_guesses(world, n1):
+    earlier = await start_empty_beside_a_backup(world, n1, is_own=True)
+    assert await volume_problem(world) == ""
+    assert await world.keeper.request("backup", {})
+    assert not await world.keeper.request("restore", {})
+    assert await volume_problem(world) == ""
+    assert await world.keeper.request("restore", {"Backup": earlier.backup_id})
+
+
+@story()
+async def test_a_service_that_starts_empty_beside_its_backups_is_a_problem_at_once(world, n1):
+    earlier = await start_empty_beside_a_backup(world, n1, is_own=False)
     assert f"volume restore data --backup {earlier.backup_id[:8]}" in await volume_problem(world)
     assert await world.keeper.request("backup", {})
     assert not await world.keeper.request("restore", {})

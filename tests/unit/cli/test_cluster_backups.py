@@ -50,6 +50,31 @@ def test_enable_sends_the_file_with_its_ca_and_prints_only_the_password_as_data(
     assert "volume data: backed up as 4f2a91c7" in result.err
 
 
+@pytest.mark.parametrize(
+    ("line", "sent"),
+    [
+        (b'\xef\xbb\xbfexport RESTIC_PASSWORD="x y"\r\n', b"RESTIC_PASSWORD=x y\r\n"),
+        (b"  RESTIC_PASSWORD='a$b\"' # mine", b'RESTIC_PASSWORD=a$b"'),
+        (b"export RESTIC_PASSWORD=it's", b"RESTIC_PASSWORD=it's"),
+        (b'RESTIC_PASSWORD="$s3cret"', None),
+        (b"RESTIC_PASSWORD='s3cret", None),
+    ],
+)
+def test_a_file_for_a_shell_gives_the_values_that_restic_gets(cli, cluster, tmp_path, line, sent):
+    (tmp_path / "backup.env").write_bytes(line)
+    result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
+    assert [base64.b64decode(body["Secret"]) for body in cluster.sent] == ([sent] if sent else [])
+    assert (result.status, "s3cret" in result.err) == (0 if sent else 2, False)
+
+
+def test_now_reports_a_volume_while_an_earlier_one_waits(cli, api, cluster):
+    cluster.overview["Volumes"].insert(0, volume("big"))
+    api.on("POST /swarmlet/volumes/big/backup", {"ID": "r0"})
+    api.on("GET /swarmlet/volumes/big/requests/r0", {"State": "running"})
+    result = cli("backup", "now", "--timeout", "5s")
+    assert (result.status, "volume data: backed up" in result.err) == (9, True)
+
+
 def test_enable_takes_no_keys_from_the_environment(cli, cluster, monkeypatch):
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "for something else")
     cli("backup", "enable", PLACE)

@@ -265,3 +265,12 @@ def test_status_names_stopped_services_and_counts_them_as_no_problem(api, cli):
     listing(api)
     api.on("GET /services", [swarm.service("web") | {"Stopped": True}, swarm.service("db")])
     assert cli("status")[:2] == (0, "No problems.\nStopped on purpose: web (swarmlet start NAME)\n")
+
+
+def test_why_does_not_say_that_a_recovery_has_stopped_a_service_on_purpose(api, cli):
+    deployed(api, swarm.health(swarm.service("web") | {"Stopped": True}, "stopped"))
+    listing(api)
+    assert "on purpose" in cli("service", "why", "web").out
+    listing(api, WEB | {"Kind": "recovery-unfinished"})
+    output = cli("service", "why", "web").out
+    assert (WEB["Reason"] in output, "on purpose" in output) == (True, False)

@@ -20,6 +20,7 @@ from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutco
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
     INCOMPLETE,
+    MADE_BY,
     NEW_VOLUME,
     Backup,
     Repository,
@@ -136,7 +137,9 @@ class VolumeBackups:
         new_since = {} if spec.is_new else request.new_since
         foreign = earlier_volume.earlier_backup([b.listed for b in earlier], new_since, last)
         if foreign:
-            repository.marks = [NEW_VOLUME]
+            repository.marks.append(NEW_VOLUME)
+        if request.cluster_id:
+            repository.marks.append(f"{MADE_BY}:{request.cluster_id}")
         command = await self._run_command(request)
         warnings = list(command.warnings)
         saved = await self._save(request, repository, earlier)

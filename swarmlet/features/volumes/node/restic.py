@@ -31,6 +31,9 @@ INCOMPLETE: Final = 3
 #: The tag of a backup whose volume has taken the name of an earlier one, without its data.
 NEW_VOLUME: Final = "new-volume"
 
+#: The kind of tag that has the ID of the cluster which has made a backup.
+MADE_BY: Final = "by"
+
 #: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
 FIRST_TIMEOUT: Final = 45.0
 IDLE_TIMEOUT: Final = 300.0
@@ -107,10 +110,13 @@ class Backup(NamedTuple):
     postdated_to: Instant = Instant(0)
     is_of_new_volume: bool = False
     size: int | None = None
+    cluster_id: str = ""
 
     @property
     def listed(self) -> ListedBackup:
-        return ListedBackup(self.id, self.data_at, self.names, self.is_of_new_volume, self.size)
+        return ListedBackup(
+            self.id, self.data_at, self.names, self.is_of_new_volume, self.size, self.cluster_id
+        )
 
     @property
     def rank(self) -> Instant:
@@ -401,6 +407,7 @@ def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
     is_of_new_volume = NEW_VOLUME in snapshot.tags
     backup = Backup(snapshot.id, date, names, _read_times(snapshot))
     backup = backup._replace(is_of_new_volume=is_of_new_volume, size=snapshot.number("size"))
+    backup = backup._replace(cluster_id="".join(snapshot.values(MADE_BY)))
     if (made := snapshot.number("made")) is not None:
         return backup._replace(data_at=Instant(made), postdated_to=date)
     return backup

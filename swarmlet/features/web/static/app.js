@@ -123,7 +123,7 @@ function setBanner(reason) {
   }
   document.body.style.setProperty("--banner-height", `${banner.offsetHeight}px`);
   // Without a connection, no view arrives that would take back "All is well".
-  const verdict = reason && $(".verdict :is(.good, .busy)");
+  const verdict = reason && $(".verdict :is(.good, .busy, [data-risks])");
   if (verdict) {
     Object.assign(verdict, { textContent: "The present state is not known", className: "status warn" });
     isVerdictReplaced = true;

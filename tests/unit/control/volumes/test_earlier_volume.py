@@ -88,6 +88,14 @@ def test_the_problem_ends_with_a_users_choice(choice):
     assert ("is new" in problems(world), bool(sent_as_new(world))) == (has_failed, has_failed)
 
 
+def test_a_removed_volume_does_not_become_a_problem_in_a_recovered_cluster():
+    world = started_empty()
+    group = world.group()
+    group = replace(group, earlier_backup=replace(group.earlier_backup, was_removed=True))
+    noted = operations.with_earlier_backup(world.store, group, BACKUPS["backup_to"], EARLIER)
+    assert noted.earlier_backup.was_removed
+
+
 def test_the_problem_stays_if_the_new_volumes_own_backup_is_restored():
     world = started_empty()
     op = operation(Kind.RESTORE, "n2", phase=OperationPhase.INSTALL, data_at=OWN.data_at)

@@ -5,7 +5,7 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.errors import FailedPrecondition
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.model.cluster_backups import layout
 from swarmlet.runtime import clock
@@ -38,7 +38,7 @@ async def test_a_state_comes_back_with_its_manifest_and_its_image(repository, tm
     ident = await save(repository, b"state", {"key": image})
     (saved,) = await repository.states()
     assert (saved.id, saved.cluster_id, saved.images) == (ident, "c1", {"key": image})
-    assert await repository.read_manifest(ident) == MANIFEST
+    assert await repository._read(ident, layout.MANIFEST_FILE) == layout.encode_manifest(MANIFEST)
     assert await repository.read_state(ident) == b"state"
     (tmp_path / "out").mkdir()
     await repository.restore_image(image, tmp_path / "out", skip=["sha256:a"])
@@ -60,9 +60,3 @@ async def test_an_image_goes_with_the_last_state_that_needs_it(repository, tmp_p
     await repository.forget_states([first])
     assert [state.id for state in await repository.states()] == [second, third]
     assert {s.id for s in await repository._list_snapshots()} == {both, second, third}
-
-
-def test_a_manifest_of_a_later_format_is_refused():
-    data = b'{"format": 2, "cluster_id": "c", "version": "9.0", "taken": ""}'
-    with pytest.raises(InvalidInput, match="format 2"):
-        layout.decode_manifest(data)

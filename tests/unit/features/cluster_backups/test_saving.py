@@ -1,5 +1,6 @@
 """Turning the backups on, and the leader's backups of the state, with real restic."""
 
+import json
 import shutil
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -14,9 +15,10 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.cluster_backups.leader import StateSaver
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
 from swarmlet.features.images.node import NodeImages
-from swarmlet.features.volumes.messages import VOLUME
+from swarmlet.features.volumes.messages import VOLUME, error_reply
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.restores import read_backups
 from swarmlet.manager.loops import feed_changes
 from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
 from swarmlet.model.volumes.requests import VolumeReply
@@ -73,6 +75,8 @@ class Cluster:
         self.rig, self.nursery, self.root = Rig(), nursery, root
         self.place = str(root / "place")
         self.node_errors = {}
+        #: What some nodes have at the path of the place.
+        self.folders = {}
         self.fetched = []
         network = NodeNetwork(nursery, "m1", "w1")
         for name in network.members:
@@ -91,8 +95,17 @@ class Cluster:
         return self.rig.replica.view
 
     def _answer_as(self, name):
-        async def answer(_request, _caller):
-            return VolumeReply(error=self.node_errors.get(name, ""))
+        async def answer(request, _caller):
+            if error := self.node_errors.get(name):
+                return VolumeReply(error=error)
+            location = request.backup.repository
+            if name in self.folders:
+                location = location.replace(self.place, self.folders[name])
+            try:
+                await read_backups(location, request.secret, self.root / "cache")
+            except FailedPrecondition as exc:
+                return error_reply(exc)
+            return VolumeReply()
 
         return answer
 
@@ -184,6 +197,23 @@ async def test_a_refused_try_changes_nothing_and_the_next_has_the_same_generated
     assert len(list(await trio.Path(settings.volumes_repository, "keys").iterdir())) == 2
 
 
+async def test_a_folder_must_be_the_same_one_on_all_nodes(cluster):
+    other = str(cluster.root / "other")
+    cluster.folders = {"m1": other}
+    with pytest.raises(FailedPrecondition, match="cannot use"):
+        await cluster.enable()
+    shutil.copytree(cluster.place, other)
+    with pytest.raises(FailedPrecondition, match="a copy of that folder"):
+        await cluster.enable()
+    assert cluster.view.cluster_backups is None
+    cluster.folders = {"w1": other}
+    assert "a copy of that folder" in (await cluster.enable()).warnings[-1]
+    assert {path.name for path in await trio.Path(cluster.place).iterdir()} == {
+        "cluster",
+        "volumes",
+    }
+
+
 async def test_a_password_that_a_secret_has_is_refused(cluster):
     await cluster.rig.proposer.propose(PutSecret(secret=a_secret(data=SECRET), expect=0))
     with pytest.raises(InvalidInput, match="secret key has this password"):
@@ -210,8 +240,9 @@ async def test_a_new_secret_is_saved_without_a_request_and_an_image_only_once(cl
 
     restored = snapshot.restore_store(await cluster.repository().read_state(second.backup_id))
     assert restored.secrets.by_name("key").data == SECRET
-    (image,) = (await cluster.repository().read_manifest(second.backup_id)).images
-    argv = ["restic", "--no-cache", "-r", f"{cluster.place}/cluster", "dump", image.snapshot]
+    manifest = await cluster.repository()._read(second.backup_id, "manifest.json")
+    (image,) = json.loads(manifest)["images"]
+    argv = ["restic", "--no-cache", "-r", f"{cluster.place}/cluster", "dump", image["snapshot"]]
     environment = {
         "RESTIC_PASSWORD": "of the admin",
         "PATH": str(Path(shutil.which("restic")).parent),

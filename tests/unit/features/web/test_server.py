@@ -114,7 +114,7 @@ async def test_tabs_share_one_stream_and_their_number_is_limited(browser, backen
     await browser.log_in()
     async with AsyncExitStack() as stack:
         for _ in range(2):
-            await (await stack.enter_async_context(browser.tab())).view("/", "All is well")
+            await (await stack.enter_async_context(browser.tab())).view("/", "No problems, but")
         async with browser.tab() as third:
             assert "Too many tabs" in (await third.receive())["refusal"]
         assert len(backend._watches) <= 1
@@ -160,7 +160,7 @@ async def test_views_show_only_the_sessions_stacks_and_actions(browser, ids, cal
 async def test_a_view_follows_changes_and_reports_old_data(browser, api, backend):
     await browser.log_in()
     async with browser.tab() as tab:
-        await tab.view("/", "All is well")
+        await tab.view("/", "No problems, but")
         await ask(api, "POST", "/services/create", service_body("shop"))
         with trio.fail_after(60):
             while "shop_web" not in (await tab.receive()).get("html", ""):
