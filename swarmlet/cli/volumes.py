@@ -290,6 +290,7 @@ def restore(
     """Restore a volume and restart its tasks. Its present data is set aside."""
     _check_restore_options(volume, options | {"detach": detach})
     parse_timeout(timeout)  # refuse a bad one before anything is sent
+    options = _without_overlooked(app, volume, options)
     if options["upload"]:
         _restore_upload(app, volume, options, timeout, yes=yes)
         return
@@ -311,10 +312,10 @@ def restore(
 def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
     flags = {"name": "--as", "repository": "--from", "no_unpack": "--no-unpack"}
     given = {flags.get(key, f"--{key}") for key, value in options.items() if value}
-    for key in ("name", "into", "upload", "subpath"):
+    for key in ("into", "upload", "subpath"):
         # With a script's empty variable, the volume itself would be restored from its backup.
         if options[key] == "":
-            raise UsageError(f"{flags.get(key, f'--{key}')} is empty", advice="give it a value")
+            raise UsageError(f"--{key} is empty", advice="give it a value")
     for flag, needed in _NEEDS.items():
         if flag in given and needed not in given:
             raise UsageError(f"{flag} needs {needed}", advice="add that, or leave it out")
@@ -327,11 +328,21 @@ def _check_restore_options(volume: str, options: Mapping[str, object]) -> None:
             f"invalid place for backups: nodes do not see {source}",
             advice="for a folder or an archive of this machine, use --upload",
         )
-    if re.fullmatch(VOLUME_NAME, source) and "--backup" in given:
-        raise UsageError(
-            f"--from {source} copies that volume as it is now, not a backup",
-            advice=f"for a backup of it: swarmlet volume restore --into {volume} {source}",
+
+
+def _without_overlooked(app: App, volume: str, options: Mapping[str, object]) -> dict[str, object]:
+    """Drop the options that have no effect, with a warning. Scripts may always pass them."""
+    kept = dict(options)
+    if kept["name"] == "":
+        app.warn("--as is empty, so no new volume is made")
+    source = str(kept["repository"])
+    if re.fullmatch(VOLUME_NAME, source) and kept["backup"]:
+        app.warn(
+            f"--backup is ignored: --from {source} copies that volume as it is now; for a backup "
+            f"of it: swarmlet volume restore --into {volume} {source}"
         )
+        kept["backup"] = ""
+    return kept
 
 
 def _chosen_backup(app: App, volume: str, options: Mapping[str, object]) -> str:

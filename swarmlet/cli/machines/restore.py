@@ -1,5 +1,6 @@
 """The steps of ``setup --restore`` that read a backup, begin its recovery, and follow that."""
 
+import secrets
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -28,6 +29,9 @@ _READ_WITHIN: Final = 1500.0
 
 #: The most names in one line.
 _NAMED: Final = 12
+
+#: A longer title does not push the ages of all other rows off the screen.
+_TITLE_WIDTH: Final = 32
 
 
 def read_request(
@@ -72,6 +76,27 @@ def require_mounted(app: App, request: RecoveryRequest, machines: Sequence[Machi
             )
 
     run_on_each(app, machines, check)
+    if not request.rehearsal and len(machines) > 1:  # a rehearsal writes nothing there
+        _warn_of_copies(app, request.source, machines)
+
+
+def _warn_of_copies(app: App, place: str, machines: Sequence[Machine]) -> None:
+    """Copies of a folder serve a restore. But each would get only a part of the later backups."""
+    first, *others = machines
+    probe = shlex.quote(f"{place}/probe-{secrets.token_hex(8)}")
+    status, _ = first.session.run_bash(f"touch {probe}")
+    if status:
+        app.warn(f"{first.name} cannot write to {place}, so later backups will fail")
+        return
+    try:
+        apart = [other.name for other in others if other.session.run_bash(f"test -e {probe}")[0]]
+    finally:
+        first.session.run_bash(f"rm -f {probe}")
+    if apart:
+        app.warn(
+            f"{place} is not the same folder on {first.name} and {name_first(apart)}, so later "
+            "backups would be scattered; afterwards, run swarmlet backup enable with another place"
+        )
 
 
 def _post(machine: Machine, step: str, request: RecoveryRequest) -> Json:
@@ -85,7 +110,7 @@ def survey(app: App, first: Machine, request: RecoveryRequest) -> FoundBackup:
         found = msgspec.convert(_post(first, "survey", request), FoundBackup)
     app.note(f"\nFound the cluster {one_line(found.cluster_name)} in {one_line(request.source)}:")
     rows = list(_describe(found))
-    width = max(len(title) for title, _ in rows)
+    width = min(max(len(title) for title, _ in rows), _TITLE_WIDTH)
     for title, text in rows:
         app.note(f"  {one_line(title):<{width}}  {one_line(text)}".rstrip())
     for ident, taken in found.other_clusters.items():
@@ -113,13 +138,13 @@ def _describe(found: FoundBackup) -> Iterator[tuple[str, str]]:
     for name in found.missing_images:
         yield f"image {name}", "NOT in the backup"
     for volume in found.volumes:
-        title = f"volume {' + '.join(volume.names)}"
         if volume.survivor:
-            yield title, f"was on {volume.survivor}, whose data goes before any backup"
+            text = f"was on {volume.survivor}, whose data goes before any backup"
         elif volume.problem:
-            yield title, f"NOT restored: {volume.problem}"
+            text = f"NOT restored: {volume.problem}"
         else:
-            yield title, f"saved {ago.describe_age(volume.taken)}"
+            text = f"saved {ago.describe_age(volume.taken)}"
+        yield from ((f"volume {name}", text) for name in volume.names)
 
 
 def with_subnets(request: RecoveryRequest, machines: Sequence[Machine]) -> RecoveryRequest:

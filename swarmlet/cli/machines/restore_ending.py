@@ -115,6 +115,7 @@ def _wait_for_services(app: App, blocked: Collection[str]) -> list[Chore]:
         service.spec.name: service.id
         for service in list_services(app)
         if not (service.stopped or service.spec.is_job)  # a job has no clients, and may take hours
+        if service.spec.is_global or service.spec.replicas
         if (main_name_in(service.spec.labels) or service.spec.name) not in blocked
     }
     failing = _find_failing(app, services)

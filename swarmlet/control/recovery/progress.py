@@ -17,7 +17,7 @@ from swarmlet.model.recovery import Chore, Recovery, VolumeGap
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import Role
 from swarmlet.model.stacks import stack_of
-from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.state.lookup import node_name
 from swarmlet.state.stopping import held_services, is_held, is_stopped_since_loss
 from swarmlet.state.store import StoreView
@@ -88,7 +88,10 @@ def loaded_lines(view: StoreView, recovery: Recovery) -> Iterator[str]:
         ]
         for result in results:
             if not result.failures:
-                yield f"{group.title}: {result.message}"
+                # The message of a restore names all volumes itself.
+                is_restore = result.kind is OperationKind.RESTORE
+                title = f"volume {group.id}" if is_restore else group.title
+                yield f"{title}: {result.message}"
         node = view.node(group.primary)
         if node and not results and node.hostname in {s.hostname for s in recovery.survivors}:
             yield f"{group.title}: keeps the data that is on {node.hostname}"

@@ -171,17 +171,28 @@ def test_a_copy_fails_if_the_node_fails_after_the_archives_end(api, cli, tmp_pat
         "cp --backup latest -L shop_web:/srv/a .",
         "cp --from /b shop_web:/srv/a .",
         "volume restore -y --into= shop_data",
-        "volume restore -y --as= shop_data",
         "volume restore -y --upload= shop_data",
         "volume restore -y --discard shop_data",
         "volume restore -y --subpath a shop_data",
         "volume restore -y --into a --as b shop_data",
         "volume restore -y --upload . --into staging_data shop_data",
-        "volume restore -y --from shop_data --backup latest staging_data",
     ],
 )
 def test_options_that_would_be_overlooked_are_refused(api, cli, words):
     assert (cli(*words.split()).status, api.requests) == (2, [])
+
+
+@pytest.mark.parametrize(
+    ("words", "source", "warning"),
+    [("--as=", "", "--as is empty"), ("--from old --backup 4f2a91c7", "old", "is ignored")],
+)
+def test_options_that_never_had_an_effect_give_a_warning(api, cli, words, source, warning):
+    api.on("POST /swarmlet/volumes/shop_data/restore", {"ID": ""})
+    assert cli("volume", "restore", *words.split(), "shop_data").status == 7
+    done = cli("volume", "restore", "-y", *words.split(), "shop_data")
+    assert (done.status, warning in done.err) == (0, True)
+    sent = api.requests[-1].body
+    assert (sent["Repository"], sent["Backup"], sent["Name"]) == (source, "", "")
 
 
 # --- --into ---------------------------------------------------------------------------------------

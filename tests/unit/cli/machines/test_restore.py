@@ -1,5 +1,6 @@
 """``setup --restore``: what it refuses, and what it says at its end, with a fake cluster."""
 
+import subprocess
 from unittest.mock import Mock
 
 import msgspec
@@ -174,3 +175,23 @@ def test_other_problems_of_the_cluster_are_named(ending):
     problem = {"ID": "1", "Kind": "node-down", "Object": "y", "Title": "y is down", "Reason": "off"}
     ending.problems = [problem | {"Severity": "degraded"}]
     assert "y is down: off" in ending.finish()[0]
+
+
+@pytest.mark.parametrize("folder", ["place", "copy"])
+def test_a_folder_that_is_a_copy_on_one_machine_gives_a_warning(cli, tmp_path, folder):
+    def machine(name, own):
+        def run_bash(script):
+            argv = ["bash", "-c", script.replace("/PLACE", str(tmp_path / own))]
+            return subprocess.run(argv, check=False).returncode, ""
+
+        (tmp_path / own / "cluster").mkdir(parents=True, exist_ok=True)
+        found = Mock(session=Mock(run_bash=run_bash))
+        found.name = name
+        return found
+
+    app = cli.app()
+    app.warn = Mock()
+    machines = [machine("x", "place"), machine("y", folder)]
+    restore.require_mounted(app, RecoveryRequest(source="/PLACE"), machines)
+    assert ("not the same folder on x and y" in str(app.warn.mock_calls)) == (folder == "copy")
+    assert [path.name for path in (tmp_path / "place").iterdir()] == ["cluster"]
