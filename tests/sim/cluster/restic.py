@@ -126,3 +126,23 @@ class Restic:
             if ("exclude", f"/{name}") not in flags:
                 (folder := Path(dict(flags)["target"], name, "_data")).mkdir(parents=True)
                 (folder / WRITES).write_text("".join(f"{n}\n" for n in writes))
+
+
+class StateRestic(Restic):
+    """The repository of the cluster's states, whose snapshots hold files."""
+
+    def __init__(self, world) -> None:
+        super().__init__(world)
+        self._files: dict[str, dict[str, bytes]] = {}
+
+    async def run(self, command: str, *arguments: str, **options) -> bytes:
+        if command != "dump":
+            return await super().run(command, *arguments, **options)
+        *_, ident, path = arguments
+        return self._files[ident][path.lstrip("/")]
+
+    def _backup(self, folders: list[str], flags: list, options: dict) -> dict:
+        summary = super()._backup([], flags, options)
+        files = {name: (options["cwd"] / name).read_bytes() for name in folders}
+        self._files[summary["snapshot_id"]] = files
+        return summary | {"total_files_processed": len(files)}

@@ -12,12 +12,13 @@ from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import clones, files, quiesce, transfer
 from swarmlet.model.volumes.records import task_volumes
+from swarmlet.security import backups
 
 from tests.sim.cluster.accounts import Account, is_drained
 from tests.sim.cluster.edges import here, returning
 from tests.sim.cluster.engine import WRITES, read_writes
 from tests.sim.cluster.machine import PROCESS
-from tests.sim.cluster.restic import Restic
+from tests.sim.cluster.restic import Restic, StateRestic
 
 #: The volumes that services may write to.
 NAMES = ("data", "logs", "other", "rows", "uploads")
@@ -33,6 +34,7 @@ class Volumes:
         #: When the managers have marked each node as down, or removed it; whether it was drained.
         self.lost: dict[str, tuple[float, bool]] = {}
         self.restic = Restic(world)
+        self.state_restic = StateRestic(world)
         self._numbers = count(1)
         self._machines: dict[str, object] = {}
 
@@ -88,6 +90,7 @@ class Volumes:
     def replacements(self) -> list[tuple[object, str, object]]:
         return [
             *((os, name, partial(_sync, getattr(os, name))) for name in ("fsync", "fdatasync")),
+            (backups, "_COST", {"n": 2, "r": 1, "p": 1}),
             (files, "run", self._run),
             (files, "require_program", lambda _: None),
             (files, "free_space", returning(1 << 40)),
@@ -109,7 +112,9 @@ class Volumes:
         if not PROCESS.get().is_alive:
             raise FailedPrecondition("the daemon has ended")
         if program == "restic":
-            return await self.restic.run(*arguments, **options)
+            is_of_states = options["env"]["RESTIC_REPOSITORY"].endswith("/cluster")
+            restic = self.state_restic if is_of_states else self.restic
+            return await restic.run(*arguments, **options)
         if program == "rm":
             _remove(arguments[arguments.index("--") + 1 :])
         elif program == "cp" and "--attributes-only" not in arguments:
