@@ -132,6 +132,8 @@ async def test_a_survey_names_each_part_with_its_time_and_writes_nothing(api, ba
     assert (keys.names, keys.problem) == (("keys",), "it was not backed up")
     assert (await survey(api, place.body(Backup=ident[:8]))).services == 3
     assert (place.files(), backend.restored) == (before, None)
+    await place.save()  # the replaced cluster has ended a backup that it had begun
+    assert (await survey(api, place.body())).id == latest
 
 
 @pytest.mark.parametrize(
