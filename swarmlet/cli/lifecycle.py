@@ -202,7 +202,7 @@ def _command(verb: str, *kinds: str) -> click.Command:
     @TIMEOUT
     @pass_app
     def command(
-        app: App, names: tuple[str, ...], timeout: str, *, detach: bool, **own: bool
+        app: App, /, names: tuple[str, ...], timeout: str, *, detach: bool, **own: bool
     ) -> None:
         waiting = Waiting(detach, parse_timeout(timeout))
         services = targets.services_of(targets.find_targets(app, names, verb, kinds))

@@ -17,8 +17,12 @@ def find_node(view: StoreView, reference: str) -> Node:
 
 def node_name(view: StoreView, node_id: str) -> str:
     """A node's name for messages: its hostname, or else its identifier."""
-    node = view.node(node_id)
-    return node.display_name if node else node_id
+    if node := view.node(node_id):
+        return node.display_name
+    for lost in view.recovery.nodes if view.recovery else ():
+        if lost.id == node_id and lost.hostname:
+            return f"{lost.hostname} (lost)"  # a new machine may have its name
+    return node_id
 
 
 def older_node_names(view: StoreView) -> list[str]:

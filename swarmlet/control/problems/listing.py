@@ -159,11 +159,15 @@ def _volume_problems(view: StoreView, group: VolumeGroup, now: Instant) -> Itera
     headline = ""
     if problems == [protection.earlier_volume_problem(view, group)]:
         headline = f"{group.title} has started without the data in its backups"
+    caused_by = tuple(map(ProblemKind.NODE_DOWN.id_for, causes))
+    if view.recovery and view.recovery.has_lost(group.primary):
+        users = (service.spec.name for service in services_of(view, group))
+        caused_by += tuple(map(ProblemKind.RECOVERY_UNFINISHED.id_for, users))
     yield replace(
         ClusterProblem.of(ProblemKind.VOLUME_UNPROTECTED, group.id, reason, group.lost_at),
         headline=headline,
         node_ids=node_ids,
-        caused_by=tuple(map(ProblemKind.NODE_DOWN.id_for, causes)),
+        caused_by=caused_by,
     )
 
 

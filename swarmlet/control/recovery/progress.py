@@ -148,7 +148,8 @@ def _constraint_advice(recovery: Recovery, service: str, rule: str) -> str:
         if label := FORMER_LABELS.get(constraint.key):
             return f"let a node stand in: swarmlet node update --label-add {label}={value} NODE"
         if constraint.key == "node.role" and value == Role.WORKER:
-            return f"all nodes are managers; swarmlet node demote NODE, or: {removal}"
+            # Not ``node demote``: the only manager cannot, and one of three leaves none to spare.
+            return f"all nodes are managers; swarmlet node add USER@HOST, or: {removal}"
         if constraint.key == "node.labels.":
             label = constraint.label
             owners = [node.hostname for node in recovery.nodes if node.labels.get(label) == value]

@@ -155,6 +155,15 @@ def test_a_start_waits_for_a_volume_that_is_being_restored():
     progress.require_data(world.store, world.store.service("db"))
 
 
+def test_a_volume_that_is_not_back_is_listed_below_its_service_with_the_lost_nodes_name():
+    world = LostCluster()
+    world.deploy(with_volumes("db", "data"))
+    world.recover()
+    (volume,) = (p for p in result_of(find_problems(world.store, world.now)) if p.object == "data")
+    assert volume.caused_by == (problems(world)["db"].id,)
+    assert "host-n1 (lost)" in volume.reason
+
+
 def test_the_advice_to_start_empty_works():
     world = LostCluster()
     world.deploy(with_volumes("db", "data"))
@@ -372,7 +381,7 @@ def test_an_unmet_constraint_is_named_and_its_advice_lets_the_recovery_go_on(rul
 def test_a_service_for_workers_is_named_if_all_new_machines_are_managers():
     world = backed_up(changed(with_volumes("db", "data"), constraints=("node.role == worker",)))
     world.recover(a_node("x", role=Role.MANAGER))
-    assert "swarmlet node demote NODE" in world.chores()[0]
+    assert "swarmlet node add USER@HOST" in world.chores()[0]
     assert "--constraint-rm 'node.role == worker' name-db" in world.chores()[0]
 
 
