@@ -161,7 +161,7 @@ def test_a_volume_that_is_not_back_is_listed_below_its_service_with_the_lost_nod
     world.recover()
     (volume,) = (p for p in result_of(find_problems(world.store, world.now)) if p.object == "data")
     assert volume.caused_by == (problems(world)["db"].id,)
-    assert "host-n1 (lost)" in volume.reason
+    assert f"host-{world.group().primary} (lost)" in volume.reason
 
 
 def test_the_advice_to_start_empty_works():
