@@ -167,7 +167,7 @@ def read_status(manager: Machine) -> RecoveryStatus:
 def require_same(app: App, manager: Machine, request: RecoveryRequest) -> None:
     """Refuse to go on with a cluster that another command has made. Raises CliError."""
     status = read_status(manager)
-    anew = "name empty machines; sudo swarmlet leave --force deletes a machine's cluster"
+    anew = "name empty machines; swarmlet -H ssh://USER@HOST leave --force deletes one's cluster"
     if not status.source:
         raise CliError(
             f"{manager.name} is a node of a cluster that runs, and a restore would replace that",

@@ -213,5 +213,6 @@ def _lost_chores(status: RecoveryStatus) -> Iterator[Chore]:
         names = name_first(status.lost_nodes, _NAMED)
         yield Chore(
             text=f"keep {names} off: a machine that returns goes on with the old cluster",
-            advice="if one does: swarmlet -H ssh://USER@HOST leave --force",
+            advice="if one does: swarmlet -H ssh://USER@HOST leave --force, then swarmlet node add "
+            "USER@HOST; its volumes stay",
         )

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control.problems.subjects import service_problem
 from swarmlet.control.recovery import needs, volumes
 from swarmlet.control.sidecars.status import suits_group
+from swarmlet.control.volumes import sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.constraints import Constraint, node_matches, parse_constraint
 from swarmlet.model.naming import FORMER_LABELS
@@ -225,6 +226,11 @@ def _survivor_chores(view: StoreView, service: Service, hostnames: list[str]) ->
 def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | None:
     """Why a lost volume does not come back by itself; None if it does."""
     if gap := recovery.gaps.get(volume):
+        group = view.volumes.get(volume)
+        if group and any(source.node_id for source in sources.newest_first(view, group)):
+            # A lost machine has joined since, and may have the only data.
+            ways = (sources.ways_to_data(view, group), gap.advice)
+            return replace(gap, advice="; ".join(filter(None, ways)))
         return gap
     for group in volumes.open_groups(view):
         if volume in group.names and not volumes.expected_nodes(view, group):

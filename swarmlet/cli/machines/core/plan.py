@@ -102,10 +102,11 @@ def was_removed(facts: NodeFacts, nodes: Sequence[ClusterNode]) -> bool:
 
 
 def foreign_node(name: str) -> FailedPrecondition:
+    url = f"ssh://{name.removeprefix('ssh://')}"
     return FailedPrecondition(
         f"{name} is a node of another cluster, or was removed from its cluster",
-        advice=f"to end its tasks and delete its state, run sudo swarmlet leave --force on "
-        f"{name}; to add machines to that cluster, use swarmlet node add",
+        advice=f"to end its tasks and delete its state, run swarmlet -H '{url}' leave --force; "
+        "to add machines to that cluster, use swarmlet node add",
     )
 
 

@@ -83,8 +83,9 @@ def test_equal_host_names_and_shared_disks_are_refused():
 def test_a_member_of_another_cluster_or_a_duplicate_host_name_cannot_join():
     nodes = [ClusterNode("1", "a")]
     plan.check_joinable("a", "a", NodeFacts(is_member=True, node_id="1"), nodes)
-    with pytest.raises(FailedPrecondition, match="another cluster"):
+    with pytest.raises(FailedPrecondition, match="another cluster") as refusal:
         plan.check_joinable("b", "b", NodeFacts(is_member=True, node_id="2"), nodes)
+    assert "swarmlet -H 'ssh://b' leave --force" in refusal.value.advice
     with pytest.raises(FailedPrecondition, match="like the node 1"):
         plan.check_joinable("b", "a", NodeFacts(), nodes)
 

@@ -164,6 +164,15 @@ def test_a_volume_that_is_not_back_is_listed_below_its_service_with_the_lost_nod
     assert f"host-{world.group().primary} (lost)" in volume.reason
 
 
+def test_data_on_a_machine_that_has_returned_is_advised_before_an_empty_start():
+    world = LostCluster()
+    world.deploy(with_volumes("db", "data"))
+    world.recover()
+    world.ok(operations.write(replace(world.group(), found_on="x")))
+    advice = problems(world)["db"].advice
+    assert advice.index("volume move data host-x --from host-x") < advice.index("start it empty")
+
+
 def test_the_advice_to_start_empty_works():
     world = LostCluster()
     world.deploy(with_volumes("db", "data"))
