@@ -1,0 +1,66 @@
+"""``setup --restore`` takes the files and the restic repositories that each release has written."""
+
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+from swarmlet.playground.playground import PlaygroundOptions
+
+from tests.e2e.cluster import IMAGE, Cluster, eventually
+from tests.releases import RELEASES, unpacked
+
+pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+#: 0.1.0 did not save volumes.
+WITH_VOLUMES = RELEASES[1:]
+
+SERVER = ("httpd", "-f", "-p", "80", "-h", "/run/secrets")
+
+
+def back_up_and_lose(make_playground, release: str, folder: Path) -> None:
+    """Have a release write its state and a volume into a folder, and destroy its machine."""
+    python = ("env", f"PYTHONPATH={unpacked(release, folder.parent)}", sys.executable, "-P")
+    program = (*python, "-m", "swarmlet")
+    options = PlaygroundOptions(daemon=(*program, "daemon"))
+    playground = make_playground(managers=1, workers=0, options=options)
+    cluster = Cluster(playground)
+    cluster.docker("m1", "secret", "create", "index.html", "-", stdin=f"secret of {release}")
+    web = ["--secret=index.html", "--publish=8080:80", "--stop-signal=KILL"]
+    if release in WITH_VOLUMES:
+        cluster.docker("m1", "secret", "create", "keys", "-", stdin="RESTIC_PASSWORD=old\n")
+        web += ["--mount=src=data,dst=/data", "--label=swarmlet.backup.secret=keys"]
+        web += [f"--label=swarmlet.backup.to={folder}/{release}"]
+    cluster.create("web", *web, command=SERVER)
+    cluster.wait_running("web", 1)
+    if release in WITH_VOLUMES:
+        cluster.engine("m1", "run", "--rm", "-v", "data:/d", IMAGE, "touch", f"/d/{release}")
+        eventually(lambda: cluster.get("m1", "/swarmlet/volumes/data").get("Node"), "it has a node")
+        playground.run("m1", *program, "volume", "backup", "data")
+    words = f"--passphrase-file={folder}/words"
+    playground.run("m1", *program, "system", "backup", words, f"{folder}/{release}.swarm")
+    playground.down()
+
+
+def test_the_backups_of_each_release_come_back_on_a_new_machine(
+    make_playground, make_laptop, tmp_path
+):
+    if not all(map(shutil.which, ("restic", "curl"))):
+        pytest.skip("needs restic and curl")
+    folder = tmp_path / "saved"
+    folder.mkdir()
+    (folder / "words").write_text("correct horse\n")
+    for release in RELEASES:
+        back_up_and_lose(make_playground, release, folder)
+
+    laptop = make_laptop(1)
+    shutil.copytree(folder, laptop.playground.layout.data_dir / "shared-backups/saved")
+    laptop.shell("a", f"mkdir -p {tmp_path} && ln -s /srv/backups/saved {folder}")
+    visit = f"curl -fsS --max-time 20 --noproxy '*' {laptop.playground.host('a').address}:8080"
+    for release in RELEASES:
+        source = (f"--restore={folder}/{release}.swarm", f"--passphrase-file={folder}/words")
+        assert "its services run" in laptop.run("setup", *source, "--skip-traffic-check", "root@a")
+        assert laptop.shell("a", visit) == f"secret of {release}"
+        if release in WITH_VOLUMES:
+            assert laptop.run("exec", "web", "ls", "/data").split() == [release]
+        laptop.shell("a", "swarmlet leave --force --yes && docker volume rm -f data")
