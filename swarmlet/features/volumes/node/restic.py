@@ -337,6 +337,8 @@ class Repository:
     async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
         """The largest files of a backup that must be excluded for the rest to fit on the disk."""
         room = await files.free_space(folder) - 2 * files.RESERVE
+        if backup.size is not None and backup.size <= room:
+            return []  # to count its files, restic would load the index and each folder
         output = await self._run("stats", "--json", "--no-lock", backup.id)
         if msgspec.json.decode(output, type=_Statistics).total_size <= room:
             return []
