@@ -24,16 +24,14 @@ FILES: Final = 8
 _PASSWORD: Final = "bench"
 _FOLDER: Final = "/var/lib/docker/volumes/data/_data"
 
-#: The lines of the command that end the installing, and the loading of the data.
+#: The line of the command that ends the installing.
 _INSTALLED: Final = re.compile(r": swarmlet \S+ runs")
-_LOADED: Final = re.compile(r"volume data: restored")
 
 
 class _Recovery(NamedTuple):
-    """The seconds after the installing until the data is back and until the end; and memory."""
+    """The seconds after the installing until the command ends, and the daemon's most memory."""
 
-    data: float
-    whole: float
+    seconds: float
     peak_mib: float
 
 
@@ -51,20 +49,21 @@ def measure(trials: int) -> list[Figure]:
         laptop = Laptop(playground, folder)
         laptop.environ |= bucket.variables(_PASSWORD)
         small = _back_up(laptop, bucket, folder)
+        # Each trial takes the lost host's state, not one that the trial before it has saved.
+        state = laptop.run("backup", "ls", "--states", "--quiet").split()[-1]
         playground.kill("a")
         baseline = _recover(laptop, small)
         recoveries = []
         plain = []
         for _ in range(trials):
             plain.append(_restore_plainly(bucket, folder))
-            recoveries.append(_recover(laptop, bucket.place))
+            recoveries.append(_recover(laptop, bucket.place, f"--backup={state}"))
             say(f"   restic {plain[-1]:.1f} s, {recoveries[-1]}")
-    data, whole, peaks = zip(*recoveries, strict=True)
+    whole, peaks = zip(*recoveries, strict=True)
     return [
         Figure("2 GB: restic restore", "s", tuple(plain)),
-        Figure("2 GB: setup --restore, until the data is back", "s", data),
-        Figure("2 GB: setup --restore, until it ends", "s", whole),
-        Figure("no data: setup --restore, until it ends", "s", (baseline.whole,)),
+        Figure("2 GB: setup --restore", "s", whole),
+        Figure("no data: setup --restore", "s", (baseline.seconds,)),
         ratio("recovery : restic restore", whole, plain, at_most(1.5)),
         Figure("2 GB: most memory of the daemon", "MiB", peaks),
         ratio("that memory, 2 GB : no data", peaks, [baseline.peak_mib] * trials, at_most(1.1)),
@@ -99,27 +98,25 @@ def _restore_plainly(bucket: s3.Bucket, folder: Path) -> float:
     return seconds
 
 
-def _recover(laptop: Laptop, place: str) -> _Recovery:
+def _recover(laptop: Laptop, place: str, *options: str) -> _Recovery:
     """Recover on the host ``b``, and empty that again."""
     os.sync()
     output = ""
-    installed_at = loaded_at = 0.0
-    with laptop.start("setup", "--restore", place, "root@b") as process:
+    installed_at = 0.0
+    with laptop.start("setup", "--restore", place, *options, "root@b") as process:
         for line in process.stdout or ():
             output += line
             if _INSTALLED.search(line):
                 installed_at = time.monotonic()
-            if _LOADED.search(line):
-                loaded_at = time.monotonic()
     ended_at = time.monotonic()
-    if process.returncode or not (installed_at and loaded_at):
+    if process.returncode or not installed_at:
         raise SwarmletError(f"the recovery has failed: {output}")
     status = laptop.shell("b", "cat /proc/$(systemctl show -P MainPID swarmletd)/status")
     peak_kib = int(re.findall(r"VmHWM:\s*(\d+)", status)[0])
     # With its daemon, so that the next one begins without a peak, a cache or an image.
     laptop.shell(
         "b",
-        "swarmlet leave --force && docker system prune -af && docker volume rm data && "
+        "swarmlet leave --force --yes && docker system prune -af && docker volume rm data && "
         "rm -rf /var/lib/docker/swarmlet-snapshots && systemctl restart swarmletd",
     )
-    return _Recovery(loaded_at - installed_at, ended_at - installed_at, peak_kib / 1024)
+    return _Recovery(ended_at - installed_at, peak_kib / 1024)
