@@ -85,7 +85,8 @@ def test_a_bucket_and_a_password_bring_a_lost_cluster_back(old_laptop, tmp_path_
         for host in "bc":
             assert "before the fire" in _visit(laptop, host, home / "root.pem")
         eventually(lambda: "1/2" not in laptop.run("image", "ls"), "the images have their copies")
-        assert "No problems" in laptop.run("status")
+        # The web tasks have crashed without their database, which stays listed for a while.
+        eventually(lambda: "No problems" in _status(laptop), "no problem is left")
         assert "ci" in laptop.run("client", "ls", "-q").split()
 
         # The next loss would find this cluster's backups.
@@ -124,6 +125,11 @@ def _visit(laptop: Laptop, host: str, root: Path, entry: str = "") -> str:
     command += ["--resolve", f"{DOMAIN}:443:{address}", f"https://{DOMAIN}"]
     command += ["--data", f"text={entry}"] if entry else []
     return subprocess.run(command, capture_output=True, text=True, check=False).stdout
+
+
+def _status(laptop: Laptop) -> str:
+    with laptop.start("status") as process:
+        return process.communicate()[0]
 
 
 def _read_until(process: subprocess.Popen[str], text: str) -> str:
