@@ -48,6 +48,10 @@ _UNTRUSTED: Final = re.compile(r"x509: .*?(?= Is there a repository| Stat\(| Fat
 #: Seconds for a cancelled restic to remove its lock.
 _UNLOCK_TIME: Final = 5.0
 
+#: The commands that lock a repository exclusively, and the seconds to remove what they have left.
+_EXCLUSIVE: Final = frozenset({"tag", "forget"})
+_CLEANUP_TIME: Final = 20.0
+
 #: Files of at least this size are made sparse after a restore.
 _LARGE_FILE: Final = 4 << 20
 
@@ -164,6 +168,18 @@ class Repository:
             # restic reports this as a missing repository, and a user would be told to begin anew.
             if refusal := _UNTRUSTED.search(exc.stderr):
                 raise FailedPrecondition(_describe_untrusted(refusal[0])) from exc
+            if "already locked" in exc.stderr:
+                message = (
+                    f"{exc.message}; the lock of a process that has ended lapses in 30 minutes"
+                )
+                raise files.ProgramFailed(message, exc.status, exc.stderr) from exc
+            raise
+        except (trio.Cancelled, BaseExceptionGroup):  # the watchdog has a nursery
+            # Its lock may stay, and would stop the backups of all other nodes. Only this machine
+            # can tell that the process has ended, and after a drain it makes no further backup.
+            if argv[0] in _EXCLUSIVE:
+                with trio.move_on_after(_CLEANUP_TIME, shield=True), suppress(FailedPrecondition):
+                    await self._run("unlock")
             raise
 
     @contextmanager

@@ -5,10 +5,12 @@ import tempfile
 from pathlib import Path
 
 import pytest
+import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.model.cluster_backups import layout
 from swarmlet.runtime import clock
+from swarmlet.runtime.polling import poll_until
 
 from tests.fakes.restic import create_repository
 
@@ -60,3 +62,13 @@ async def test_an_image_goes_with_the_last_state_that_needs_it(repository, tmp_p
     await repository.forget_states([first])
     assert [state.id for state in await repository.states()] == [second, third]
     assert {s.id for s in await repository._list_snapshots()} == {both, second, third}
+
+
+async def test_a_cancelled_removal_leaves_no_lock(repository, tmp_path):
+    first = await save(repository, b"1")
+    locks = tmp_path / "place/cluster/locks"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(repository.forget_states, [first])
+        await poll_until(lambda: any(len(p.name) == 64 for p in locks.iterdir()), period=0.01)
+        nursery.cancel_scope.cancel()
+    assert not list(locks.iterdir())
