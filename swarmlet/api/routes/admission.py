@@ -46,7 +46,8 @@ from swarmlet.model.validate.specs import (
 )
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.state import formats
-from swarmlet.state.stopping import is_stopped
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.stopping import is_held, is_stopped
 from swarmlet.state.store import StoreView
 
 # The API version that added swap limits for services.
@@ -141,6 +142,8 @@ def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:
     view = call.backend.view()
     if old is None or not is_stopped(view, old) or call.query.get("deployment"):
         return []
+    if is_held(view, main_of(view, old) or old):
+        return [SpecNotice(f"the recovery starts service {old.spec.name} once its data is back")]
     name = main_name(old.spec) or old.spec.name
     return [
         SpecNotice(f"service {old.spec.name} stays stopped until: swarmlet service start {name}")

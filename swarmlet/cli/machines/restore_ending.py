@@ -6,13 +6,15 @@ from typing import Final
 import msgspec
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.problems import fetch_problems_or_doubt
 from swarmlet.cli.common.services import list_services
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.https.route import fetch_report
 from swarmlet.cli.service import wait
-from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.display.cells import HALTED
 from swarmlet.model import rehearsal
 from swarmlet.model.https.reports import NameState, ProxyState, RouteReport, RoutesReport
 from swarmlet.model.paths import name_first
@@ -26,6 +28,9 @@ _PATIENCE: Final = 30.0
 #: Seconds for the proxies to serve the routes of services that run.
 _ROUTES_WITHIN: Final = 30.0
 
+#: Seconds for the tasks of a service whose update is paused to run.
+_PAUSED_WITHIN: Final = 300.0
+
 #: The most names in one line.
 _NAMED: Final = 12
 
@@ -38,7 +43,10 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
     try:
         status = _wait_for_data(app)
         faults = list(status.chores)
-        faults += _wait_for_services(app, {chore.service for chore in faults})
+        services = _expected_services(app, {chore.service for chore in faults})
+        paused = [service for service in services if service.update_status.state in HALTED]
+        faults += _wait_for_services(app, [each for each in services if each not in paused])
+        faults += _wait_for_paused(app, paused)
     except KeyboardInterrupt:
         app.note("the cluster goes on by itself; swarmlet status shows how far it is")
         raise
@@ -48,7 +56,8 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
     name = one_line(status.cluster_name)
     verdict = "is back in part" if faults else "is back, and its services run"
     app.note(f"\nThe cluster {name} {verdict}. Commands now use its context {context}.")
-    chores = [*faults, *_other_problems(app, {chore.service for chore in faults})]
+    chores = [*faults, *map(_paused_chore, paused)]
+    chores += _other_problems(app, {chore.service for chore in chores})
     if status.is_rehearsal:
         app.note(rehearsal.NOTICE)
     else:  # to move DNS or a pipeline is the one harm that a rehearsal could do
@@ -60,8 +69,8 @@ def finish(app: App, context: str, addresses: Sequence[str]) -> None:
         if chore.advice:
             app.note(f"    {one_line(chore.advice)}")
     if faults:
-        services = sorted({chore.service for chore in faults} - {""})
-        what = f"not serving: {name_first(services, _NAMED)}" if services else "data is missing"
+        names = sorted({chore.service for chore in faults} - {""})
+        what = f"not serving: {name_first(names, _NAMED)}" if names else "data is missing"
         raise DidNotConverge(
             f"the recovery is not complete; {what}",
             advice="see the list above; the same command checks again, and goes on",
@@ -109,27 +118,63 @@ class _Troubles:
         return any(status.name in self.given_up for status in statuses)
 
 
-def _wait_for_services(app: App, blocked: Collection[str]) -> list[Chore]:
-    """Wait until each service runs or is given up. Returns a chore for each of the latter."""
-    services = {
-        service.spec.name: service.id
+def _expected_services(app: App, blocked: Collection[str]) -> list[ApiService]:
+    """The services that are to serve now."""
+    return [
+        service
         for service in list_services(app)
         if not (service.stopped or service.spec.is_job)  # a job has no clients, and may take hours
         if service.spec.is_global or service.spec.replicas
         if (main_name_in(service.spec.labels) or service.spec.name) not in blocked
-    }
-    failing = _find_failing(app, services)
-    if 0 < len(failing) < len(services):
-        # They may have failed only for lack of a database that took long to start.
-        failing = _find_failing(app, {name: services[name] for name in failing})
-    return [
-        Chore(
-            text=f"service {name} does not run as asked: {reason}",
-            advice=f"swarmlet service why {name}",
-            service=name,
-        )
-        for name, reason in sorted(failing.items())
     ]
+
+
+def _wait_for_services(app: App, services: Sequence[ApiService]) -> list[Chore]:
+    """Wait until each service runs or is given up. Returns a chore for each of the latter."""
+    ids = {service.spec.name: service.id for service in services}
+    failing = _find_failing(app, ids)
+    if 0 < len(failing) < len(ids):
+        # They may have failed only for lack of a database that took long to start.
+        failing = _find_failing(app, {name: ids[name] for name in failing})
+    by_name = {service.spec.name: service for service in services}
+    return [_failing_chore(by_name[name], reason) for name, reason in sorted(failing.items())]
+
+
+def _wait_for_paused(app: App, services: Sequence[ApiService]) -> Iterator[Chore]:
+    """Wait for services whose update was paused before the loss. They serve, but never converge."""
+    if not services:
+        return
+
+    def read() -> list[ServiceProgress]:
+        return [fetch_progress(app.client, service.id)[1] for service in services]
+
+    statuses: list[ServiceProgress] = []
+    for statuses in poll(app, read, _PAUSED_WITHIN):
+        if all(status.running >= status.desired for status in statuses):
+            return
+    for service, status in zip(services, statuses, strict=True):
+        if status.running < status.desired:
+            yield _failing_chore(service, status.summary)
+
+
+def _failing_chore(service: ApiService, reason: str) -> Chore:
+    name = service.spec.name
+    advice = f"swarmlet service why {name}"
+    image = service.spec.task_template.container.image
+    if "@" not in image:  # no registry was found to have it
+        advice += f"; if only the lost machines had its image: swarmlet image push {image}"
+    return Chore(
+        text=f"service {name} does not run as asked: {reason}", advice=advice, service=name
+    )
+
+
+def _paused_chore(service: ApiService) -> Chore:
+    name = service.spec.name
+    return Chore(
+        text=f"the update of service {name} was paused before the loss, and still is",
+        advice=f"swarmlet service rollback {name}, or deploy it again",
+        service=name,
+    )
 
 
 def _find_failing(app: App, services: Mapping[str, str]) -> dict[str, str]:

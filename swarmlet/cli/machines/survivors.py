@@ -21,7 +21,12 @@ def find(app: App, machines: Sequence[Machine], *, is_rehearsal: bool) -> list[M
     """
     for machine in machines:
         if machine.node.is_locked:
-            machine.refuse(machine.node.problems, "does not work")
+            swarmlet = f"swarmlet -H '{machine.url}'"
+            raise CliError(
+                f"{machine.name} is a locked manager, and has newer state than a backup",
+                advice=f"{swarmlet} unlock; if the key is lost, delete its state and its stored "
+                f"images, and repeat this command: {swarmlet} leave --force",
+            )
         if machine.node.is_manager and _fails(machine, "quorum"):
             raise CliError(
                 f"{machine.name} is a manager, and has newer state than a backup",

@@ -267,7 +267,12 @@ def _after_failures(recovery: Recovery, group: VolumeGroup) -> VolumeGap | None:
         return None
     # The planner itself repeats an install that has failed.
     if last.failures >= TRIES or (last.failures and group.operation):
-        return VolumeGap(last.message, "correct that, and repeat the command")
+        return VolumeGap(
+            last.message,
+            "correct that, and repeat the command; if that backup is damaged, choose an earlier "
+            f"one: swarmlet volume backups {group.id}, then swarmlet volume restore {group.id} "
+            "--backup ID --node NODE",
+        )
     return None
 
 

@@ -198,6 +198,7 @@ async def test_only_force_starts_a_service_whose_data_a_recovery_lacks(cluster, 
     stops = (SetStopped(id=service.id, is_stopped=True) for service in cluster.store.services())
     recovery = Recovery(source="/place", taken_at=1, began_at=world.now, request_id="r")
     world.ok(*stops, PutRecovery(recovery=recovery))
+    assert "once its data is back" in (await run("service update -d -q --env-add A=1 shop_web")).err
     index = cluster.store.index
     refused = [await cluster.deploy(web="app:2", worker="app:2")]
     refused += [await run(line, refused[0].status) for line in ("start shop", "restart shop")]

@@ -107,6 +107,9 @@ class Ending:
 
     def service(self, name):
         state = self.states[name](self.cli.now)
+        if state.startswith("paused"):
+            paused = swarm.service(name) | {"UpdateStatus": {"State": "paused"}}
+            return swarm.health(paused, "paused", running=int(state == "paused"))
         if state == "crashing":
             reason = swarm.reason("failing", f"{name}.1", "exit 1", state="failed")
             return swarm.health(swarm.service(name), "starting", reason, running=0)
@@ -154,6 +157,14 @@ def test_a_service_that_fails_only_until_its_slow_database_runs_is_back(ending):
     ending.states["db"] = lambda now: "running" if now > 600 else "starting"
     ending.states["web"] = lambda now: "running" if now > 615 else "crashing"
     assert ending.finish()[1] == ""
+
+
+def test_a_service_whose_update_was_paused_is_back_once_its_tasks_run(ending):
+    ending.states["web"] = lambda now: "paused" if now > 100 else "paused, without tasks"
+    printed, error = ending.finish()
+    assert ("swarmlet service rollback web" in printed, error) == (True, "")
+    ending.states["web"] = lambda _: "paused, without tasks"
+    assert ending.finish()[1].endswith("not serving: web")
 
 
 def test_a_service_that_the_cluster_has_left_stopped_is_not_waited_for(ending):

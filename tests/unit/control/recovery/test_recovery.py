@@ -306,6 +306,7 @@ def test_a_failing_restore_tries_other_nodes_then_waits_for_the_next_run():
     assert targets == ["x", "y", "x", "x", "x", "x"]
     assert (world.runs(), world.is_busy()) == (set(), False)
     assert "failed: refused" in world.chores()[0]
+    assert "swarmlet volume restore data --backup ID" in world.chores()[0]
     world.failing.clear()
     world.load()
     assert (world.runs(), world.data()) == ({"db"}, {"y": (0,)})
