@@ -128,7 +128,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
     with app.note_if_slow("opening the place, and checking that each node can use it …"):
         enabled = _call(app, "POST", f"{_PATH}/enable", body)
     # Before the first backup, which may fail or be interrupted while the schedule goes on.
-    _print_what_to_keep(app, enabled, env_file, secret)
+    _print_what_to_keep(app, enabled, env_file)
     for warning in (*enabled["Warnings"], step_warning(schedule), _password_warning(secret)):
         if warning:
             app.warn(warning)
@@ -151,7 +151,7 @@ def _password_warning(secret: bytes) -> str:
     return ""
 
 
-def _print_what_to_keep(app: App, enabled: Json, env_file: str, secret: bytes) -> None:
+def _print_what_to_keep(app: App, enabled: Json, env_file: str) -> None:
     place = enabled["Place"]
     needs_keys = place.startswith("s3:")
     source = "the lines from stdin" if env_file == "-" else f"the file {env_file}"
@@ -161,8 +161,8 @@ def _print_what_to_keep(app: App, enabled: Json, env_file: str, secret: bytes) -
         app.note(f"  - {source}")
     elif needs_keys:
         app.note("  - the file with the keys of the S3 server")
-    if f"{labels.CA_KEY}=".encode() in secret:
-        app.note(f"  - the certificate of the S3 server's CA, which {labels.CA_KEY} names")
+    if enabled["PrivateCA"]:
+        app.note(f"  - the certificate of the S3 server's CA, for the line {labels.CA_KEY}=FILE")
     if enabled["Password"]:
         is_addition = bool(env_file) or needs_keys
         app.note(f"  - this line{', added to that' if is_addition else ', as a file'}:\n")

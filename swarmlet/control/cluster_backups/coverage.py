@@ -90,6 +90,18 @@ def left_out(view: StoreView) -> Iterator[str]:
             f"not on a schedule: {name_first(unscheduled)}; its service names a place of its "
             f"own, so set {labels.SCHEDULE.name} too, or remove {labels.REPOSITORY.name}"
         )
+    if elsewhere := [g.id for g in contents.volumes_with_data(view) if _is_left_behind(view, g)]:
+        yield (
+            f"backed up only in another place: {name_first(elsewhere)}; no service uses it, so "
+            "deploy one that does, or remove it with swarmlet volume rm"
+        )
+
+
+def _is_left_behind(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a recovery would miss a volume whose service was removed, and that has backups."""
+    if view.cluster_backups is None or not group.backups or services_of(view, group):
+        return False
+    return group.backup_record(view.cluster_backups.volumes_repository) is None
 
 
 def _lacks_schedule(settings: Mapping[str, str]) -> bool:

@@ -123,7 +123,9 @@ def chores(view: StoreView, recovery: Recovery) -> Iterator[Chore]:
         # No held service needs it. If it never had a backup, nobody can do anything about it.
         gap = _gap_of(view, recovery, group.id)
         if gap and gap.advice and named.isdisjoint(group.names):
-            yield Chore(text=f"{group.title} is not back: {gap.reason}", advice=gap.advice)
+            removal = f"swarmlet volume rm -f {' '.join(group.names)}"
+            advice = f"{gap.advice}; if it is not needed: {removal}"
+            yield Chore(text=f"{group.title} is not back: {gap.reason}", advice=advice)
 
 
 def _placement_chores(view: StoreView, recovery: Recovery, service: Service) -> Iterator[Chore]:

@@ -175,6 +175,7 @@ def _without_backup(group: VolumeGroup, places: Sequence[BackupSpec]) -> VolumeG
             options = f"--from {record.repository} --secret SECRET --node NODE"
             return VolumeGap(
                 f"it has a backup only in {record.repository}, whose secret is not known",
+                "create a secret with that repository's password and keys, then: "
                 f"swarmlet volume restore {options} {group.id}",
             )
     if searched:

@@ -129,6 +129,7 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
             "Place": place,
             "Password": reply.password,
             "IsNew": reply.is_new,
+            "PrivateCA": reply.has_ca,
             "Warnings": reply.warnings,
         }
     )

@@ -57,6 +57,8 @@ class BackupsEnabled(msgspec.Struct, frozen=True, kw_only=True):
     password: str = ""
     #: The repositories or their keys are new, so nothing has shown yet that backups succeed.
     is_new: bool = True
+    #: The S3 server has a private CA, also if an earlier request has named that.
+    has_ca: bool = False
     warnings: tuple[str, ...] = ()
 
 
@@ -105,7 +107,10 @@ class BackupPlace(NodePart):
             await manager.proposer.propose(SetClusterBackups(settings=new))
         password = "" if labels.password_in(request.secret) else new.password
         is_new = old is None or new != replace(old, schedule=new.schedule, keep=new.keep)
-        return BackupsEnabled(password=password, is_new=is_new, warnings=tuple(warnings))
+        has_ca = labels.CA_KEY in labels.parse_backup_secret(new.secret, new.place)
+        return BackupsEnabled(
+            password=password, is_new=is_new, has_ca=has_ca, warnings=tuple(warnings)
+        )
 
     def _view(self) -> StoreView:
         return self._context.leading()[0].replica.view

@@ -27,6 +27,7 @@ def cluster(api):
     result = {"State": "done", "Message": "backed up as 4f2a91c7"}
     cluster = SimpleNamespace(overview=overview, state=state, result=result, sent=[])
     enabled = {"Place": PLACE, "Password": "generated", "IsNew": True, "Warnings": []}
+    enabled["PrivateCA"] = True
     cluster.enabled = enabled
     api.on(f"GET {PATH}", lambda _: overview)
     api.on(f"POST {PATH}/enable", lambda request: cluster.sent.append(request.body) or enabled)

@@ -117,6 +117,16 @@ def test_the_volume_of_a_removed_service_gets_no_more_backups_but_can_be_restore
         assert settings.backup_spec(world.store, group, {}).repository == "/place/volumes"
 
 
+def test_the_volume_of_a_removed_service_is_named_if_a_new_place_lacks_it(world):
+    deploy(world)
+    wait(world, HOUR)
+    world.service(with_volumes("web"))
+    wait(world, HOUR)
+    assert "another place" not in " ".join(coverage.left_out(world.store))
+    world.ok(SetClusterBackups(settings=replace(world.store.cluster_backups, place="/new")))
+    assert "only in another place: data" in " ".join(coverage.left_out(world.store))
+
+
 def test_a_volume_whose_newer_backups_are_elsewhere_is_not_restored_from_the_clusters(world):
     records = tuple(BackupRecord(repository=place) for place in ("/place/volumes", "/own"))
     with pytest.raises(InvalidInput, match="no place"):
