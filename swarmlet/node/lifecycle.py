@@ -23,6 +23,7 @@ from swarmlet.config import DaemonConfig
 from swarmlet.engine.client import Engine
 from swarmlet.errors import (
     AlreadyInSwarm,
+    Damaged,
     EngineUnavailable,
     FailedPrecondition,
     InvalidInput,
@@ -322,9 +323,17 @@ class MembershipOperations:
             except WrongUnlockKey:
                 await trio.sleep(WRONG_KEY_PAUSE)
                 raise
-            identity = self._state.load_identity()
-            assert identity is not None
-            await self._membership_state.resume(identity)
+            try:
+                identity = self._state.load_identity()
+                assert identity is not None
+                await self._membership_state.resume(identity)
+            except Damaged as exc:
+                if type(exc) is Damaged:  # the state of a newer release must not be given up
+                    exc.advice += (
+                        "; those commands refuse a locked manager, so first run swarmlet leave "
+                        "--force on it, which deletes its stored images and keeps its volumes"
+                    )
+                raise
             log.info("unlocked")
 
     async def _require_host_ready(self, *, data_port: int = 0) -> None:

@@ -24,8 +24,8 @@ def find(app: App, machines: Sequence[Machine], *, is_rehearsal: bool) -> list[M
             swarmlet = f"swarmlet -H '{machine.url}'"
             raise CliError(
                 f"{machine.name} is a locked manager, and has newer state than a backup",
-                advice=f"{swarmlet} unlock; if the key is lost, delete its state and its stored "
-                f"images, and repeat this command: {swarmlet} leave --force",
+                advice=f"{swarmlet} unlock; if the key is lost or the state is damaged, delete "
+                f"that and its stored images, and repeat this command: {swarmlet} leave --force",
             )
         if machine.node.is_manager and _fails(machine, "quorum"):
             raise CliError(

@@ -229,7 +229,7 @@ def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | Non
     """Why a lost volume does not come back by itself; None if it does."""
     if gap := recovery.gaps.get(volume):
         group = view.volumes.get(volume)
-        if group and any(source.node_id for source in sources.newest_first(view, group)):
+        if group and _has_unnamed_data(view, group, gap):
             # A lost machine has joined since, and may have the only data.
             ways = (sources.ways_to_data(view, group), gap.advice)
             return replace(gap, advice="; ".join(filter(None, ways)))
@@ -239,6 +239,11 @@ def _gap_of(view: StoreView, recovery: Recovery, volume: str) -> VolumeGap | Non
             services = ", ".join(s.spec.name for s in volumes.users_of(view, group))
             return VolumeGap(f"no node suits {services}", "it is restored as soon as one does")
     return None
+
+
+def _has_unnamed_data(view: StoreView, group: VolumeGroup, gap: VolumeGap) -> bool:
+    nodes = filter(None, (source.node_id for source in sources.newest_first(view, group)))
+    return any(sources.takeover_command(view, group, node) not in gap.advice for node in nodes)
 
 
 def _unmanaged_gap(group: VolumeGroup | None) -> VolumeGap:

@@ -3,9 +3,10 @@
 import json
 from unittest import mock
 
+import pytest
 import trio
 from swarmlet.api.backend import JoinRequest
-from swarmlet.errors import DiskFailed, FailedPrecondition, InvalidInput
+from swarmlet.errors import Damaged, DiskFailed, FailedPrecondition, InvalidInput
 from swarmlet.manager.membership import FIRST_SESSION_WITHIN
 from swarmlet.model.encryption import LABEL
 from swarmlet.net.kernel.wireguard import WireGuard
@@ -13,6 +14,7 @@ from swarmlet.node import addresses, lifecycle
 from swarmlet.node import join as joining
 from swarmlet.node.membership import Membership
 from swarmlet.node.reachability import ReachabilityProbe
+from swarmlet.node.state_dir import StateDir
 from swarmlet.node.transport import NodeTransport
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.security.identity import IdentityFiles
@@ -242,6 +244,20 @@ async def test_nor_can_one_that_an_older_release_has_stopped_without_state(manag
     reason = "its state directory was replaced by a copy without the cluster's state"
     await halt(manager, reason)
     assert reason in (await manager.call("POST", "/swarm/init", FORCE)).body
+
+
+@scenario()
+async def test_an_unlock_that_finds_a_damaged_log_names_a_way_out(manager):
+    await update(manager, "/swarm", EncryptionConfig={"AutoLockManagers": True})
+    await trio.sleep(SETTLED)
+    key = (await manager.call("GET", "/swarm/unlockkey")).body
+    await manager.stop_daemon()
+    await start(manager)
+    damage = mock.patch.object(StateDir, "load_identity", side_effect=Damaged("bad", advice="join"))
+    with damage, pytest.raises(Damaged) as refusal:
+        await manager.process.node.lifecycle.unlock(key["UnlockKey"])
+    assert "first run swarmlet leave --force" in refusal.value.advice
+    assert (await manager.call("POST", "/swarm/leave?force=1")).ok
 
 
 @scenario()

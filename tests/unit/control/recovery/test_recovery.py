@@ -8,6 +8,7 @@ from swarmlet.control.volumes import operations, user_requests
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, StoredImage, TaskState
+from swarmlet.model.recovery import VolumeGap
 from swarmlet.model.specs import Mount, Placement, Role
 from swarmlet.model.volumes.records import OperationKind, OperationPhase, VolumeGroup
 from swarmlet.state import commands
@@ -171,6 +172,9 @@ def test_data_on_a_machine_that_has_returned_is_advised_before_an_empty_start():
     world.ok(operations.write(replace(world.group(), found_on="x")))
     advice = problems(world)["db"].advice
     assert advice.index("volume move data host-x --from host-x") < advice.index("start it empty")
+    choice = VolumeGap("it may be a rehearsal's", "swarmlet volume move data host-x --from host-x")
+    world.note(gaps={"data": choice})
+    assert problems(world)["db"].advice.count("volume move") == 1
 
 
 def test_the_advice_to_start_empty_works():
