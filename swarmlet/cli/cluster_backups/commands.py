@@ -2,7 +2,7 @@
 
 import base64
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Final
 
@@ -194,9 +194,13 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
         raise rehearsal.refusal("saves no backups")
     run = _Run(app, limit)
     names = [volume["Names"][0] for volume in overview["Volumes"] if volume["HasPlace"]]
-    requests = {name: run.request_volume(name) for name in names}
+    busy = [] if detach else _busy_volumes(overview)
+    requests = run.request_volumes(name for name in names if name not in busy)
     if not detach:
-        run.await_volumes({name: ident for name, ident in requests.items() if ident})
+        run.await_volumes(requests)
+    if busy:
+        run.await_idle(busy)
+        run.await_volumes(run.request_volumes(busy))
     # Last, so that the saved state knows the backups of the volumes.
     number = app.client.post(f"{_PATH}/now")["Number"]
     if not detach:
@@ -211,6 +215,10 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
             advice="mend the cause, then run swarmlet backup now",
         )
     _note_next(app, overview)
+
+
+def _busy_volumes(overview: Json) -> list[str]:
+    return [v["Names"][0] for v in overview["Volumes"] if v["HasPlace"] and v["IsBusy"]]
 
 
 def _note_next(app: App, overview: Json) -> None:
@@ -238,14 +246,23 @@ class _Run:
             "the backup has not finished, and continues", advice="swarmlet backup ls shows it"
         )
 
-    def request_volume(self, name: str) -> str:
-        """Request a volume's backup, and return the request's ID; "" if it is refused."""
-        try:
+    def request_volumes(self, names: Iterable[str]) -> dict[str, str]:
+        """Request backups, and return the ID of each request that was not refused."""
+        requests = {}
+        for name in names:
             path = f"/swarmlet/volumes/{quote_segment(name)}/backup"
-            return str(self._app.client.post(path, {})["ID"])
-        except RemoteError as error:
-            self._fail(f"volume {name}", error.message)
-            return ""
+            try:
+                requests[name] = str(self._app.client.post(path, {})["ID"])
+            except RemoteError as error:
+                self._fail(f"volume {name}", error.message)
+        return requests
+
+    def await_idle(self, names: Sequence[str]) -> None:
+        """Wait for earlier requests. A backup among them may lack the latest writes."""
+        with self._app.note_if_slow(f"waiting for an earlier request for {name_first(names)} …"):
+            for overview in self._poll(lambda: self._app.client.get(_PATH)):
+                if set(names).isdisjoint(_busy_volumes(overview)):
+                    return
 
     def await_volumes(self, requests: dict[str, str]) -> None:
         """Report each backup when it ends. The leader takes them in an order of its own."""

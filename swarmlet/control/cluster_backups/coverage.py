@@ -13,7 +13,7 @@ from swarmlet.model.paths import name_first
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.default_policy import SETTING
-from swarmlet.model.volumes.records import OperationKind, VolumeGroup
+from swarmlet.model.volumes.records import OperationKind, OperationPhase, VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, is_default_on, suits_default
@@ -28,6 +28,8 @@ class VolumeCoverage(NamedTuple):
     has_place: bool
     #: Why its next scheduled backup will not come; "" if it will.
     status: str
+    #: A request is under way that will end by itself, and until then a backup would be refused.
+    is_busy: bool
 
 
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
@@ -40,7 +42,18 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             backed_up_at=group.backed_up_at if group.backup_record(repository) else Instant(0),
             has_place=labels.REPOSITORY.name in group_labels(view, group),
             status=_status(view, group, now),
+            is_busy=_is_busy(view, group),
         )
+
+
+def _is_busy(view: StoreView, group: VolumeGroup) -> bool:
+    if group.operation and group.operation.phase is OperationPhase.INSTALL:
+        return not group.operation.failed
+    if group.requested is None or is_lost(view, group.primary):
+        return False
+    last = group.result(group.requested.kind)
+    # A move that fails stays queued, perhaps for ever.
+    return not (last and last.failures and last.request_id == group.requested.request_id)
 
 
 def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:

@@ -191,7 +191,7 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
         yield f"{result.message} ({format_time(result.at)})"
     yield from map(str, protection.problems(view, group))
     schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
-    if schedule and group.scheduled_at:
+    if schedule and group.scheduled_at and not view.is_rehearsal:
         due = schedule.next_after(group.scheduled_at)
         if due == NEVER:
             yield "no next backup: the schedule is never due"

@@ -65,6 +65,7 @@ async def show_backups(call: ApiCall) -> ApiResponse:
             "BackedUpAt": _time(volume.backed_up_at),
             "HasPlace": volume.has_place,
             "Status": volume.status,
+            "IsBusy": volume.is_busy,
         }
         for volume in coverage.volume_coverage(view, call.backend.now())
     ]

@@ -12,7 +12,7 @@ CA = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
 
 def volume(name, **fields):
     known = {"Repository": f"{PLACE}/volumes", "BackedUpAt": "2020-01-01T00:00:00Z"}
-    return {"Names": [name], **known, "HasPlace": True, "Status": ""} | fields
+    return {"Names": [name], **known, "HasPlace": True, "Status": "", "IsBusy": False} | fields
 
 
 @pytest.fixture
@@ -66,6 +66,18 @@ def test_a_file_for_a_shell_gives_the_values_that_restic_gets(cli, cluster, tmp_
     result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
     assert [base64.b64decode(body["Secret"]) for body in cluster.sent] == ([sent] if sent else [])
     assert (result.status, "s3cret" in result.err) == (0 if sent else 2, False)
+
+
+def test_now_waits_for_an_earlier_request_and_then_makes_its_own(cli, api, cluster):
+    def overview(_request):
+        cluster.overview["Volumes"][0]["IsBusy"] = cli.now - began < 60
+        return cluster.overview
+
+    began, asked_at = cli.now, []
+    api.on(f"GET {PATH}", overview)
+    api.on("POST /swarmlet/volumes/data/backup", lambda _: asked_at.append(cli.now) or {"ID": "r1"})
+    assert cli("backup", "now").status == 0
+    assert [at - began >= 60 for at in asked_at] == [True]
 
 
 def test_now_reports_a_volume_while_an_earlier_one_waits(cli, api, cluster):

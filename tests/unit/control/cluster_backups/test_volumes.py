@@ -127,6 +127,15 @@ def test_the_volume_of_a_removed_service_is_named_if_a_new_place_lacks_it(world)
     assert "only in another place: data" in " ".join(coverage.left_out(world.store))
 
 
+def test_a_volume_is_busy_until_a_users_request_has_ended(world):
+    deploy(world)
+    spec = settings.backup_spec(world.store, world.group(), {})
+    world.ok(operations.write(user_requests.back_up(world.store, world.group(), spec, "r")))
+    assert next(coverage.volume_coverage(world.store, world.now)).is_busy
+    world.rest()
+    assert not next(coverage.volume_coverage(world.store, world.now)).is_busy
+
+
 def test_a_volume_whose_newer_backups_are_elsewhere_is_not_restored_from_the_clusters(world):
     records = tuple(BackupRecord(repository=place) for place in ("/place/volumes", "/own"))
     with pytest.raises(InvalidInput, match="no place"):
