@@ -120,7 +120,8 @@ FREE = {
     "client create name", "config create name", "context create host", "context create name",
     "exec command", "join remote", "network create name", "secret create name",
     "service create args", "service create image", "stack config name", "image push image",
-    "notify add url", "setup destinations", "node add destinations", "upgrade machine",
+    "notify add url", "backup enable place",
+    "setup destinations", "node add destinations", "upgrade machine",
     "import host", "forward ports", "run command", "compose exec command", "compose run command",
 }  # fmt: skip
 
