@@ -92,7 +92,9 @@ ROOT: Final[CommandTree] = {
     "node": GroupEntry(
         "Add, drain, reboot and remove machines",
         {
-            "add": _entry("machines.setup:add", "Install swarmlet over ssh, and join the cluster"),
+            "add": _entry(
+                "machines.node_add:add", "Install swarmlet over ssh, and join the cluster"
+            ),
             "ls": _entry("node.show:ls", "List nodes"),
             "ps": _entry("node.show:ps", "List the tasks of one node; task ls has those of all"),
             "inspect": _entry("node.show:inspect", "Show details of nodes"),

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.cli.diagnostics import ChecksFailed
 from swarmlet.cli.machines.core.facts import NodeFacts
+from swarmlet.cli.machines.enrolment import Enrolment
 from swarmlet.cli.machines.machine import Machine
-from swarmlet.cli.machines.setup import Enrolment
 from swarmlet.cli.machines.ssh import LoginFailed
 from swarmlet.cli.machines.traffic import TrafficCheck
 
