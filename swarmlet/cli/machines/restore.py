@@ -113,7 +113,8 @@ def survey(app: App, first: Machine, request: RecoveryRequest) -> FoundBackup:
     width = min(max(len(title) for title, _ in rows), _TITLE_WIDTH)
     for title, text in rows:
         app.note(f"  {one_line(title):<{width}}  {one_line(text)}".rstrip())
-    for ident, taken in found.other_clusters.items():
+    if found.other_clusters:  # each recovery adds one, and backup ls --states has them all
+        ident, taken = max(found.other_clusters.items(), key=lambda pair: pair[1])
         age = ago.describe_age(taken)
         app.note(f"It also has another or an earlier cluster, saved {age}: --backup {ident[:8]}")
     app.note("")
@@ -138,8 +139,11 @@ def _describe(found: FoundBackup) -> Iterator[tuple[str, str]]:
     for name in found.missing_images:
         yield f"image {name}", "NOT in the backup"
     for volume in found.volumes:
-        if volume.survivor:
-            text = f"was on {volume.survivor}, whose data goes before any backup"
+        if volume.survivor and volume.taken:
+            age = ago.describe_age(volume.taken)
+            text = f"saved {age}; if {volume.survivor} still has it, that data goes first"
+        elif volume.survivor:
+            text = f"was on {volume.survivor}, and is back only if it is still there"
         elif volume.problem:
             text = f"NOT restored: {volume.problem}"
         else:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarmlet.cli.contexts import open_context_store
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.machines import restore, restore_ending, saved_context
-from swarmlet.model.recovery import Chore, RecoveryRequest, RecoveryStatus
+from swarmlet.model.recovery import Chore, FoundBackup, FoundVolume, RecoveryRequest, RecoveryStatus
 from swarmlet.security import backups
 
 from tests.fakes import swarm
@@ -206,3 +206,16 @@ def test_a_folder_that_is_a_copy_on_one_machine_gives_a_warning(cli, tmp_path, f
     restore.require_mounted(app, RecoveryRequest(source="/PLACE"), machines)
     assert ("not the same folder on x and y" in str(app.warn.mock_calls)) == (folder == "copy")
     assert [path.name for path in (tmp_path / "place").iterdir()] == ["cluster"]
+
+
+def test_a_survey_has_the_age_of_a_survivors_backup_and_one_earlier_cluster(cli, capsys):
+    volume = FoundVolume(names=("data",), taken=TAKEN, survivor="b")
+    others = {"11111111": TAKEN, "22222222": "2026-04-01T03:00:00Z"}
+    found = FoundBackup(
+        cluster_name="prod", taken=TAKEN, data_port=1, volumes=(volume,), other_clusters=others
+    )
+    first = Mock(call_api=lambda *_, **__: msgspec.to_builtins(found))
+    restore.survey(cli.app(), first, RecoveryRequest(source="/place"))
+    printed = capsys.readouterr().err
+    assert "ago; if b still has it" in printed
+    assert ("--backup 22222222" in printed, "11111111" in printed) == (True, False)
