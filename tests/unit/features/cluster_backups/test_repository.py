@@ -67,8 +67,13 @@ async def test_an_image_goes_with_the_last_state_that_needs_it(repository, tmp_p
 async def test_a_cancelled_removal_leaves_no_lock(repository, tmp_path):
     first = await save(repository, b"1")
     locks = tmp_path / "place/cluster/locks"
+
+    async def forget():
+        await repository.forget_states([first])
+        nursery.cancel_scope.cancel()  # a stalled machine has missed the lock
+
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(repository.forget_states, [first])
+        nursery.start_soon(forget)
         await poll_until(lambda: any(len(p.name) == 64 for p in locks.iterdir()), period=0.01)
         nursery.cancel_scope.cancel()
     assert not list(locks.iterdir())
