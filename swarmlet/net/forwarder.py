@@ -47,7 +47,7 @@ from swarmlet.net.kernel.monitor import (
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.kernel.port_owners import PortOwners, Sandbox, unowned_ports
 from swarmlet.net.kernel.reload_guard import GUARD_TABLE, refusals_dropped
-from swarmlet.net.plan.constants import bridge_name
+from swarmlet.net.plan.constants import DEVICE, bridge_name
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts, LocalTunnel
 from swarmlet.net.plan.links import LinkChanges, LinkState, diff_links
 from swarmlet.net.plan.planner import MANY_TASKS, ForwardingPlan, build_plan, is_large
@@ -142,6 +142,8 @@ class Forwarder:
         self._refusals: network_policies.RefusalTotals = Counter()
         #: Called after each change with the services in the kernel, and the number of nodes.
         self.on_applied: Callable[[ServicePlan, int], None] = lambda _services, _nodes: None
+        #: Waits for a leader's records, or until none can be expected.
+        self.wait_for_records: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
 
     @property
     def plan(self) -> ForwardingPlan:
@@ -319,6 +321,10 @@ class Forwarder:
             await self._read_initial_facts()
             task_status.started()
             await self._await_owners()
+            if self._kernel.has_device(DEVICE):
+                # An earlier daemon may have applied records that it had not saved yet. With the
+                # saved ones, a service that has just begun to serve would refuse its clients.
+                await self.wait_for_records()
             await self._loop()
 
     async def _read_initial_facts(self) -> None:

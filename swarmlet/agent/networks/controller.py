@@ -141,6 +141,9 @@ SWEEP_EVERY: Final = Seconds(5.0)
 #: Timeout in seconds for a container's forwarding rules, which normally take milliseconds.
 READY_WITHIN: Final = Seconds(10.0)
 
+#: Seconds for which a restarted daemon leaves the kernel as it is, if no leader sends records.
+RECORDS_WITHIN: Final = Seconds(5.0)
+
 #: Timeout in seconds for removing the engine's networks when the node leaves.
 SWEEP_TIMEOUT: Final = Seconds(10.0)
 
@@ -184,6 +187,8 @@ class NetworkManager:
         self._file = ForwardingFile(directory)
         self._rng = rng
         self._records = ForwardingReceiver(self._file.load())
+        self._has_fresh_records = trio.Event()
+        forwarder.wait_for_records = self._wait_for_records
         self._halted: frozenset[str] = frozenset()
         self._out_of_service: frozenset[str] = frozenset()
         self._before_shutdown: dict[str, TaskRecord] = {}
@@ -211,6 +216,11 @@ class NetworkManager:
         if self._records.apply(message):
             self._forward()
             self._notify_changed()
+            self._has_fresh_records.set()
+
+    async def _wait_for_records(self) -> None:
+        with trio.move_on_after(RECORDS_WITHIN):
+            await self._has_fresh_records.wait()
 
     def _forward(self) -> None:
         tables = self._reachable_tables()

@@ -40,6 +40,7 @@ from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.node_faults import Fault
 from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import DnsConfig
+from swarmlet.net.forwarder import Forwarder
 from swarmlet.net.kernel.conntrack import ConnectionCounts
 from swarmlet.net.kernel.port_owners import Sandbox
 from swarmlet.net.plan.facts import BridgePort, HostNetworkFacts
@@ -582,6 +583,33 @@ async def test_a_node_without_managers_uses_its_saved_forwarding_records(fake, d
     async with a_node(fake, directory) as again:
         assert again.forwarder.tables.networks == {"net1": FRONT}
         assert again.forwarder.tables.me == 1
+
+
+@pytest.mark.parametrize(
+    ("is_restart", "leader_after", "first_applied"),
+    [(True, 1, BACK), (True, 60, FRONT), (False, 1, FRONT)],
+    ids=["restart", "restart without a leader", "boot"],
+)
+async def test_a_restarted_daemon_does_not_take_the_kernel_back_to_its_saved_records(
+    fake, directory, autojump_clock, *, is_restart, leader_after, first_applied
+):
+    """Its predecessor may have applied later ones, in the half second before it ended."""
+    saved = ForwardingTables(me=1, networks={"net1": FRONT})
+    forwarder = Forwarder(directory)
+    forwarder._kernel = mock.Mock(has_device=lambda _: is_restart)
+    for part in ("_run_watch", "_watch_sysctls", "_read_initial_facts"):
+        setattr(forwarder, part, mock.AsyncMock())
+    applied = []
+    forwarder._loop = mock.AsyncMock(side_effect=lambda: applied.append(forwarder._tables.networks))
+    with mock.patch.object(ForwardingFile, "load", return_value=saved):
+        others = {"relay": mock.Mock(), "control_port": 2377, "rng": random.Random(1)}
+        manager = NetworkManager(fake, forwarder, FakeResolver(), directory=directory, **others)
+    forwarder.set_tables(manager.tables)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(forwarder.run)
+        await trio.sleep(leader_after)
+        manager.apply_forwarding(ForwardingUpdate(seq=1, full=True, me=1, networks=(BACK,)))
+    assert list(applied[0].values()) == [first_applied]
 
 
 async def test_a_daemon_that_starts_on_a_full_disk_uses_the_latest_records(
