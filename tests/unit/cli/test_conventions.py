@@ -142,7 +142,7 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     api.on("GET /services", partial(_list_unless, shops, web))
     api.on("GET /services/shop_web", web)
     api.on(f"GET /services/{web['ID']}", web)
-    task = swarm.task(web, 1)
+    task = swarm.task(web, 1, age=3 * 86_400)  # an age in seconds would change between two lists
     task["Status"]["ContainerStatus"] = {"ContainerID": "c1"}
     api.on("GET /tasks", [task])
     job = {"ID": "j", "Name": "dump", "Schedule": "@daily", "Zone": "UTC", "State": "scheduled"}
