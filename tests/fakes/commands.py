@@ -24,6 +24,7 @@ class Commands:
         self.config: Json = {}
         self.process: subprocess.Popen[bytes] | None = None
         self.terminal = -1
+        self._has_terminal = threading.Event()
         api.on(f"POST /containers/{container}/exec", self._create)
         api.on("POST /exec/1/start", Upgraded(self._talk))
         api.on("POST /exec/1/resize", self._resize)
@@ -35,6 +36,7 @@ class Commands:
 
     def _resize(self, request: Request) -> Json:
         size = (int(request.query["h"]), int(request.query["w"]))
+        self._has_terminal.wait(60)  # the client has the answer to its start before that is open
         termios.tcsetwinsize(self.terminal, size)
 
     def _inspect(self, request: Request) -> Json:
@@ -46,6 +48,7 @@ class Commands:
         command = self.config["Cmd"]
         if self.config["Tty"]:
             self.terminal, inside = pty.openpty()
+            self._has_terminal.set()
             self.process = subprocess.Popen(
                 command, stdin=inside, stdout=inside, stderr=inside, start_new_session=True
             )
