@@ -228,6 +228,25 @@ def sources_for(
     return replacements
 
 
+def require_others_kept(
+    view: StoreView, group: VolumeGroup, name: str, source: NodeVolume, node_id: str
+) -> None:
+    """Raise FailedPrecondition if a restore from ``source`` would empty a group's other volumes.
+
+    They follow the restore to its node. Only a volume's own earlier data has companions there.
+    """
+    others = sorted(set(group.names) - {name})
+    leaves_live_primary = group.primary not in {"", node_id} and not is_lost(view, group.primary)
+    if others and leaves_live_primary and _origin_of_data(source, name) != name:
+        primary = node_name(view, group.primary)
+        raise FailedPrecondition(
+            f"volume {source.name} is on node {node_name(view, node_id)}, where volume {others[0]} "
+            f"would start empty: it stays with {name}, and has its data on node {primary}",
+            advice=f"swarmlet volume move {source.name} {primary} && "
+            f"swarmlet volume restore {name} --from {source.name}",
+        )
+
+
 def _origin_of_data(source: NodeVolume, name: str) -> str:
     """The name of the volume whose data ``source`` has, when it is to replace volume ``name``."""
     if set_aside_from := source.labels.get(ASIDE_LABEL):

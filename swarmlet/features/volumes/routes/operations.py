@@ -545,6 +545,7 @@ async def _restore_from_volume(
     backup = BackupSpec(repository="", sources=sources)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
+        user_requests.require_others_kept(view, group, name, plain[holders[0]][source], holders[0])
         op = _restore_operation(holders[0], [name], backup, ident)
         return user_requests.restore(view, group, op)
 

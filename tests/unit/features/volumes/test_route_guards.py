@@ -428,6 +428,27 @@ async def test_a_restore_from_a_volume_needs_exactly_one_source(cluster):
 
 
 @pytest.mark.parametrize(
+    ("holder", "labels", "is_primary_lost", "is_refused"),
+    [
+        ("n3", {}, False, True),
+        ("n1", {}, False, False),
+        ("n3", {}, True, False),
+        ("n3", {ASIDE_LABEL: "data"}, False, False),
+    ],
+)
+async def test_new_data_for_one_volume_does_not_take_a_service_from_its_other_volumes(
+    cluster, holder, labels, is_primary_lost, is_refused
+):
+    change_group(cluster.world, names=("data", "rows"))
+    await cluster.engines[holder].create_volume("upload", labels)
+    if is_primary_lost:
+        cluster.lose("n1")
+    answer = await cluster.post("data/restore", Repository="upload")
+    assert (cluster.world.group().requested is None) is is_refused
+    assert ("volume move upload host-n1" in answer.json.get("advice", "")) is is_refused
+
+
+@pytest.mark.parametrize(
     ("name", "message"),
     [
         ("logs", "exists already"),
