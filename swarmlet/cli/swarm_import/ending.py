@@ -78,6 +78,10 @@ class DataWayBack(Generic[SidesT]):
             self._app.out(f"{target.title} stays as it is: the services only read it")
             return place
         source = self._folder(place)
+        # A refusal would leave no way back where other data was written in place.
+        if transfer.pins and volume is None and not (is_begun or source.has_data()):
+            self._app.warn(f"{place.title} was removed, so {target.title} keeps its old data")
+            return place
         source.path()
         source.require_unwritten(self._will_stop)
         target.require_unwritten()  # a deployment may have restarted the service in the Swarm

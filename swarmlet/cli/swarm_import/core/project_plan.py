@@ -86,7 +86,7 @@ def data_moves(
     for name, spec in definition.specs.items():
         own = [c for c in containers if c.service == name and not c.is_one_off]
         for mount in filter(_may_hold_data, spec.task_template.container.mounts):
-            moves += _moves_of(mount, own)
+            moves += _moves_of(mount, own, first_slot=0 if spec.is_job else 1)
     written = {move.source for move in moves if move.is_written}
     unique = {(move.source, move.target): move for move in moves}
     return [move._replace(is_written=move.source in written) for _, move in sorted(unique.items())]
@@ -98,7 +98,9 @@ def _may_hold_data(mount: Mount) -> bool:
     return not (is_anchor(mount.source) or is_path_volume(mount.source))
 
 
-def _moves_of(mount: Mount, containers: Sequence[ProjectContainer]) -> Iterator[DataMove]:
+def _moves_of(
+    mount: Mount, containers: Sequence[ProjectContainer], *, first_slot: int
+) -> Iterator[DataMove]:
     name = posixpath.normpath(mount.source)
     options = mount.volume_options
     driver = options.driver_config if options else None
@@ -106,7 +108,7 @@ def _moves_of(mount: Mount, containers: Sequence[ProjectContainer]) -> Iterator[
     labels = options.labels if options else {}
     move = DataMove(name, name, not mount.read_only, "", labels, storage)
     is_found = False
-    for slot, container in enumerate(sorted(containers, key=lambda c: c.number), 1):
+    for slot, container in enumerate(sorted(containers, key=lambda c: c.number), first_slot):
         if actual := container.mounts.get(posixpath.normpath(mount.target)):
             is_found = True
             yield move._replace(source=source_of(actual), target=name.replace(_SLOT, str(slot)))

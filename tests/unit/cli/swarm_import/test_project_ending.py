@@ -4,6 +4,7 @@ import itertools
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from swarmlet.cli.errors import CliError, DidNotConverge
 from swarmlet.cli.service.wait import StillStarting
@@ -177,6 +178,16 @@ def test_an_undo_changes_nothing_if_a_container_was_removed(sides, rows):
     with pytest.raises(CliError, match="could not start on old"):
         undo(sides)
     assert (rows[0].read_text(), sides.stack["shop_db"]) == ("old", False)
+
+
+def test_an_undo_goes_on_without_a_volume_that_was_removed_from_the_cluster(sides, rows):
+    [folder] = sides.store.record.transfers
+    removed = msgspec.structs.replace(folder, target=DataPlace("new", "removed"), pins=True)
+    sides.store.record.transfers = [removed]
+    sides.new["new"].engine = lambda path: [] if path == "/containers/json" else None
+    undo(sides)
+    assert "volume removed was removed" in str(sides.app.warn.mock_calls)
+    assert (rows[0].read_text(), sides.stack) == ("old", {})
 
 
 def test_a_volume_that_stayed_in_place_has_no_old_data(sides, rows):

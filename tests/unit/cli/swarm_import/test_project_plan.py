@@ -140,6 +140,13 @@ def test_each_replica_gets_its_anonymous_volume_under_the_name_of_its_slot():
     assert [place.name for place in result.pinned] == ["cache-1", "cache-2"]
 
 
+def test_the_anonymous_volume_of_a_job_gets_the_slot_0():
+    job = spec(("state-{{.Task.Slot}}", "/state"), more={"Mode": {"ReplicatedJob": {}}})
+    ended = container("db", (ANONYMOUS, "/state"), runs=False)
+    result = plan(job, ended, old={"volumes": {ANONYMOUS: DATA}})
+    assert moves(result) == [(ANONYMOUS, "x", "state-0", True)]
+
+
 def test_data_goes_to_the_projects_machine_or_the_chosen_node_or_that_with_most_room():
     same = DATA | {"identity": [1]}
     new = {"x": MachineFacts(volumes={"data": same}, free=10), "y": MachineFacts(free=1000)}

@@ -1,0 +1,31 @@
+"""What the import of a Compose project says of the images that it stores."""
+
+from unittest.mock import Mock
+
+import pytest
+from swarmlet.cli.service import registry
+from swarmlet.cli.swarm_import.core.facts import MachineFacts
+from swarmlet.cli.swarm_import.project_images import ProjectImages
+
+from tests.unit.cli.swarm_import.test_project_plan import IMAGE, container, plan, spec
+
+
+@pytest.mark.parametrize(
+    ("name", "image", "warns"),
+    [
+        ("blog_web", "app:latest", True),
+        ("blog_web", f"app:latest@sha256:{'2' * 64}", True),
+        ("blog_web", "app:2", False),
+        ("shop_db", "app:latest", False),
+    ],
+)
+def test_the_report_names_other_services_that_get_a_stored_image(monkeypatch, name, image, warns):
+    monkeypatch.setattr(registry, "resolve_digests", lambda *_: {})
+    planned = plan(spec(), container())
+    services = {name: {"Spec": {"TaskTemplate": {"ContainerSpec": {"Image": image}}}}}
+    planned.survey = planned.survey._replace(
+        old=MachineFacts(images={"sha256:1": IMAGE | {"Id": "sha256:1"}}),
+        cluster=planned.survey.cluster._replace(services=services),
+    )
+    findings = ProjectImages(Mock(), planned, Mock(unbuilt=frozenset())).findings()
+    assert any(f"{name} gets it too" in finding.text for finding in findings) is warns
