@@ -111,15 +111,18 @@ def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
     return chosen
 
 
-def require_decided(status: ServiceProgress) -> None:
-    """Refuse a restart that would give all tasks a version which has failed, or is on test."""
+def require_decided(status: ServiceProgress, *, retry: str = "") -> None:
+    """Refuse a restart that would give all tasks a version which has failed, or is on test.
+
+    ``retry`` is the caller's own command for going on with a paused update.
+    """
     name = status.name
     if status.step:
         state = "a release in progress"
         go_on = f"swarmlet service promote --full {status.main or name}"
     elif status.health.state == ServiceState.PAUSED:
         state = "a paused update"
-        go_on = f"swarmlet service update --force {name}"
+        go_on = retry or f"swarmlet service update --force {name}"
     else:
         return
     raise FailedPrecondition(

@@ -16,6 +16,7 @@ from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.stack.compose.memory import is_remembered
 from swarmlet.stack.compose.outline import with_dependencies, with_dependents
 
 
@@ -34,7 +35,7 @@ def start(app: App, names: tuple[str, ...], wait_timeout: int, *, wait: bool) ->
         lifecycle.start_services(app, services, lifecycle.Waiting())
         return
     treatments = {
-        name: Treatment.RELOAD if project.deployed[name].details.stopped else Treatment.KEEP
+        name: Treatment.RELOAD if _is_down(app, project, name) else Treatment.KEEP
         for name in with_dependencies(project.outline, chosen)
         if name in project.deployed
     }
@@ -64,9 +65,19 @@ def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
         chosen = [name for name in dependents if name in project.deployed]
     for name in chosen:
         _, status = fetch_progress(app.client, project.deployed[name].details.id)
-        lifecycle.require_decided(status)
+        # If no task runs, there is none to spare, and the restart may bring the corrected file.
+        if status.running or status.step:
+            lifecycle.require_decided(status, retry="swarmlet compose up -d")
     options = deploying.waiting_options(wait=False, wait_timeout=0)
     _deploy_as_they_are(app, project, dict.fromkeys(chosen, Treatment.RESTART), options)
+
+
+def _is_down(app: App, project: ComposeProject, name: str) -> bool:
+    """Whether a service is stopped, has ended or only crashes, so that new files cut no work."""
+    service = project.deployed[name].details
+    _, status = fetch_progress(app.client, service.id)
+    has_crashed = any(problem.task_id for problem in status.problems)
+    return service.stopped or status.has_ended or (has_crashed and not status.running)
 
 
 def _deployed_choice(project: ComposeProject) -> list[str]:
@@ -84,7 +95,8 @@ def _deploy_as_they_are(
     app: App, project: ComposeProject, treatments: Mapping[str, Treatment], options: DeployOptions
 ) -> None:
     # The files get the meaning that they had in the last deployment.
-    sources = project.sources()._replace(as_compose=None)
+    as_compose = is_remembered([service.details.spec for service in project.deployed.values()])
+    sources = project.sources()._replace(as_compose=as_compose)
     loaded = deploying.load_services(app, project, treatments, sources)
     options = options._replace(known_images=dict.fromkeys(project.existing), atomic=False)
     deploying.deploy_services(app, project, loaded, treatments, options)

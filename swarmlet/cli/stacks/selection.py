@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.model.autoscaling import replica_range
 
 
 def only_services(loaded: LoadedStack, names: Collection[str]) -> LoadedStack:
@@ -32,6 +33,11 @@ def with_replicas(loaded: LoadedStack, replicas: Mapping[str, int]) -> LoadedSta
             raise BadValue(
                 f"{spec['Name']} is a job or a global service, and has no replicas to set",
                 advice="leave it out of --scale",
+            )
+        if replica_range(spec["Labels"]):  # a deployment keeps the autoscaler's number
+            raise BadValue(
+                f"{spec['Name']} scales with its load, so --scale would have no effect",
+                advice="change scale.min below its x-swarmlet",
             )
         spec["Mode"]["Replicated"]["Replicas"] = count
     return loaded._replace(stack=loaded.stack._replace(services=services))

@@ -7,7 +7,8 @@ from enum import Enum, auto
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
-from swarmlet.stack.references import CONFIG, SECRET
+from swarmlet.model.secret_files import UNPACK
+from swarmlet.stack.references import SECRET
 
 
 class Treatment(Enum):
@@ -19,7 +20,7 @@ class Treatment(Enum):
     REPLACE = auto()
     #: It keeps its spec, and is started if it is stopped.
     KEEP = auto()
-    #: As KEEP, but its secrets and configs get their present contents.
+    #: As KEEP, but the files that it mounts get their present contents.
     RELOAD = auto()
     #: As RELOAD, and it gets new tasks even if nothing has changed.
     RESTART = auto()
@@ -58,12 +59,18 @@ def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredSer
 
 
 def _take_contents(spec: Json, source: Json) -> None:
-    """Replace each secret and config of a spec by the one that ``source`` has at its path."""
-    container = spec["TaskTemplate"]["ContainerSpec"]
-    for kind in (SECRET, CONFIG):
-        offered = source["TaskTemplate"]["ContainerSpec"].get(kind.field) or ()
-        by_path = {reference["File"]["Name"]: reference for reference in offered}
-        references = container.get(kind.field) or []
-        for position, reference in enumerate(references):
-            path = (reference.get("File") or {}).get("Name")
-            references[position] = by_path.get(path, reference)
+    """Give a spec the versions that ``source`` has of the files which it mounts already.
+
+    People leave out ``-f`` and variables for a restart. So another path at the same target would be
+    one for development, and a content that is made of variables would have their defaults.
+    """
+    offered = source["TaskTemplate"]["ContainerSpec"].get(SECRET.field) or ()
+    by_mount = {_mount_of(each): each for each in offered if each["File"]["Mode"] & UNPACK}
+    references = spec["TaskTemplate"]["ContainerSpec"].get(SECRET.field) or []
+    for position, reference in enumerate(references):
+        references[position] = by_mount.get(_mount_of(reference), reference)
+
+
+def _mount_of(reference: Json) -> tuple[str, str]:
+    """A secret's name without its version, and its path in the container."""
+    return reference[SECRET.name].rpartition(".")[0], (reference.get("File") or {}).get("Name", "")

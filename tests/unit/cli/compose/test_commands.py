@@ -60,6 +60,13 @@ def test_up_changes_only_what_is_asked(compose, shop, line, events):
     assert shop.events == events
 
 
+def test_the_replicas_of_a_service_that_scales_by_itself_cannot_be_set(compose, shop):
+    settings = "services: {web: {deploy: {x-swarmlet: {scale: {min: 0, idle: 10m}}}}}"
+    (shop.folder / "compose.swarmlet.yml").write_text(settings)
+    assert "scales with its load" in compose("up -d --scale web=3", 2).err
+    assert shop.events == []
+
+
 @pytest.mark.usefixtures("running")
 def test_no_recreate_and_dry_run_do_not_apply_a_changed_variable(compose, shop, monkeypatch):
     monkeypatch.setenv("COLOUR", "blue")
@@ -337,16 +344,99 @@ def test_services_stop_before_their_dependencies_and_start_after_them(compose, s
     assert shop.events == ["stop web", "stop db", "start db", "start web"]
 
 
-@pytest.mark.usefixtures("running")
+WITH_FILE = """
+services:
+  web:
+    image: app:latest
+    restart: always
+    environment: {COLOUR: "${COLOUR:-red}"}
+    volumes: ["./${CONF:-production}.conf:/app.conf:ro"]
+    configs: [site]
+    secrets: [key]
+configs: {site: {content: "${COLOUR:-red}"}}
+secrets: {key: {environment: KEY}}
+"""
+
+CRASH = {"Task": "shop_web.1", "TaskID": "t1", "TaskState": "failed", "Cause": "failing"}
+CRASH |= {"Node": "wrk-1", "Message": "exit 1", "Times": 3}
+DOWN = {"Converged": False, "RunningTasks": 0}
+
+
+@pytest.fixture
+def has_edit(compose, shop, monkeypatch):
+    """Deploys a service, and edits its file. Tells whether the service has got other secrets."""
+    (shop.folder / "compose.yml").write_text(WITH_FILE)
+    (shop.folder / "production.conf").write_text("first")
+    monkeypatch.setenv("KEY", "first")
+    compose("up -d")
+    before = shop.container("web")["Secrets"]
+    (shop.folder / "production.conf").write_text("second")
+    return lambda: shop.container("web")["Secrets"] != before
+
+
+def fail_until_updated(shop, health):
+    shop.take_events()
+    shop.health = mock.Mock(get=lambda _, default: default if shop.events else health)
+
+
 @pytest.mark.parametrize("lines", [["restart web"], ["stop web", "start"]])
-def test_a_new_start_takes_changed_files_but_no_other_edit(compose, shop, monkeypatch, lines):
+def test_a_new_start_takes_changed_files_but_no_other_edit(
+    compose, shop, has_edit, monkeypatch, lines
+):
     before = shop.container("web")["Configs"]
-    monkeypatch.setenv("SITE", "second")
     monkeypatch.setenv("COLOUR", "blue")
     for line in lines:
-        compose(line)
-    assert shop.container("web")["Configs"] != before
+        assert "--as-compose" not in compose(line).err
+    assert has_edit()
+    assert shop.container("web")["Configs"] == before
     assert shop.container("web")["Env"] == ["COLOUR=red"]
+
+
+def test_restart_takes_no_other_path_and_no_secret_of_a_variable(
+    compose, shop, has_edit, monkeypatch
+):
+    (shop.folder / "development.conf").write_text("debug")
+    monkeypatch.setenv("CONF", "development")
+    monkeypatch.setenv("KEY", "second")
+    compose("restart")
+    assert not has_edit()
+
+
+@pytest.mark.parametrize("line", ["start", "restart"])
+@pytest.mark.parametrize(
+    "health", [{"State": "failed"}, {"State": "paused", "Reasons": [CRASH]}], ids=str
+)
+def test_a_service_that_is_down_gets_its_corrected_file(compose, shop, has_edit, line, health):
+    fail_until_updated(shop, DOWN | health)
+    compose(line)
+    assert has_edit()
+
+
+def test_tasks_that_run_are_spared_by_start_and_by_the_restart_of_a_paused_update(
+    compose, shop, has_edit
+):
+    compose("start")
+    shop.health["web"] = {"State": "paused", "Converged": False, "Reasons": [CRASH]}
+    assert "to go on: swarmlet compose up -d" in compose("restart", 1).err
+    assert not has_edit()
+
+
+@pytest.mark.parametrize("line", ["restart", "start", "up -d --no-recreate"])
+def test_a_taken_route_in_the_file_stops_only_a_command_that_applies_it(compose, shop, line):
+    file = shop.folder / "compose.yml"
+    text = "services: {web: {image: 'app:latest', restart: always, deploy: {labels: %s}}}"
+    route = {"swarmlet.http.hosts": "shop.example.com", "swarmlet.http.port": "80"}
+    file.write_text(text % {})
+    compose("up -d")
+    compose("stop")
+    other = swarm.service("other")
+    taken = {"Hosts": ["shop.example.com"], "RedirectFrom": [], "Path": "", "Port": 80}
+    other["Endpoint"] = {"Routes": [taken | {"TLS": "auto", "URLs": ["https://shop.example.com"]}]}
+    shop.api.on("GET /services", lambda request: shop.listed() + [other] * (not request.filters))
+    file.write_text(text % route)
+    compose(line)
+    assert not route.keys() & shop.services["web"]["Spec"]["Labels"].keys()
+    assert "other" in compose("up -d", 8).err
 
 
 @pytest.mark.parametrize("line", ["restart", "start", "up -d --no-recreate"])
