@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.labels import Label, LabelGroup, Place
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.quantities import (
     NANOS,
     format_duration,
@@ -134,6 +135,9 @@ class ServingRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     ``has_stand_in``: another task takes the clients, so that a new one can wait for all its ports.
     A task that lacks only ``standby_ports`` is a standby after ``standby_after`` nanoseconds.
+
+    ``exposes``: the container shows the declared ports through its engine, where Traefik finds them
+    under Compose. That of a Swarm's service does not, so a proxy there could choose another port.
     """
 
     listen: bool = True
@@ -144,6 +148,7 @@ class ServingRule(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     has_stand_in: bool = False
     standby_ports: tuple[int, ...] = ()
     standby_after: int = 0
+    exposes: bool = False
 
 
 def rule_of(spec: ServiceSpec) -> ServingRule:
@@ -156,6 +161,7 @@ def rule_of(spec: ServiceSpec) -> ServingRule:
         routed=tuple(sorted(set(routed))),
         declared=tuple(declared),
         http_port=next(iter(routed), declared[0] if len(declared) == 1 else 0),
+        exposes=AS_COMPOSE_LABEL in spec.labels,
     )
 
 

@@ -36,7 +36,7 @@ services:
       exec httpd -f -p 80 -h /tmp"]
     labels:
       traefik.http.routers.web.rule: Host(`web.example`)
-      traefik.http.services.web.loadbalancer.server.port: "80"
+    expose: [80]
   once: {<<: *all, command: "true"}
   proxy:
     <<: *all

@@ -103,8 +103,10 @@ def create_body(
         body["Cmd"] = list(spec.args)
     if spec.healthcheck is not None:
         body["Healthcheck"] = msgspec.to_builtins(spec.healthcheck)
-    if ports := _host_ports(task.ports):
-        body["ExposedPorts"] = {_port_key(port): {} for port in ports}
+    exposed = [_port_key(port) for port in _host_ports(task.ports)]
+    if task.serving and task.serving.exposes:
+        exposed += (f"{port}/tcp" for port in task.serving.declared)
+    body["ExposedPorts"] = {key: {} for key in exposed}
     if endpoints:
         first = endpoints[0]
         # The node's resolver listens at the gateway's address, and forwards names outside the

@@ -8,12 +8,15 @@ import pytest
 from swarmlet.engine.core import convert
 from swarmlet.engine.core.convert import create_body, parse_container, parse_instant
 from swarmlet.engine.core.networks import Endpoint
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.objects import TaskState
+from swarmlet.model.serving import EXPOSE, rule_of
 from swarmlet.model.specs import (
     AppArmor,
     BindOptions,
     ContainerSpec,
     DnsConfig,
+    EndpointSpec,
     HealthConfig,
     Mount,
     NetworkAttachment,
@@ -23,6 +26,7 @@ from swarmlet.model.specs import (
     Resources,
     Seccomp,
     SelinuxContext,
+    ServiceSpec,
     TaskSpec,
     TmpfsOptions,
 )
@@ -151,6 +155,18 @@ def test_privileges_become_security_options():
         "label=user:u",
         "label=level:s0",
     ]
+
+
+@pytest.mark.parametrize(
+    ("labels", "exposed"),
+    [({AS_COMPOSE_LABEL: "true"}, {"90/tcp": {}, "3000/tcp": {}}), ({}, None)],
+)
+def test_only_a_compose_service_shows_its_declared_ports_through_the_engine(labels, exposed):
+    published = EndpointSpec(ports=(PortConfig(target_port=90, published_port=9090),))
+    spec = ServiceSpec(labels=labels | {EXPOSE.name: "3000"}, endpoint_spec=published)
+    body = create_body(msgspec.structs.replace(assignment(), serving=rule_of(spec)))
+    assert body.get("ExposedPorts") == exposed
+    assert "PortBindings" not in body["HostConfig"]
 
 
 def test_only_host_mode_ports_become_port_bindings():
