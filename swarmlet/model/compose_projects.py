@@ -19,6 +19,9 @@ PROJECT_LABEL: Final = "com.docker.compose.project"
 #: images that it builds, and so in every task that runs such an image.
 CREATED_LABEL: Final = "com.docker.compose.config-hash"
 
+#: On the record of an import: the name of a project whose data has not been copied in full.
+COPYING_LABEL: Final = "swarmlet.import.copying"
+
 _ONE_OFF_LABEL: Final = "com.docker.compose.oneoff"
 
 #: Ends the name of a container that an import has stopped: its data is the cluster's now.

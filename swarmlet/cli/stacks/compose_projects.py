@@ -1,4 +1,4 @@
-"""Asks the cluster whether a stack would harm a Compose project that one of its nodes has."""
+"""Refuses a stack that would harm a Compose project of a node, or start on a part of its data."""
 
 from collections.abc import Mapping
 
@@ -6,8 +6,9 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.limited_access import is_limited
-from swarmlet.client.api import RemoteError
-from swarmlet.model.compose_projects import newly_written
+from swarmlet.client.api import RemoteError, encode_filters
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.compose_projects import COPYING_LABEL, newly_written
 from swarmlet.model.specs import ServiceSpec
 
 
@@ -31,6 +32,17 @@ def require_harmless(
     except RemoteError as error:
         if error.status != 404:  # an older manager has no such check
             raise
+
+
+def require_no_begun_import(app: App, name: str) -> None:
+    """Refuse a new stack whose volumes hold only the first copy of a project that was running."""
+    if app.client.get("/configs", encode_filters(label=[f"{COPYING_LABEL}={name}"])):
+        raise FailedPrecondition(
+            f"the import of the project {name} has not copied all of its data; "
+            "nothing was deployed",
+            advice="run swarmlet import again; or end it with swarmlet import --undo, "
+            "and remove the volumes that it names",
+        )
 
 
 def _is_admin(app: App) -> bool:

@@ -147,6 +147,8 @@ def deploy_stack(
     confined = access.check_stack(app, loaded, name, prune=prune)
     _require_workable(app, loaded, existing)
     services.require_startable(app, _to_run(loaded, existing, options))
+    if loaded.as_compose and not (existing or options.imported):
+        compose_projects.require_no_begun_import(app, name)
     images = resolve_images(app, loaded, name, existing, options)
     if built := build_images(app, loaded, name, dry=options.dry):
         existing = editable_services(app, name)  # a build takes minutes

@@ -25,6 +25,7 @@ from swarmlet.cli.swarm_import.core.plan import is_everywhere
 from swarmlet.cli.swarm_import.core.swarm import HELPER_LABEL, SwarmService, SwarmState, is_usable
 from swarmlet.cli.swarm_import.helpers import MachineSession
 from swarmlet.client.api import Client, RemoteError, encode_filters
+from swarmlet.model.compose_projects import COPYING_LABEL
 from swarmlet.model.json_types import Json
 from swarmlet.model.system_paths import is_system_path
 
@@ -96,7 +97,9 @@ class RecordStore:
         """Store the record. Of two runs at once, the second to save fails."""
         number = max(self._configs, default=0) + 1
         text = base64.b64encode(msgspec.json.encode(self.record)).decode()
-        body = {"Name": f"{self._prefix}{number}", "Data": text}
+        is_copying = self.record.project and self.record.places and not self.record.started
+        labels = {COPYING_LABEL: self.record.project} if is_copying else {}
+        body = {"Name": f"{self._prefix}{number}", "Data": text, "Labels": labels}
         created = self._client.post("/configs/create", body)
         self.remove()
         self._configs = {number: created}

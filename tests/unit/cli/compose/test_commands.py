@@ -4,8 +4,11 @@ import json
 from itertools import cycle
 from unittest import mock
 
+import msgspec
 import pytest
 from swarmlet.cli.stacks import deploy
+from swarmlet.cli.swarm_import.core.facts import DataPlace, ImportRecord
+from swarmlet.cli.swarm_import.survey import RecordStore
 from swarmlet.cli.task import one_off
 from swarmlet.stack.compose.paths import MAX_STACK_NAME
 
@@ -58,6 +61,20 @@ def test_up_creates_the_named_services_after_their_dependencies(compose, shop, l
 def test_up_changes_only_what_is_asked(compose, shop, line, events):
     compose(line)
     assert shop.events == events
+
+
+@pytest.mark.parametrize(
+    ("progress", "is_refused"),
+    [({}, True), ({"started": {"shop_db": []}}, False), ({"project": "blog"}, False)],
+)
+def test_up_does_not_start_on_the_first_copy_of_an_import(cli, compose, shop, progress, is_refused):
+    store = RecordStore(cli.app().client, "engine")
+    store.record = ImportRecord(project="shop", places={DataPlace("n1", "shop_data")})
+    store.save()
+    store.record = msgspec.structs.replace(store.record, **progress)
+    store.save()
+    assert ("import --undo" in compose("up -d", int(is_refused)).err) is is_refused
+    assert bool(shop.events) is not is_refused
 
 
 def test_the_replicas_of_a_service_that_scales_by_itself_cannot_be_set(compose, shop):
