@@ -47,11 +47,13 @@ LONGEST = (
     "tests/e2e/test_failures.py",
     "tests/e2e/access/test_viewer_socket.py",
     "tests/e2e/test_updates.py",
+    "tests/e2e/test_recovery.py",
     "tests/e2e/test_stack.py",
     "tests/e2e/test_membership.py",
     "tests/e2e/test_leave.py",
     "tests/e2e/test_events.py",
     "tests/e2e/test_schedules.py",
+    "tests/e2e/test_survivor.py",
     "tests/e2e/test_audit.py",
     "tests/e2e/test_chaos.py",
     "tests/netns/test_encrypted.py",
@@ -63,6 +65,7 @@ LONGEST = (
     "tests/netns/test_changes_add_up.py",
     "tests/unit/net/test_resolver.py",
     "tests/unit/tui/test_terminal.py",
+    "tests/e2e/test_released_backups.py",
 )
 
 #: Modules that install swarmlet by ssh. They take turns, because together they starve each other.
