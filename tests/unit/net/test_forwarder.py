@@ -75,6 +75,9 @@ class FakeKernel:
     def read_sysctls(self, keys: Iterable[str]) -> dict[str, str]:
         return {key: self.links.sysctls[key] for key in keys if key in self.links.sysctls}
 
+    def has_device(self, name: str) -> bool:
+        return name in self.links.devices or name in self.bridges
+
     def bridge_nf(self) -> bool:
         return self.facts.bridge_nf
 
