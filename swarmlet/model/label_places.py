@@ -6,6 +6,7 @@ from difflib import get_close_matches
 from typing import Final
 
 from swarmlet.model import autoscaling
+from swarmlet.model.compose_projects import COPYING_LABEL
 from swarmlet.model.external_proxies import traefik_labels
 from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
@@ -33,7 +34,7 @@ WRITTEN: Final = {
     },
     Place.NODE: {*FORMER_LABELS.values(), PROGRESS.name},
     Place.SECRET: {VERSION_LABEL},
-    Place.CONFIG: {VERSION_LABEL},
+    Place.CONFIG: {VERSION_LABEL, COPYING_LABEL},
 }
 
 _HOW_TO_SET: Final = {
