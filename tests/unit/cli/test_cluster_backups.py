@@ -142,7 +142,7 @@ def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster)
         assert text in result.err
 
 
-def test_now_does_not_take_an_earlier_backup_for_its_own(cli, cluster):
+def test_backup_now_times_out_if_only_an_earlier_backup_exists(cli, cluster):
     cluster.state["Answered"] = 0
     assert cli("backup", "now", "--timeout", "1s").status == 9
 

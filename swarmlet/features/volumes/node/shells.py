@@ -87,7 +87,10 @@ class Shell(NamedTuple):
 async def choose_shell(
     command: str, run: Callable[[Sequence[str]], Awaitable[int | None]]
 ) -> Shell:
-    """The shell for a command. ``run`` runs a program in its container, and returns the status."""
+    """Find a shell and options with which a backup command fails if any of its parts does.
+
+    ``run`` runs a program in the command's container, and returns its exit status.
+    """
 
     async def works(*argv: str) -> bool:
         # Through sh: engines differ in how they report a program that does not exist.

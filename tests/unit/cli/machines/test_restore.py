@@ -175,7 +175,7 @@ def test_a_service_that_the_cluster_has_left_stopped_is_not_waited_for(ending):
     assert error == "the recovery is not complete; not serving: db"
 
 
-def test_a_route_that_is_not_served_is_no_success(ending):
+def test_a_recovery_fails_if_a_route_is_not_served(ending):
     ending.routes = [ROUTE | {"Problems": ["x has no HAProxy"]}]
     printed, error = ending.finish()
     assert "https://shop.test/ is not served: x has no HAProxy" in printed

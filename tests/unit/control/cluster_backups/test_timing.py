@@ -98,7 +98,7 @@ def test_a_failed_or_overdue_backup_is_a_problem(world):
     assert reasons(world)[0].startswith("no route; ")
 
 
-def test_the_deployments_of_one_day_push_out_no_state_of_an_earlier_day():
+def test_many_deployments_in_a_day_do_not_expire_the_backups_of_earlier_days():
     nights = [day * DAY for day in range(1, 21)]
     deployments = [21 * DAY + n * SECOND for n in range(50)]
     expired = timing.expired(replace(BACKUPS, keep="14"), nights + deployments)

@@ -113,7 +113,7 @@ async def test_a_path_of_a_backup_comes_as_an_archive_with_nothing_else(cluster,
 
 
 @needs_restic
-async def test_no_file_comes_from_the_backup_of_a_new_volume_on_a_guess(cluster, tmp_path):
+async def test_reading_a_file_of_a_recreated_volume_needs_the_id_of_a_backup(cluster, tmp_path):
     put(cluster.engines["n1"].folder() / "top", "old")
     earlier = await back_up(cluster, tmp_path)
     await back_up(cluster, tmp_path, NEW_VOLUME)

@@ -212,14 +212,14 @@ async def test_the_backup_of_a_new_volume_is_marked_also_while_the_repository_is
 
 
 @needs_restic
-async def test_a_volume_that_is_made_anew_within_a_group_pushes_out_no_earlier_backup(node):
+async def test_a_recreated_volumes_backup_does_not_expire_those_of_the_old_volume(node):
     earlier = (await node.back_up(pause=False)).record.backup_id
     node.new_since = {"data": wall_clock()}
     latest = (await node.back_up(pause=False, keep=1)).record.backup_id
     assert await node.listed() == [earlier, latest]
 
 
-def test_after_a_return_to_the_earlier_volume_the_new_ones_backups_push_out_none():
+def test_backups_of_a_discarded_new_volume_do_not_expire_those_of_the_old_one():
     marks = [False, True, True, False]
     listed = [restic.Backup(str(n), n, ("a",), None, 0, mark) for n, mark in enumerate(marks)]
     assert backups.expired(listed, ["a"], Retention(last=2), 0) == set()

@@ -193,7 +193,7 @@ async def test_a_step_that_fails_in_a_working_command_does_not_fail_the_backup(n
     "command",
     ["{ no_dump; echo; } | cat", "for db in a b; do [ $db = b ]; done | cat", "no_dump | head"],
 )
-async def test_a_failure_that_a_shell_can_miss_gets_at_least_a_warning(node, command):
+async def test_a_backup_command_whose_pipe_can_hide_a_failure_gets_a_warning(node, command):
     assert (await node.back_up(command)).warnings
 
 

@@ -44,7 +44,7 @@ def test_a_secret_may_be_joined_from_the_keys_and_a_certificate(secret):
     ],
     ids=["file", "cut-off", "key"],
 )
-def test_what_is_no_certificate_is_refused(rest, error):
+def test_a_backup_secret_with_a_malformed_ca_certificate_is_refused(rest, error):
     with pytest.raises(ValueError, match=error):
         parse_backup_secret(KEYS + rest, "/b")
 

@@ -95,7 +95,7 @@ async def test_a_restore_into_no_volume_is_not_one_of_the_volume_itself(cluster,
     )
 
 
-async def test_the_other_ways_to_refresh_a_volume_lead_to_into(cluster, place):
+async def test_a_refused_restore_over_another_volume_advises_the_option_into(cluster, place):
     way = "swarmlet volume restore --into staging data"
     index = cluster.world.store.index
     assert (
