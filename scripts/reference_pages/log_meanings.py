@@ -233,5 +233,6 @@ MEANINGS: Final = {
     "volume-operation-failed": "A move, copy, backup, restore or verification of a volume failed.",
     "volumes-not-checked": "This node leaves without the check for data that only it has.",
     "volumes-not-listed": "Some nodes did not report their volumes to the leader.",
+    "waiting-for-load-balancers": "The host shuts down, and serves on while its health path fails.",
     "withdrawal-not-confirmed": "Tasks stop although some nodes may still send them connections.",
 }

@@ -57,6 +57,9 @@ class NodePart:
         """Extra (topic, text) lines for ``service why``, such as the service's current load."""
         return ()
 
+    async def before_shutdown(self) -> None:
+        """Prepare for the host's shutdown, within a limited time. The tasks still run."""
+
     async def before_leave(self, *, force: bool) -> None:
         """Hand over data that only this node has. Raise FailedPrecondition to refuse the leave."""
 

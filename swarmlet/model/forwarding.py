@@ -57,6 +57,10 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     balancers: tuple[str, ...] = ()
     #: Whether the node is lost, but has not been silent for longer than a stall lasts.
     awaited: bool = False
+    #: Whether the node is drained, so that its proxy's health path fails.
+    drained: bool = False
+    #: The nanoseconds of ``--http-notice``; None for the default.
+    notice: int | None = None
 
     @property
     def may_be_stalled(self) -> bool:

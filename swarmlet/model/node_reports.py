@@ -19,6 +19,19 @@ class DrainBudgets(_Report, frozen=True):
     one_offs: int = 0
 
 
+class NodeVisitors(_Report, frozen=True):
+    """The sites that lose visitors while a node is off, and those that may. Each line says why."""
+
+    interrupted: tuple[str, ...] = ()
+    doubted: tuple[str, ...] = ()
+    #: The seconds that load balancers still get to notice the node's drain, or its return.
+    notice_left: float = 0.0
+
+    def lines(self) -> list[str]:
+        certain = [f"interrupts {text}" for text in self.interrupted]
+        return certain + [f"may interrupt {text}" for text in self.doubted]
+
+
 class ImageLoss(_Report, frozen=True):
     """The pushed images that no other node has."""
 

@@ -639,6 +639,8 @@ class Credentials(msgspec.Struct, frozen=True, gc=False):
 
 #: The daemon's own entry among the engine's plugins.
 ARCHIVE_PLUGIN: Final = Plugin(type="Secret", name="unpack")
+#: The type of the entries among the plugins that are the host's IP addresses.
+ADDRESS_PLUGIN: Final = "Address"
 
 
 class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
@@ -671,6 +673,11 @@ class NodeDescription(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     def runtimes(self) -> list[str]:
         """The engine's runtimes, stored as plugins: a 16th field would alter older formats."""
         return [plugin.name for plugin in self.plugins if plugin.type == "Runtime"]
+
+    @property
+    def addresses(self) -> list[str]:
+        """The host's addresses, stored like the runtimes. They tell the sites of a dead node."""
+        return [plugin.name for plugin in self.plugins if plugin.type == ADDRESS_PLUGIN]
 
     @property
     def unpacks_archives(self) -> bool:

@@ -96,6 +96,8 @@ class LocalNode:
         if membership is None:
             return
         if shutdown is not None:
+            for part in membership.features.parts:
+                await part.before_shutdown()
             # The goodbye makes other nodes reset their connections to this one, so it comes last.
             await membership.agent.stop_for_host(shutdown)
         reason = GoodbyeReason.SHUTDOWN if shutdown else GoodbyeReason.RESTART

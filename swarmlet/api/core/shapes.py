@@ -19,6 +19,7 @@ from swarmlet.model.json_types import JsonObject
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import DEFAULT_SUBNET_SIZE, is_ip_address
 from swarmlet.model.objects import (
+    ADDRESS_PLUGIN,
     Cluster,
     Config,
     Credentials,
@@ -166,7 +167,8 @@ def _description_to_json(
         return {"Platform": {}, "Resources": {}, "Engine": {}, "TLSInfo": {}}
     engine: JsonObject = {"EngineVersion": description.engine_version}
     engine |= {"Labels": description.engine_labels} if description.engine_labels else {}
-    engine |= {"Plugins": [{"Type": p.type, "Name": p.name} for p in description.plugins]}
+    plugins = (plugin for plugin in description.plugins if plugin.type != ADDRESS_PLUGIN)
+    engine |= {"Plugins": [{"Type": p.type, "Name": p.name} for p in plugins]}
     return {
         "Hostname": description.hostname,
         "Platform": _spec(description.platform),

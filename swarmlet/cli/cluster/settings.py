@@ -9,7 +9,7 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
-from swarmlet.cli.common.older_managers import require_0_4
+from swarmlet.cli.common.older_managers import require_0_4, require_0_5
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.common.volume_default import require_default_policy
@@ -19,7 +19,7 @@ from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.cluster_name import parse_name
 from swarmlet.model.https.acme_settings import DNS
-from swarmlet.model.https.settings import PROXY_PROTOCOL
+from swarmlet.model.https.settings import NOTICE, PROXY_PROTOCOL
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.model.service_labels import SETTINGS
@@ -98,6 +98,8 @@ def update(
     if not (sections or labels or port_labels or new_name) and encrypt is None:
         raise UsageError("nothing to change", advice="give at least one option; --help lists them")
     require_0_4(app, [label.flag for label in (DNS, PROXY_PROTOCOL) if labels.get(label.name)])
+    if labels.get(NOTICE.name):
+        require_0_5(app, [NOTICE.flag])
     if labels.get(default_policy.SETTING.name):
         require_default_policy(app)
     if encrypt is not None:

@@ -71,8 +71,8 @@ def require_idle_creation(app: App, service: str) -> None:
         )
 
 
-def _require_newer_labels(app: App, spec: ServiceSpec) -> None:
-    names = set_since_0_5(spec)
+def require_0_5(app: App, names: Sequence[str]) -> None:
+    """Raise FailedPrecondition if the manager would ignore these settings of 0.5."""
     if names and is_before_0_5(app):
         raise FailedPrecondition(
             f"the manager runs an older release of swarmlet, which would ignore {names[0]}",
@@ -93,7 +93,7 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
             "manager's older release of swarmlet cannot keep apart",
             advice="upgrade swarmlet on all managers, or give all ports the same address",
         )
-    _require_newer_labels(app, decode(spec, ServiceSpec))
+    require_0_5(app, set_since_0_5(decode(spec, ServiceSpec)))
     is_new = SIDECAR_LABEL in labels and SIDECAR_LABEL not in old_labels
     if is_new and has_older_manager(app, labels.get(STACK_LABEL) or labels[SIDECAR_LABEL]):
         raise FailedPrecondition(

@@ -16,6 +16,7 @@ from swarmlet.errors import SwarmletError
 from swarmlet.host.core.checks import NOTE, OK, PROBLEM, WARNING
 from swarmlet.host.core.network_checks import CheckResult
 from swarmlet.model import older_texts
+from swarmlet.model.https import http2
 from swarmlet.model.https.reports import (
     InactiveLabels,
     NameState,
@@ -78,6 +79,19 @@ def ls(app: App, wanted: FilterValues) -> None:
     rows = [_row(route, selected, listed) for route in routes]
     print_table(app, _COLUMNS, rows, key="Name")
     _print_findings(app, reports, listed)
+    if downgrade := _describe_downgrade(routes):
+        app.note(one_line(f"{downgrade}; {http2.REMEDY}"))
+
+
+def _describe_downgrade(routes: Sequence[RouteReport]) -> str:
+    """Which names lack HTTP/2 on which nodes; "" if none does."""
+    hosts = sorted({route.host for route in routes if route.http1_nodes})
+    nodes = sorted({node for route in routes for node in route.http1_nodes})
+    if not hosts:
+        return ""
+    return (
+        f"{name_first(hosts)}: no HTTP/2 with the HAProxy of {name_first(nodes)}, so {http2.EFFECT}"
+    )
 
 
 def _print_findings(app: App, reports: Sequence[RoutesReport], listed: ProblemReport) -> None:
@@ -126,6 +140,7 @@ def _row(route: RouteReport, selected_nodes: int, listed: ProblemReport) -> Tabl
         "PointsTo": dns.summary if dns else "",
         "Addresses": ", ".join(dns.addresses) if dns else "",
         "Guards": ", ".join(route.guards),
+        "Http1Nodes": ", ".join(route.http1_nodes),
         "Problems": "; ".join((*titles, *_route_problems(route))),
     }
 
@@ -151,7 +166,9 @@ def _route_problems(route: RouteReport, listed: ProblemReport = _NOTHING_LISTED)
         if not listed.has(ProblemKind.CERTIFICATE_FAILED, route.host):
             yield f"its certificate: {route.certificate.message}"
     if route.dns and route.dns.state in _BAD_NAMES:
-        yield f"the name {route.dns.message}"
+        line = f"the name {route.dns.message}"
+        if not listed.explains(line, route.service):
+            yield line
 
 
 def _unlisted_findings(report: RoutesReport, listed: ProblemReport) -> Iterator[str]:
@@ -212,9 +229,23 @@ def route_findings(app: App, listed: ProblemReport, *, cluster: bool) -> list[Ch
         report = fetch_report(app)
         own = report if cluster else own
     findings = [finding for node in own.nodes if (finding := _proxy_finding(node))]
+    findings += _http2_findings(report.routes, own.nodes)
     troubled = {problem.service for problem in listed.found}
     findings += (_route_finding(route) for route in report.routes if route.service not in troubled)
     return findings
+
+
+def _http2_findings(
+    routes: Sequence[RouteReport], proxies: Sequence[NodeProxyReport]
+) -> Iterator[CheckResult]:
+    if routes:
+        if downgrade := _describe_downgrade(routes):
+            yield CheckResult("cluster", PROXY_CHECK, NOTE, downgrade, http2.REMEDY)
+        return
+    for proxy in proxies:  # a worker knows only its own version
+        if proxy.version and not http2.offers_http2(proxy.version):
+            detail = f"no HTTP/2 by default with HAProxy {proxy.version}, so {http2.EFFECT}"
+            yield CheckResult(proxy.node, PROXY_CHECK, NOTE, detail, http2.REMEDY)
 
 
 def _route_finding(route: RouteReport) -> CheckResult:

@@ -26,8 +26,8 @@ from swarmlet.cli.machines.discovery import NodeFinder
 from swarmlet.cli.machines.machine import Machine, closing_all, parse_nodes, run_on_each
 from swarmlet.cli.machines.rolling_upgrade import CONTINUE, PAUSE, require_up, wait_until_up
 from swarmlet.cli.machines.ssh import LoginFailed, last_line
-from swarmlet.cli.node.change import edit_node, wait_until_drained
-from swarmlet.cli.node.reports import reboot_outlook
+from swarmlet.cli.node.change import edit_node, wait_for_load_balancers, wait_until_drained
+from swarmlet.cli.node.reports import reboot_outlook, visitors
 from swarmlet.cli.node.show import get_node
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
@@ -97,9 +97,9 @@ def reboot(  # noqa: PLR0913 - its options
 ) -> None:
     """Drain and reboot nodes over ssh, one at a time, within the budgets and the quorum.
 
-    The command first shows which services would be interrupted. It waits for a node's one-offs,
-    and after each node until all serves again. It stops at the first node that does not come back;
-    repeat it to continue.
+    The command first shows which services and sites would be interrupted. It waits for a node's
+    one-offs, and after each node until all serves again. It stops at the first node that does not
+    come back; repeat it to continue.
     """
     if bool(node) == every:
         raise UsageError("name the nodes or give --all", advice="swarmlet node ls lists the nodes")
@@ -145,9 +145,11 @@ class RollingReboot:
         outlook = self._outlook(node)
         lines = ["goes on where an earlier run stopped"] if _is_in_turn(node) else []
         lines += (f"interrupts {text}" for text in outlook.interrupted)
+        sites = visitors(self._app, node.id).lines()
+        lines += sites
         # After the drain of an earlier run, "no service" would hide what is down already.
         is_drained = _is_in_turn(node) and not outlook.serving
-        if not outlook.interrupted and not is_drained:
+        if not (outlook.interrupted or sites or is_drained):
             lines.append("interrupts no service")
         lines += outlook.waiting
         lines += outlook.warnings
@@ -275,6 +277,10 @@ class RollingReboot:
             self._state = "It has rebooted, and is active."
         self._wait_for(node, machine, lambda outlook: _waiting_for(outlook.lacking))
         self._record(node, Reboot(done_at=_now()), turn.availability)
+        if turn.availability != "drain":
+            # Else the next node's drain could leave a load balancer without a healthy node.
+            self._state = "It has rebooted."
+            wait_for_load_balancers(self._app, node.hostname, node.id)
         machine.report("rebooted; all serves again")
 
     def _wait_for_budgets(self, node: ClusterNode, machine: Machine, turn: Reboot) -> Reboot:

@@ -83,7 +83,10 @@ def rm(app: App, node: tuple[str, ...], *, force: bool, uninstall: bool, yes: bo
             app.note(f"Now {plan.describe_quorum(parse_nodes(app.client.get('/nodes')))}.")
         elif force:
             check_losses(app, found, force=True)
+        sites = reports.visitors(app, found.id).lines()
         delete_node(app, found, force=force)
+        for line in sites:
+            app.warn(f"the removal of {name} {line}")
         app.out(name)
         note_removal(app, "node", name, found.hostname or found.id, found.id)
 
@@ -191,6 +194,7 @@ def _show_stakes(app: App, node: ClusterNode, nodes: list[ClusterNode], *, force
     else:
         # No drain can save the data of a node that is down.
         check_losses(app, node, force=force)
+    lines += reports.visitors(app, node.id).lines()
     if node.manager_address:
         lines.append(f"without it, {plan.describe_quorum([n for n in nodes if n != node])}")
     for line in lines:

@@ -1,5 +1,6 @@
 """``node update``, ``promote``, ``demote``, ``lead``, ``drain`` and ``activate``."""
 
+import math
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
@@ -145,7 +146,7 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
 
 def wait_until_drained(app: App, name: str, limit: float | None, *, patient: bool = True) -> None:
-    """Wait until a drained node runs no tasks, and others have its volumes and images.
+    """Wait until a drained node runs no tasks, and others have its volumes, images and visitors.
 
     Unless it is ``patient``, it gives up on volumes that no other node can take.
     """
@@ -160,10 +161,22 @@ def wait_until_drained(app: App, name: str, limit: float | None, *, patient: boo
             )
         app.warn(f"{loss.message}; it stays there")
     _wait_for_image_copies(app, name, node_id, limit)
+    wait_for_load_balancers(app, name, node_id)
+
+
+def wait_for_load_balancers(app: App, name: str, node_id: str) -> None:
+    """Give whatever checks a node's health path the time to act on its new answer."""
+    seconds = next(polling.poll(app, lambda: reports.visitors(app, node_id))).notice_left
+    if seconds:
+        app.note(f"{name}: load balancers and DNS get {math.ceil(seconds)} s to follow its health")
+        app.sleep(seconds)
 
 
 def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
-    budgets = reports.drain_budgets(app, get_node(app, name).id)
+    node_id = get_node(app, name).id
+    for line in reports.visitors(app, node_id).lines():
+        app.warn(f"a drained node still serves routes, but switching {name} off {line}")
+    budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:
         app.warn(line)
     if not waits:  # the wait prints these lines itself

@@ -10,13 +10,17 @@ from swarmlet.cli.common.api_objects import decode
 from swarmlet.client.api import quote_segment
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
-from swarmlet.model.node_reports import DrainBudgets, ImageCopies, ImageLoss
+from swarmlet.model.node_reports import DrainBudgets, ImageCopies, ImageLoss, NodeVisitors
 from swarmlet.model.reboots import Outlook
 from swarmlet.model.volumes.reports import DrainWait, VolumeLoss
 
 
 def drain_budgets(app: App, node_id: str) -> DrainBudgets:
     return decode(_ask(app, node_id, "budgets") or {}, DrainBudgets)
+
+
+def visitors(app: App, node_id: str) -> NodeVisitors:
+    return decode(_ask(app, node_id, "visitors") or {}, NodeVisitors)
 
 
 def moving_volumes(app: App, node_id: str) -> list[DrainWait]:

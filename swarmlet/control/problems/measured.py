@@ -227,7 +227,7 @@ def proxy_problem(node: Node, report: NodeProxyReport) -> ClusterProblem | None:
 def route_problem(
     view: StoreView, service: Service, routes: Sequence[RouteReport]
 ) -> ClusterProblem | None:
-    """The problem of a service with a route that lacks nodes, tasks or its certificate."""
+    """The problem of a service with a route that lacks nodes, tasks, certificate or a way in."""
     if is_stopped(view, service):
         return None
     found = []
@@ -248,7 +248,30 @@ def route_problem(
             headline = f"{route.url} is served only in part"
             problem = replace(problem, headline=headline, severity=Severity.DEGRADED)
         found.append(problem)
+    found += _name_problems(view, service, routes)
     return max(found, key=lambda problem: problem.severity, default=None)
+
+
+def _name_problems(
+    view: StoreView, service: Service, routes: Sequence[RouteReport]
+) -> Iterator[ClusterProblem]:
+    """The routes whose names lead visitors to a node at which they do not get in."""
+    for route in routes:
+        dns = route.dns
+        if dns is None or not dns.failing_nodes:
+            continue
+        nodes = [node.id for node in view.nodes() if node.display_name in dns.failing_nodes]
+        # It names no cause. Under its node's problem, lists would hide the advice about DNS.
+        problem = replace(
+            service_problem(ProblemKind.ROUTE_UNSERVED, service, f"the name {dns.message}"),
+            headline=f"visitors cannot reach {route.url}",
+            advice=f"in DNS, point {route.host} to {name_some(route.serving_nodes)}",
+            node_ids=absent_nodes(view, nodes.__contains__),
+        )
+        if dns.is_unreachable:
+            yield problem
+        else:
+            yield replace(problem, headline=f"some {problem.headline}", severity=Severity.DEGRADED)
 
 
 def _with_proxies(view: StoreView, problem: ClusterProblem) -> ClusterProblem:

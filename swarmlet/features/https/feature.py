@@ -18,6 +18,7 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/certificates/{host}/renew", ADMIN, certificates.renew_certificate),
     ("GET", "/swarmlet/routes", VIEW, status.list_routes),
     ("GET", "/swarmlet/proxy", VIEW, status.show_proxy),
+    ("GET", "/swarmlet/nodes/{id}/visitors", ADMIN, status.show_visitors),
 )
 
 HTTPS: Final = Feature(ROUTES, (CertificateReceiver, ProxyNode, RouteStatistics, RouteChecker))

@@ -13,6 +13,7 @@ from swarmlet.control.problems.subjects import node_problem
 from swarmlet.errors import SwarmletError
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.statistics import RouteStatistics
+from swarmlet.features.https.status.core.survey import Misdirected, RouteSurvey
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model import older_texts
 from swarmlet.model.disks import DiskSpace
@@ -71,6 +72,8 @@ class NodeSurvey:
         self._unserved_at: dict[str, float] = {}
         self._memory_kills: dict[str, int] = {}
         self._hosts: dict[str, HostListeners] = {}
+        self._misdirected = Misdirected()
+        self._down = frozenset[str]()
         self._due_at = -math.inf
         self._lock = trio.Lock()
 
@@ -85,7 +88,10 @@ class NodeSurvey:
                 self._found = {
                     r.problem.id: r.problem for r in records if r.problem.kind in _SURVEYED
                 }
-            if trio.current_time() >= self._due_at:
+            # A site's outage is listed and reported together with its node's, not a survey later.
+            has_lost_node = bool(view.routes) and not self._down.issuperset(view.down_nodes())
+            if has_lost_node or trio.current_time() >= self._due_at:
+                self._down = frozenset(view.down_nodes())
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._check_nodes, view)
                     nursery.start_soon(self._check_routes, view)
@@ -153,12 +159,22 @@ class NodeSurvey:
         self._hosts = {node.id: self._hosts[node.id] for node in nodes if node.id in self._hosts}
         await run_steps(map(check_ports, list(view.services())))
 
+    async def _survey_routes(self, view: StoreView) -> RouteSurvey:
+        checker = self._context.part(RouteChecker)
+        survey = await checker.survey(view, ())
+        survey.remember(self._misdirected)
+        # While all nodes serve, no name can point to a dead one, and the resolver is spared.
+        if survey.failing:
+            survey.add_lookups(await checker.look_up(list(view.routes.hosts())))
+        self._misdirected = survey.misdirected_names(view)
+        return survey
+
     async def _check_routes(self, view: StoreView) -> None:
         if not view.routes:
             self._found = {i: p for i, p in self._found.items() if p.kind not in _OF_ROUTES}
             return
         loaded_before = self._context.now() - LOAD_TIME
-        survey = await self._context.part(RouteChecker).survey(view, ())
+        survey = await self._survey_routes(view)
         loads = await self._context.part(RouteStatistics).fetch()
         reports = {report.node: report for report in survey.nodes}
         for node in view.nodes():

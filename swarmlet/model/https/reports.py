@@ -55,6 +55,10 @@ class NameReport(msgspec.Struct, frozen=True, rename="pascal"):
     summary: str
     message: str
     addresses: tuple[str, ...] = ()
+    #: The nodes that it points to, but that take no visitors.
+    failing_nodes: tuple[str, ...] = ()
+    #: Whether these nodes have all of its addresses.
+    is_unreachable: bool = False
 
 
 class CertificateReport(msgspec.Struct, frozen=True, rename="pascal"):
@@ -94,6 +98,8 @@ class RouteReport(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     latency: int | None = None
     #: Whether a guard cannot be checked, so that the proxies refuse every client.
     admits_nobody: bool = False
+    #: The nodes whose HAProxy offers this name's HTTPS without HTTP/2.
+    http1_nodes: tuple[str, ...] = ()
 
 
 class InactiveLabels(msgspec.Struct, frozen=True, rename="pascal"):

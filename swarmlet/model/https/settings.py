@@ -7,7 +7,23 @@ from swarmlet.model.constraints import constraint_problems, node_matches
 from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.networks import parse_ranges
 from swarmlet.model.objects import Node
-from swarmlet.model.quantities import quote_input
+from swarmlet.model.quantities import parse_duration, quote_input
+from swarmlet.runtime.clock import SECOND
+
+#: Every proxy answers this path, under any host name: with 503 if its node is about to go away.
+HEALTH_PATH: Final = "/.well-known/swarmlet/health"
+
+#: Hetzner's load balancers need up to 45 s by default: three checks, 15 s apart.
+DEFAULT_NOTICE: Final = 60 * SECOND
+#: systemd ends a shutdown after 30 minutes, and the tasks have yet to stop.
+_LONGEST_NOTICE: Final = 15 * 60 * SECOND
+
+
+def _parse_notice(text: str) -> int:
+    notice = parse_duration(text)
+    if notice > _LONGEST_NOTICE:
+        raise ValueError(f"at most 15m is wanted, not {quote_input(text)}")
+    return notice
 
 
 def _parse_constraints(text: str) -> tuple[str, ...]:
@@ -46,8 +62,16 @@ PROXY_PROTOCOL: Final = Label(
     "TCP load balancers that name each client by the PROXY protocol.",
     places=(Place.CLUSTER,),
 )
+NOTICE: Final = Label(
+    "swarmlet.http.notice",
+    _parse_notice,
+    "--http-notice",
+    "TIME",
+    "How long a node serves on after its health path fails, if that is checked (default: 60s).",
+    places=(Place.CLUSTER,),
+)
 
-GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES, PROXY_PROTOCOL))
+GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES, PROXY_PROTOCOL, NOTICE))
 
 
 def runs_proxy(cluster_labels: Mapping[str, str], node: Node) -> bool:

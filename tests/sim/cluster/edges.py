@@ -202,6 +202,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (addresses, "_is_interface", lambda _: False),
         *((m, "own_addresses", lambda: {here().address}) for m in (membership, node)),
         *((m, "own_subnets", lambda: ()) for m in (description, lifecycle)),
+        (description, "outer_addresses", lambda _subnets: []),
         (lifecycle.MembershipOperations, "_require_host_ready", returning(None)),
         (probe, "gather_facts", returning(HostFacts())),
         (listeners, "list_listeners", tuple),

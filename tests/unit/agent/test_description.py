@@ -1,5 +1,8 @@
 """The node description that is built from the engine's info."""
 
+from ipaddress import IPv6Address
+
+from swarmlet.agent import description as describing
 from swarmlet.agent.description import parse_node_description
 from swarmlet.model.objects import Plugin
 
@@ -57,3 +60,10 @@ def test_go_architecture_names_are_mapped_to_the_kernels():
 def test_runtimes_are_reported_by_name():
     info = INFO | {"Runtimes": {"runsc": {"path": "/bin/runsc"}, "crun": {}}}
     assert parse_node_description(info, "box").runtimes == ["crun", "runsc"]
+
+
+def test_a_node_reports_its_addresses_without_those_of_overlays_and_links(monkeypatch):
+    ipv6 = [IPv6Address(text) for text in ("::1", "fe80::1", "2001:db8::1")]
+    monkeypatch.setattr(describing, "own_ipv6_addresses", lambda: ipv6)
+    monkeypatch.setattr(describing, "own_addresses", lambda: {"127.0.0.1", "10.0.1.1", "192.0.2.7"})
+    assert describing.outer_addresses(["192.0.2.0/24"]) == ["192.0.2.7", "2001:db8::1"]

@@ -7,6 +7,7 @@ certificates change by a reload. Whatever fails leads to a reload, which sets th
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -17,7 +18,7 @@ import trio
 from swarmlet.errors import SwarmletError, Unavailable
 from swarmlet.features.https.proxy import access_keeper
 from swarmlet.features.https.proxy.certificate_file import CertificateFile
-from swarmlet.features.https.proxy.core import access, slots
+from swarmlet.features.https.proxy.core import access, health, slots
 from swarmlet.features.https.proxy.core.config import (
     LOGIN_SCRIPT,
     ProxyHost,
@@ -35,7 +36,12 @@ from swarmlet.features.https.proxy.core.request_meter import ProxyNames
 from swarmlet.features.https.proxy.core.slots import RouteState
 from swarmlet.features.https.proxy.haproxy import HaProxy, ProxyFailed, RunningProxy, wait_ended
 from swarmlet.features.https.proxy.port_probes import PortProbes
-from swarmlet.features.https.proxy.request_reader import KeepLine, RequestReader, proxy_names
+from swarmlet.features.https.proxy.request_reader import (
+    READ_TIMEOUT,
+    KeepLine,
+    RequestReader,
+    proxy_names,
+)
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.net.kernel.sockets import abort_attempts
 from swarmlet.net.plan.planner import silent_addresses
@@ -67,6 +73,9 @@ FIRST_PROBES: Final = 0.3
 
 #: Timeout in seconds for new certificates to take effect.
 CERTIFICATES_TIMEOUT: Final = 30.0
+
+#: Seconds that visitors' open connections get to end, before the host shuts down.
+LAST_REQUESTS: Final = 15.0
 
 #: Read at the start, because an upgrade may replace the file.
 _LOGIN_SCRIPT: Final = Path(__file__).with_name(LOGIN_SCRIPT).read_bytes()
@@ -125,6 +134,9 @@ class ProxyController:
         self._is_retired = False
         self._restarts = self._reloads = 0
         self._deaths = Setbacks()
+        self._health = health.HealthHistory()
+        self._is_shutting_down = False
+        self._must_reload = False
 
     def mark_changed(self) -> None:
         self._version += 1
@@ -143,6 +155,37 @@ class ProxyController:
             if self.loaded and self.loaded.layout.policies == self._wanted.policies:
                 return
             await self._progress.wait()
+
+    async def send_visitors_away(self, notice: float) -> None:
+        """Fail the health path. If it is watched, serve until it has failed for ``notice`` s."""
+        self._is_shutting_down = True
+        self.mark_changed()
+        await self.wait_applied()
+        await self.count_health_checks()
+        status = self.status().health
+        if status is None or not status.is_watched:
+            return
+        seconds = max(notice - status.age, 0.0)
+        log.info("waiting-for-load-balancers", seconds=round(seconds))
+        await trio.sleep(seconds)
+        # Load balancers and DNS move only new connections. A replaced process closes each of the
+        # others after its next answer, so that the shutdown cuts no request.
+        if replaced := self.haproxy.running:
+            self._must_reload = True
+            self._changed.set()
+            with trio.move_on_after(LAST_REQUESTS):
+                await wait_ended(replaced.pid)
+
+    async def count_health_checks(self) -> None:
+        """Find out whether the health path was checked since the last call."""
+        if running := self.haproxy.running:
+            with suppress(ProxyFailed), trio.move_on_after(READ_TIMEOUT):
+                table = await self.haproxy.ask(health.SHOW_CHECKS)
+                self._health.add_reading(running.pid, table, trio.current_time())
+
+    def _should_fail_health(self) -> bool:
+        own = self._last_records[1].own_peer
+        return self._is_shutting_down or (own is not None and own.drained)
 
     async def set_certificates(self, certificates: ProxyCertificates) -> None:
         """Store certificates, and wait until any running proxy has them. Raises SwarmletError."""
@@ -186,6 +229,7 @@ class ProxyController:
             closed_ports={t.task_id: tuple(ports[t.address]) for t in tasks if t.address in ports},
             restarts=self._restarts,
             reloads=self._reloads,
+            health=self._health.status(trio.current_time()) if running else None,
         )
 
     def _names(self) -> ProxyNames | None:
@@ -312,13 +356,18 @@ class ProxyController:
         if commands and changed & self._releasing():
             # Then a slot's new task is counted from its first request on.
             await self.requests.read()
+        health_fails = self._should_fail_health()
+        if health_fails != self._health.fails:
+            commands.append(f"set map {health.MAP} {health.map_entry(fails=health_fails)}")
         try:
             await self.haproxy.change(commands)
+            self._health.set_answer(trio.current_time(), fails=health_fails)
             await self._redirect_attempts(withdrawn)
             if trio.current_time() >= self._next_check:
                 self._next_check = trio.current_time() + CHECK_EVERY
                 if not await self.haproxy.is_unchanged():
                     raise ProxyFailed("HAProxy hung, or another program replaced it")  # noqa: TRY301
+                await self.count_health_checks()
         except ProxyFailed as exc:
             log.warning("proxy-not-updated", reason=exc.message)
             self.loaded = None
@@ -363,6 +412,8 @@ class ProxyController:
         wanted = self._wanted
         if loaded is None:
             return not wanted.routes and self._is_retired
+        if self._must_reload:
+            return False
         # The backend of a finished release does no harm.
         spare = {route.name for route in loaded.layout.routes if route.has_canaries}
         routes = tuple(
@@ -387,9 +438,11 @@ class ProxyController:
             for route in layout.routes
         }
         self._is_retired = False
-        files = config_files(layout, states, self._host, self._clients)
+        health_fails = self._should_fail_health()
+        files = config_files(layout, states, self._host, self._clients, health_fails=health_fails)
         files[LOGIN_SCRIPT] = _LOGIN_SCRIPT
         await self.requests.read()
+        await self.count_health_checks()
         began = trio.current_time()
         load = partial(self.haproxy.load, files)
         running = await (self.access.around_load(load) if self.access else load())
@@ -402,6 +455,8 @@ class ProxyController:
                 for task in self._targets[route.service_id].tasks
             } | {(address, 0) for address, name in self._clients.items() if name in services}
         self.loaded = LoadedProxy(layout, states)
+        self._must_reload = False
+        self._health.set_answer(trio.current_time(), fails=health_fails)
         self._enforced = layout.policies
         self._loaded_clients = self._clients
         self.requests.on_loaded()

@@ -9,13 +9,15 @@ import trio
 
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.https.proxy import haproxy
-from swarmlet.features.https.proxy.controller import ProxyController
+from swarmlet.features.https.proxy.controller import LAST_REQUESTS, ProxyController
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
 from swarmlet.features.https.proxy.core.request_meter import RequestMeter
 from swarmlet.features.logs.node import LogServer
 from swarmlet.model.forwarding import ForwardingTables, ServiceRecord
+from swarmlet.model.https.settings import DEFAULT_NOTICE
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime import fallback
+from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
 
 #: Timeout in seconds for the proxy to stop using withdrawn tasks. The leader waits for ten.
@@ -82,6 +84,17 @@ class ProxyNode(NodePart):
         """Wait until any running proxy enforces the network policies of the records so far."""
         if self.controller is not None:
             await self.controller.wait_policies()
+
+    async def before_shutdown(self) -> None:
+        """Give load balancers time to send the visitors to other nodes."""
+        tables = self._networking.tables
+        own = tables.own_peer
+        if self.controller is None or own is None:
+            return
+        notice = (DEFAULT_NOTICE if own.notice is None else own.notice) / SECOND
+        # A proxy that hangs must not use up the time in which the tasks can stop.
+        with trio.move_on_after(APPLY_TIMEOUT + notice + LAST_REQUESTS):
+            await self.controller.send_visitors_away(notice)
 
     async def stop(self) -> None:
         """End the proxy for good, and delete its files and keys."""

@@ -18,6 +18,7 @@ from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.features.https.status.core import proxies
 from swarmlet.features.https.status.core import survey as surveys
 from swarmlet.features.https.status.core.names import is_localhost
+from swarmlet.host.listeners import listening_sockets
 from swarmlet.model.https.reports import NodeProxyReport
 from swarmlet.model.https.routes import PROXY_PORTS
 from swarmlet.model.objects import Node, NodeState, Service
@@ -43,7 +44,13 @@ class RouteChecker(NodePart):
         self._threads = trio.CapacityLimiter(_PARALLEL)
 
     async def _check(self, _request: None = None, _caller: str = "") -> ProxyCheck:
-        return await check_host(ProxyCheck(status=self._context.part(ProxyNode).status()))
+        proxy = self._context.part(ProxyNode)
+        if proxy.controller is not None:
+            await proxy.controller.count_health_checks()
+        return await check_host(ProxyCheck(status=proxy.status()))
+
+    async def look_up(self, hosts: Collection[str]) -> dict[str, tuple[str, ...]]:
+        return await resolve_all(hosts, self._threads)
 
     async def own_report(self) -> NodeProxyReport | None:
         """The report about this node's proxy; None if the node has no routes to serve."""
@@ -70,7 +77,7 @@ class RouteChecker(NodePart):
         with trio.move_on_after(TIMEOUT):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(for_each_node, nodes, check_node)
-                addresses = await resolve_all(hosts, self._threads)
+                addresses = await self.look_up(hosts)
         return surveys.RouteSurvey(view, checks, addresses)
 
     async def service_notes(self, service: Service) -> Iterable[tuple[str, str]]:
@@ -100,6 +107,8 @@ async def check_host(check: ProxyCheck) -> ProxyCheck:
         own = await trio.to_thread.run_sync(lambda: {*own_addresses(), *own_ipv6_addresses()})
         check = replace(check, addresses=tuple(sorted(map(str, own))))
         if not check.status.version:
+            is_taken = await trio.to_thread.run_sync(_is_proxy_port_taken)
+            check = replace(check, has_other_server=is_taken)
             return replace(check, installed=await _installed_version())
         with suppress(ForwardingFailed):
             ruleset = await read_ruleset(Nft(CommandRunner()))
@@ -116,6 +125,10 @@ async def check_host(check: ProxyCheck) -> ProxyCheck:
             suspects = ruleset.suspect_chains(packets.values())
             check = replace(check, closed_by=closed_by, suspects=suspects)
     return check
+
+
+def _is_proxy_port_taken() -> bool:
+    return any(listener.port in PROXY_PORTS for listener in listening_sockets("tcp"))
 
 
 async def _installed_version() -> str:

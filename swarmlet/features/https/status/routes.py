@@ -1,4 +1,4 @@
-"""``/swarmlet/routes`` and ``/swarmlet/proxy``: the status of HTTP routes and of a node's proxy."""
+"""The API's answers about HTTP routes, a node's proxy, and the visitors who depend on a node."""
 
 from itertools import chain
 
@@ -7,9 +7,11 @@ from msgspec.structs import replace
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.https import route_notes
 from swarmlet.features.https.statistics import RouteStatistics
+from swarmlet.features.https.status.core.visitors import node_visitors
 from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model.https.reports import InactiveLabels, RoutesReport
 from swarmlet.model.https.routes import has_routes
+from swarmlet.model.node_reports import NodeVisitors
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state import lookup
@@ -47,3 +49,13 @@ async def show_proxy(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/proxy``: as ``/swarmlet/routes``, with only this node, and on any node."""
     report = await call.backend.part(RouteChecker).own_report()
     return ApiResponse(RoutesReport(nodes=(report,) if report else ()))
+
+
+async def show_visitors(call: ApiCall) -> ApiResponse:
+    """``GET /swarmlet/nodes/{id}/visitors``: the sites that lose visitors without this node."""
+    view = await fresh_view(call)
+    node = lookup.find_node(view, call.params["id"])
+    if not view.routes:
+        return ApiResponse(NodeVisitors())
+    survey = await call.backend.part(RouteChecker).survey(view, list(view.routes.hosts()))
+    return ApiResponse(node_visitors(call.backend.view(), survey, node))

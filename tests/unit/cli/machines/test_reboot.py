@@ -315,3 +315,19 @@ def test_an_older_manager_is_refused(cli, api, make, log):
     del api.routes[f"GET /swarmlet/nodes/{host.node_id}/reboot"]
     assert "swarmlet upgrade" in cli(*ALL).err
     assert log == []
+
+
+def test_the_plan_names_a_site_whose_name_points_to_the_node(cli, api, make):
+    _, worker = make("mgr-1", "wrk-1")
+    api.on(f"GET /swarmlet/nodes/{worker.node_id}/visitors", {"Interrupted": ["a.test: why"]})
+    assert cli("node", "reboot", "--dry-run", "wrk-1").out == "wrk-1: interrupts a.test: why\n"
+
+
+def test_load_balancers_get_their_notice_before_a_reboot_and_after_it(
+    cli, api, make, log, monkeypatch
+):
+    _, worker = make("mgr-1", "wrk-1")
+    api.on(f"GET /swarmlet/nodes/{worker.node_id}/visitors", {"NoticeLeft": 45})
+    monkeypatch.setattr(cli, "_sleep", log.append)
+    assert cli("node", "reboot", "--yes", "--run", "patch", "wrk-1").status == 0
+    assert log == ["drain wrk-1", 45, "patch wrk-1", "reboot wrk-1", "active wrk-1", 45]

@@ -79,6 +79,7 @@ async def test_an_unserved_route_is_blamed_on_the_missing_proxy_and_listed_until
         ProxyCheck(status=ProxyStatus(version="2.6", routes=("web.0",))),
     ]
     checker = mock.Mock(RouteChecker)
+    checker.look_up.return_value = {}
     checker.survey.side_effect = [RouteSurvey(world.store, {"a": check}, {}) for check in checks]
     problems = surveyor(world, mock.AsyncMock(return_value=disks(50)), checker)
     proxy, route = await problems()
@@ -150,6 +151,7 @@ async def test_errors_during_maintenance_or_without_a_task_do_not_mark_a_route_a
     world.pass_time(60)
     failing = RouteLoad(counts=RequestCounts(started=9, finished=9, errors=9))
     checker = mock.Mock(RouteChecker)
+    checker.look_up.return_value = {}
     checker.survey.return_value = RouteSurvey(world.store, {}, {})
     loads = RouteLoads({"web": {"shop.test": failing}})
     problems = surveyor(world, mock.AsyncMock(return_value=disks(50)), checker, loads=loads)

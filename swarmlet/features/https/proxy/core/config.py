@@ -10,11 +10,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.features.https.proxy.core import access, options
+from swarmlet.features.https.proxy.core import access, health, options
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
 from swarmlet.features.https.proxy.core.plan import CANARIES, REDIRECT, WAITING, PlannedRoute
 from swarmlet.features.https.proxy.core.slots import SHARES_MAP, RouteState, server_name, sticky_map
-from swarmlet.model.https.options import HTTP2, LOG, STICKY_COOKIE
+from swarmlet.model.https.http2 import OFFERED_FROM, asks_for_http2
+from swarmlet.model.https.options import LOG, STICKY_COOKIE
 from swarmlet.model.https.routes import PROTOCOL
 from swarmlet.net.plan.balancing import SLOTS
 
@@ -89,6 +90,8 @@ def config_files(
     states: Mapping[str, RouteState],
     host: ProxyHost,
     clients: Mapping[str, str] | None = None,
+    *,
+    health_fails: bool = False,
 ) -> dict[str, bytes]:
     """All files of a configuration, by their names. Policies need the map of ``clients``."""
     has_logins = any(route.login for route in layout.routes)
@@ -99,9 +102,11 @@ def config_files(
         *(_login_frontend(layout, host) if has_logins else ()),
         *_frontend("http", layout, host.http_port, host),
         *_frontend("https", layout, host.https_port, host),
+        health.BACKEND,
         *(line for route in layout.routes for line in _backends(route, states[route.name])),
     ]
     files = {CONFIG_FILE: lines, **_lookup_files(layout, states.values())}
+    files[health.MAP] = [health.map_entry(fails=health_fails)]
     files |= options.option_files(layout.routes)
     if layout.policies:
         lines.append(access.SECTION)
@@ -109,7 +114,7 @@ def config_files(
     pems: dict[str, bytes] = {}
     files["certificates.list"] = []
     records = (route.record for route in layout.routes)
-    http2 = {host for r in records if r.h2c or HTTP2.read(r.labels) for host in r.hosts}
+    http2 = {host for r in records if asks_for_http2(r) for host in r.hosts}
     for name, pem in sorted(layout.certificates.pems.items()):
         file = f"{hashlib.sha256(pem).hexdigest()[:32]}.pem"
         pems[file] = pem
@@ -147,6 +152,17 @@ def _spellings(path: str) -> list[str]:
     return sorted({path, re.sub("%..", lambda escape: escape[0].lower(), path)})
 
 
+def _http2_conditions() -> str:
+    """HAProxy checks its version itself, since its package may be replaced before any reload."""
+    lines: list[str] = []
+    for version, is_offered in OFFERED_FROM:
+        keyword = ".elif" if lines else ".if"
+        lines.append(f"{keyword} version_atleast({version})")
+        if is_offered:
+            lines.append("  setenv PROTOCOLS h2,http/1.1")
+    return "\n".join([*lines, ".endif"])
+
+
 def _preamble(host: ProxyHost) -> str:
     return f"""\
 # Written by swarmletd, which replaces this file at each reload.
@@ -170,16 +186,7 @@ global
   # An upload moves this much in each round trip. Later versions adapt the window.
   tune.h2.initial-window-size 4194304
 .endif
-  # Other versions end an answer that its task has cut as if it were whole, if they speak HTTP/2.
-.if version_atleast(3.2)
-  setenv PROTOCOLS h2,http/1.1
-.elif version_atleast(3.1)
-.elif version_atleast(3.0.9)
-  setenv PROTOCOLS h2,http/1.1
-.elif version_atleast(2.9)
-.elif version_atleast(2.8.15)
-  setenv PROTOCOLS h2,http/1.1
-.endif
+{_http2_conditions()}
   presetenv PROTOCOLS http/1.1
 
 defaults
@@ -219,8 +226,10 @@ def _frontend(scheme: str, layout: ProxyLayout, port: int, host: ProxyHost) -> I
     yield f"  bind unix@{JAIL}/{scheme}.sock uid {host.uid} mode 600 accept-proxy"
     if layout.balancers:
         yield "  tcp-request connection expect-proxy layer4 if { src -f balancers.list }"
-    rules = "allow if { stopping }", *_client_rules(scheme, layout), *_routing_rules(scheme, layout)
+    skip_routing = f"allow if {{ stopping }} || {health.IS_CHECK}"
+    rules = skip_routing, *_client_rules(scheme, layout), *_routing_rules(scheme, layout)
     yield from _dispatch(rules, layout)
+    yield f"  use_backend health if !{{ stopping }} {health.IS_CHECK}"
     yield f"  use_backend next-{scheme}"
     yield f"""
 # A process that a reload has replaced gets no more changes, so its successor routes its requests.

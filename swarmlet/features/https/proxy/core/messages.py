@@ -14,6 +14,15 @@ class ProxyCertificates(Confidential, frozen=True, kw_only=True):
     settled: frozenset[str] = frozenset()
 
 
+class HealthStatus(msgspec.Struct, frozen=True):
+    """Whether a proxy's health path fails, and for how many seconds that has been its answer."""
+
+    fails: bool
+    age: float
+    #: Whether something has checked the path in the last minutes.
+    is_watched: bool
+
+
 class ProxyStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The state of one node's proxy. ``version`` is HAProxy's, or "" while it does not run."""
 
@@ -29,12 +38,16 @@ class ProxyStatus(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     #: How often this daemon has started HAProxy after it ended, and reloaded it.
     restarts: int = 0
     reloads: int = 0
+    #: None while no proxy runs, and from releases before 0.5.
+    health: HealthStatus | None = None
 
 
 class ProxyCheck(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     status: ProxyStatus = ProxyStatus()
     #: The version of the installed HAProxy, if that does not run.
     installed: str = ""
+    #: Whether another program listens at a port of the proxy, which does not run.
+    has_other_server: bool = False
     #: All IP addresses of the host.
     addresses: tuple[str, ...] = ()
     #: For each port of the proxy that the host's firewall closes, the chains that do so.

@@ -31,7 +31,8 @@ def name_report(
     summary = name_first([*sorted(nodes), *others])
     # Nodes behind one router share an address, and any of them may get its requests.
     owners = (nodes_by_address.get(address, ()) for address in addresses)
-    failing = {n for names in owners if all(n in failing_nodes for n in names) for n in names}
+    dead = [names for names in owners if names and all(name in failing_nodes for name in names)]
+    failing = sorted({name for names in dead for name in names})
     if failing:
         state = NameState.WRONG_NODE
         message = f"points to {summary}, but no proxy runs on {name_some(failing)}"
@@ -44,4 +45,5 @@ def name_report(
     else:
         state = NameState.NODES
         message = f"points to {summary}"
-    return NameReport(state, summary, message, tuple(addresses))
+    is_unreachable = len(dead) == len(addresses)
+    return NameReport(state, summary, message, tuple(addresses), tuple(failing), is_unreachable)

@@ -3,17 +3,18 @@
 import ipaddress
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.control.https.route_notes import guard_problems
-from swarmlet.features.https.proxy.core.messages import ProxyCheck
+from swarmlet.features.https.proxy.core.messages import HealthStatus, ProxyCheck
 from swarmlet.features.https.status.core.names import name_report
 from swarmlet.features.https.status.core.proxies import node_report
 from swarmlet.model.autoscaling import is_asleep
+from swarmlet.model.https.http2 import asks_for_http2, offers_http2
 from swarmlet.model.https.reports import (
     CertificateReport,
     NameReport,
@@ -32,6 +33,13 @@ from swarmlet.state.store import StoreView
 _NO_PROXY: Final = frozenset({ProxyState.FAILED, ProxyState.DOWN, ProxyState.EXCLUDED})
 
 
+class Misdirected(NamedTuple):
+    """The addresses of the names that point to a node without a proxy, and the nodes of each."""
+
+    addresses: Mapping[str, Sequence[str]] = {}
+    owners: Mapping[str, Sequence[str]] = {}
+
+
 class RouteSurvey:
     """The findings about all nodes and some host names at one moment.
 
@@ -45,25 +53,70 @@ class RouteSurvey:
         checks: Mapping[str, ProxyCheck | str],
         addresses: Mapping[str, Sequence[str]],
     ) -> None:
-        self._addresses = addresses
+        self._addresses = dict(addresses)
         self._nodes_by_address = defaultdict[str, list[str]](list)
         self._loaded = defaultdict[str, list[str]](list)
         self._closed = defaultdict[tuple[str, int], list[str]](list)
         self._refused = defaultdict[str, dict[str, list[str]]](dict)
         self._older = set[str]()
+        self._http1 = set[str]()
         self.nodes: list[NodeProxyReport] = []
+        #: The names of the nodes at which no visitor gets in.
+        self.failing = set[str]()
+        #: The state of each proxy's health path, by node ID.
+        self.health: dict[str, HealthStatus] = {}
         for node in sorted(view.nodes(), key=lambda node: (node.hostname, node.id)):
             check = checks.get(node.id, "it was not checked")
             report = node_report(node, view.cluster_labels, check)
             self.nodes.append(report)
+            if report.state in _NO_PROXY:
+                self.failing.add(report.node)
+            # The user's own server on an excluded node may pass visitors on, as a router does.
+            has_server = isinstance(check, ProxyCheck) and check.has_other_server
+            if report.state is ProxyState.EXCLUDED and has_server:
+                continue
             for address in _node_addresses(node, check):
                 self._nodes_by_address[address].append(report.node)
             if isinstance(check, ProxyCheck) and report.state is ProxyState.RUNNING:
                 self._add_status(report.node, check)
-            if node.is_before_0_4:
+                if check.status.health:
+                    self.health[node.id] = check.status.health
+            if node.is_before_0_4:  # these offer HTTP/2 with any HAProxy
                 self._older.add(report.node)
-        self._failing = {report.node for report in self.nodes if report.state in _NO_PROXY}
-        self._running = [report.node for report in self.nodes if report.state is ProxyState.RUNNING]
+            elif not offers_http2(report.version):
+                self._http1.add(report.node)
+        self.running = [report.node for report in self.nodes if report.state is ProxyState.RUNNING]
+
+    @property
+    def is_health_watched(self) -> bool:
+        """Whether something checks the health path of any node."""
+        return any(health.is_watched for health in self.health.values())
+
+    def is_watched(self, node: Node) -> bool:
+        return node.id in self.health and self.health[node.id].is_watched
+
+    def add_lookups(self, addresses: Mapping[str, Sequence[str]]) -> None:
+        self._addresses.update(addresses)
+
+    def misdirected_names(self, view: StoreView) -> Misdirected:
+        """The names that point to a node without a proxy, for a later survey to remember."""
+        reports = {host: self.name_report(host) for host in view.routes.hosts()}
+        names = {host: report.addresses for host, report in reports.items() if report.failing_nodes}
+        addresses = {address for found in names.values() for address in found}
+        owners = {a: nodes for a, nodes in self._nodes_by_address.items() if a in addresses}
+        return Misdirected(names, owners)
+
+    def remember(self, earlier: Misdirected) -> None:
+        """Add an earlier survey's findings, so that only a remedy ends a site's outage.
+
+        It would otherwise seem to end when a lookup fails, or the dead node is removed.
+        """
+        self._addresses = {**earlier.addresses, **self._addresses}
+        present = {report.node for report in self.nodes}
+        for address, owners in earlier.owners.items():
+            if address not in self._nodes_by_address and present.isdisjoint(owners):
+                self._nodes_by_address[address] += owners
+                self.failing.update(owners)
 
     def _add_status(self, name: str, check: ProxyCheck) -> None:
         for route in check.status.routes:
@@ -127,6 +180,7 @@ class RouteSurvey:
                     report,
                     guards=tuple(guard.removeprefix(PREFIX) for guard in route.guards),
                     admits_nobody=bool(broken_guards),
+                    http1_nodes=() if route.plain else self._http1_nodes(view, host, serving),
                     problems=(
                         *node_problems,
                         *task_problems,
@@ -135,11 +189,24 @@ class RouteSurvey:
                     ),
                 )
 
-    def name_report(self, host: str) -> NameReport:
-        return name_report(host, self._addresses.get(host), self._nodes_by_address, self._failing)
+    def name_report(self, host: str, *, without: str = "") -> NameReport:
+        """Where a name points; as if the node named ``without`` were off."""
+        failing = self.failing | {without}
+        return name_report(host, self._addresses.get(host), self._nodes_by_address, failing)
+
+    def has_foreign_address(self, host: str) -> bool:
+        """Whether a name has an address that is no node's."""
+        return any(a not in self._nodes_by_address for a in self._addresses.get(host, ()))
+
+    def _http1_nodes(self, view: StoreView, host: str, serving: Sequence[str]) -> tuple[str, ...]:
+        # The protocol is chosen before the path is known, so one route decides for its whole name.
+        routes = (route for _, route in view.routes.of_host(host).values())
+        if any(asks_for_http2(route) for route in routes):
+            return ()
+        return tuple(name for name in serving if name in self._http1)
 
     def _node_problems(self, serving: Sequence[str], older: Collection[str]) -> Iterator[str]:
-        late = set(self._running) - set(serving)
+        late = set(self.running) - set(serving)
         if all(report.state is ProxyState.EXCLUDED for report in self.nodes):
             yield "no node serves it: none matches swarmlet update --http-nodes"
         elif names := late.intersection(older):
@@ -190,7 +257,8 @@ def _certificate(view: StoreView, host: str) -> CertificateReport:
 
 def _node_addresses(node: Node, check: ProxyCheck | str) -> set[str]:
     """The addresses at which clients may reach a node."""
-    own = check.addresses if isinstance(check, ProxyCheck) else ()
+    stored = node.description.addresses if node.description else ()
+    own = check.addresses if isinstance(check, ProxyCheck) else stored
     return {node.status.addr, *(a for a in own if not ipaddress.ip_address(a).is_loopback)}
 
 

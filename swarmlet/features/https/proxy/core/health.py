@@ -1,0 +1,62 @@
+"""The health path, at which load balancers learn that a node is about to go away.
+
+HAProxy answers it, so that a restart of the daemon takes no node out of a load balancer.
+"""
+
+import math
+from typing import Final
+
+from swarmlet.features.https.proxy.core.messages import HealthStatus
+from swarmlet.model.https.settings import HEALTH_PATH
+
+MAP: Final = "health.map"
+IS_CHECK: Final = f"{{ path {HEALTH_PATH} }}"
+
+_ANSWER: Final = "content-type text/plain hdr cache-control no-store string"
+BACKEND: Final = f"""\
+backend health
+  acl failing str(failing),map_str_int({MAP}) eq 1
+  http-request return status 503 {_ANSWER} "This node is drained, or shuts down.\\n" if failing
+  http-request return status 200 {_ANSWER} "This node takes visitors.\\n"
+"""
+
+#: The command whose answer counts the checks that a process has answered.
+SHOW_CHECKS: Final = "show stat health 2 -1"
+_REQUESTS_COLUMN: Final = 7  # "stot" in HAProxy's management guide
+
+#: Seconds after the last check for which a load balancer is taken to watch the path.
+WATCHED_FOR: Final = 330.0
+
+
+def map_entry(*, fails: bool) -> str:
+    return f"failing {int(fails)}"
+
+
+class HealthHistory:
+    """What the health path answers, since when, and when it was last checked."""
+
+    def __init__(self) -> None:
+        #: None until this daemon has loaded a proxy.
+        self.fails: bool | None = None
+        self._changed_at = 0.0
+        self._checked_at = -math.inf
+        self._last_count = (0, 0)
+
+    def set_answer(self, now: float, *, fails: bool) -> None:
+        if fails != self.fails:
+            self.fails = fails
+            self._changed_at = now
+
+    def add_reading(self, pid: int, table: str, now: float) -> None:
+        """Add a process's answer to :data:`SHOW_CHECKS`. Each process counts from zero."""
+        rows = [line.split(",") for line in table.splitlines() if line.startswith("health,")]
+        count = int(rows[0][_REQUESTS_COLUMN]) if rows else 0
+        if count and (pid, count) != self._last_count:
+            self._checked_at = now
+        self._last_count = (pid, count)
+
+    def status(self, now: float) -> HealthStatus | None:
+        if self.fails is None:
+            return None
+        is_watched = now - self._checked_at < WATCHED_FOR
+        return HealthStatus(self.fails, now - self._changed_at, is_watched)

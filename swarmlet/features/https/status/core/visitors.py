@@ -1,0 +1,65 @@
+"""What the visitors of the cluster's sites lose while one node is away."""
+
+from collections import defaultdict
+from collections.abc import Iterable
+
+from swarmlet.features.https.status.core.survey import RouteSurvey
+from swarmlet.model.https.reports import NameState
+from swarmlet.model.https.settings import DEFAULT_NOTICE, HEALTH_PATH, NOTICE
+from swarmlet.model.node_reports import NodeVisitors
+from swarmlet.model.objects import Node
+from swarmlet.model.paths import name_first
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state.store import StoreView
+
+
+def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisitors:
+    """The sites that a node's absence interrupts or may interrupt, and the notice that is due."""
+    name = node.display_name
+    is_only_proxy = survey.running == [name]
+    interrupted = defaultdict[str, list[str]](list)
+    doubted = defaultdict[str, list[str]](list)
+    for host in sorted(view.routes.hosts()):
+        report = survey.name_report(host, without=name)
+        if report.state in {NameState.LOCALHOST, NameState.MISSING}:
+            continue
+        if name in report.failing_nodes and report.is_unreachable:
+            interrupted[f"DNS leads visitors only to {name}"].append(host)
+        elif is_only_proxy:
+            interrupted["no other node serves routes"].append(host)
+        elif name in report.failing_nodes and survey.is_health_watched:
+            doubt = f"DNS leads some visitors to {name}, unless it follows the health path"
+            doubted[doubt].append(host)
+        elif name in report.failing_nodes:
+            interrupted[f"DNS leads some visitors to {name}"].append(host)
+        elif name not in survey.running:
+            continue
+        elif report.state is NameState.UNKNOWN:
+            doubted["the lookup in DNS failed"].append(host)
+        elif survey.has_foreign_address(host) and not survey.is_watched(node):
+            doubt = (
+                f"a router, load balancer or CDN may lead visitors to {name}, "
+                f"and none checks {HEALTH_PATH} there"
+            )
+            doubted[doubt].append(host)
+    return NodeVisitors(
+        interrupted=_lines(interrupted.items()),
+        doubted=_lines(doubted.items()),
+        notice_left=notice_left(view, survey, node),
+    )
+
+
+def _lines(hosts_by_reason: Iterable[tuple[str, list[str]]]) -> tuple[str, ...]:
+    return tuple(f"{name_first(hosts)}: {reason}" for reason, hosts in hosts_by_reason)
+
+
+def notice_left(view: StoreView, survey: RouteSurvey, node: Node) -> float:
+    """The seconds that load balancers still get to notice a node's drain, or its return."""
+    # Any node's watcher counts: a node that has just booted may not have been checked yet.
+    if not survey.is_health_watched or node.display_name in survey.failing:
+        return 0.0
+    notice = NOTICE.get(view.cluster_labels, DEFAULT_NOTICE) / SECOND
+    health = survey.health.get(node.id)
+    if health is None or health.fails != node.is_drained:  # the change is still on its way
+        return notice
+    return max(notice - health.age, 0.0)

@@ -1,0 +1,91 @@
+"""A real HAProxy tells load balancers when its node is about to go away."""
+
+import pytest
+import trio
+from swarmlet.features.https.proxy.core.health import WATCHED_FOR, HealthHistory
+from swarmlet.model.https.http2 import offers_http2
+from swarmlet.model.https.settings import HEALTH_PATH
+
+from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.waiting import PATIENCE, eventually
+
+pytestmark = NEEDS_HAPROXY
+
+A_DAY = 86_400.0
+
+
+@pytest.fixture
+async def site(rig):
+    await rig.add_service("web", rig.route("a.test"), rig.route("tls.test", plain=False))
+    await rig.certify("tls.test")
+    await rig.settle()
+    return rig
+
+
+async def health(rig, host="192.0.2.1", **options):
+    return (await rig.get(host, HEALTH_PATH, **options)).status
+
+
+async def test_the_proxy_answers_the_health_path_itself_under_any_name(site):
+    assert [await health(site, host) for host in ("192.0.2.1", "a.test", "tls.test")] == [200] * 3
+    assert await health(site, "tls.test", tls=True) == 200
+    async with site.connect() as client:
+        await client.stream.send_all(f"OPTIONS {HEALTH_PATH} HTTP/1.0\r\n\r\n".encode())
+        assert b" 200 " in await client.stream.receive_some()
+    assert site.received == []
+
+
+async def test_a_drained_node_fails_the_health_path_and_still_serves(site):
+    site.set_peer(drained=True)
+    await site.settle()
+    assert (await health(site), await site.served_by("a.test")) == (503, "web.1")
+    site.start_daemon()
+    await site.settle()
+    assert await health(site) == 503
+    site.set_peer()
+    await site.settle()
+    assert await health(site) == 200
+
+
+async def test_a_shutdown_does_not_wait_if_nothing_checks_the_health_path(site):
+    await site.get("a.test")
+    with trio.fail_after(PATIENCE):
+        await site.controller.send_visitors_away(A_DAY)
+    assert await health(site) == 503
+
+
+async def test_a_shutdown_waits_for_a_load_balancer_that_checked_before_a_reload(site):
+    await health(site)
+    await site.add_service("other", site.route("b.test"))
+    await site.settle()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(site.controller.send_visitors_away, A_DAY)
+        await eventually(lambda: site.controller.status().health.fails)
+        assert site.controller.status().health.is_watched
+        assert (await health(site), await site.served_by("a.test")) == (503, "web.1")
+        assert nursery.child_tasks
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_shutdown_closes_a_busy_connection_between_two_requests(site):
+    await health(site)
+    with trio.fail_after(PATIENCE):
+        async with trio.open_nursery() as nursery, site.connect() as client:
+            await client.send("a.test")
+            nursery.start_soon(site.controller.send_visitors_away, 0.0)
+            while client.is_open:
+                assert (await client.send("a.test")).status == 200
+
+
+def test_the_health_path_counts_as_unwatched_some_minutes_after_the_last_check():
+    history = HealthHistory()
+    history.set_answer(0, fails=False)
+    for now, is_watched in ((1, True), (2 + WATCHED_FOR, False)):
+        history.add_reading(7, "# pxname\nhealth,BACKEND,0,0,0,1,1,4,90\n", now)
+        assert history.status(now).is_watched == is_watched
+
+
+async def test_the_reported_protocol_is_the_one_that_a_client_gets(site):
+    command = site.curl("tls.test", "/", "-o", "/dev/null", "-w", "%{http_version}")
+    got = (await trio.run_process(command, capture_stdout=True)).stdout
+    assert got == (b"2" if offers_http2(site.controller.status().version) else b"1.1")
