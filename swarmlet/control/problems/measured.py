@@ -256,6 +256,8 @@ def _name_problems(
     view: StoreView, service: Service, routes: Sequence[RouteReport]
 ) -> Iterator[ClusterProblem]:
     """The routes whose names lead visitors to a node at which they do not get in."""
+    if view.is_rehearsal:  # its names point to the real cluster, and nobody must change that
+        return
     for route in routes:
         dns = route.dns
         if dns is None or not dns.failing_nodes:

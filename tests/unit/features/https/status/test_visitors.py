@@ -119,6 +119,13 @@ def test_a_site_is_as_down_as_the_addresses_of_its_name(world, addresses, severi
     assert (problem.severity if problem else None) == severity
 
 
+def test_a_rehearsal_does_not_advise_to_change_dns(world, monkeypatch):
+    monkeypatch.setattr(type(world.store), "is_rehearsal", True)
+    world.node_state("b", NodeState.DOWN)
+    found = routes(world, (PUBLIC_B,), b="no answer")
+    assert route_problem(world.store, world.found(), found) is None
+
+
 @pytest.mark.parametrize("has_server", [False, True])
 def test_a_name_may_point_to_an_excluded_node_that_runs_another_server(
     world, has_server, monkeypatch
