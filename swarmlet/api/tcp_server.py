@@ -25,7 +25,6 @@ from swarmlet.model.objects import ApiClient, Cluster
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.security import api_certificates, tls
-from swarmlet.state.access import grants_of
 
 # How long a server certificate is reused: the host's addresses may change.
 _CERTIFICATE_REUSE: Final = 600 * SECOND
@@ -127,8 +126,8 @@ class RemoteApi:
         before, self._stacks = self._stacks, self._service_stacks() if limited else {}
         for ident, old in before.items() - self._stacks.items():
             for connection in limited if ident in self._stacks else ():
-                stacks = connection.caller.stacks
-                if old in stacks and self._stacks[ident] not in stacks:
+                caller = connection.caller
+                if caller.has_stack(old) and not caller.has_stack(self._stacks[ident]):
                     connection.scope.cancel()
 
     def _service_stacks(self) -> dict[str, str]:
@@ -139,10 +138,13 @@ class RemoteApi:
 
     def _grants(self, caller: Caller) -> frozenset[tuple[str, str, str]]:
         """The stack, kind and value of each grant of a deployer's stacks; none for other roles."""
+        if caller.role is not ClientRole.DEPLOYER:
+            return frozenset()
         return frozenset(
-            (stack, kind, value)
-            for stack in (caller.stacks if caller.role is ClientRole.DEPLOYER else ())
-            for kind, values in grants_of(self._backend.view(), stack).values.items()
+            (selector, kind, value)
+            for selector, grants in self._backend.view().grants.items()
+            if grants.values and caller.has_any_of(selector)
+            for kind, values in grants.values.items()
             if kind not in {CPUS.name, MEMORY.name}  # a quota does not decide what may be entered
             for value in values
         )

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import ALIAS, CPUS, MEMORY, NO_GRANTS, OPEN_HOST, StackGrants
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.constraints import node_matches
@@ -22,17 +23,42 @@ from swarmlet.state.lookup import network_by_name
 from swarmlet.state.store import Store, StoreView, applies
 
 
+def own_grants(view: StoreView, selector: str) -> StackGrants:
+    """What is stored for a stack or a pattern, without the grants of wider patterns."""
+    return view.grants.get(selector, NO_GRANTS)
+
+
+def granting_patterns(view: StoreView, selector: str) -> list[str]:
+    """The wider patterns from which a stack or a pattern gets grants or a quota."""
+    patterns = stack_patterns.wider_patterns(selector) if view.grants else ()
+    return [pattern for pattern in patterns if own_grants(view, pattern).values]
+
+
 def grants_of(view: StoreView, stack: str) -> StackGrants:
-    return view.grants.get(stack, NO_GRANTS)
+    """A stack's own grants with those of its patterns. The version changes with any of them."""
+    grants = own_grants(view, stack)
+    for pattern in granting_patterns(view, stack):
+        shared = view.grants[pattern]
+        values = dict(grants.values)
+        for kind, granted in shared.values.items():
+            values[kind] = tuple(sorted({*values.get(kind, ()), *granted}))
+        grants = replace(grants, values=values, version=max(grants.version, shared.version))
+    return grants
+
+
+def selected_services(view: StoreView, selector: str) -> list[Service]:
+    """The services of a stack, or of all stacks that match a pattern."""
+    return [s for s in view.services() if stack_patterns.matches(selector, stack_of(s.spec))]
 
 
 def has_deployer(view: StoreView, stack: str) -> bool:
     clients = view.cluster.api_clients if view.cluster else ()
-    return any(c.role is ClientRole.DEPLOYER and stack in c.stacks for c in clients)
+    deployers = (client for client in clients if client.role is ClientRole.DEPLOYER)
+    return any(stack_patterns.any_matches(client.stacks, stack) for client in deployers)
 
 
 def is_by_deployer(view: StoreView, spec: ServiceSpec) -> bool:
-    return spec.name in grants_of(view, stack_of(spec)).confined
+    return spec.name in own_grants(view, stack_of(spec)).confined
 
 
 def enforced_spec(view: StoreView, service: Service) -> ServiceSpec:
@@ -83,7 +109,7 @@ def enforced_attachments(view: StoreView, owner: Service | Task) -> tuple[Attach
 def _put_grants(store: Store, command: PutGrants, _now: Instant) -> Outcome:
     if store.effective_format < formats.V0_3:
         return Refusal(FailedPrecondition.code, f"grants need format {formats.V0_3}")
-    old = grants_of(store, command.stack)
+    old = own_grants(store, command.stack)
     if command.expect != old.version:
         return STALE
     if command.values or old.confined:
@@ -91,11 +117,20 @@ def _put_grants(store: Store, command: PutGrants, _now: Instant) -> Outcome:
         store.put(store.grants, command.stack, grants)
     else:
         store.delete(store.grants, command.stack)
-    store.change.services.update(
-        s.id for s in store.services() if stack_of(s.spec) == command.stack
-    )
+    if not command.values and store.effective_format >= formats.V0_5:
+        # A stack's version is the highest of its rows. It may stay the same if one of them goes,
+        # and a write that was checked with the withdrawn grants would then pass.
+        others = sorted(store.grants.keys() - {command.stack})
+        _outdate_checks(store, [s for s in others if stack_patterns.intersect(s, command.stack)])
+    store.change.services.update(s.id for s in selected_services(store, command.stack))
     store.touch_managers()
     return None
+
+
+def _outdate_checks(store: Store, selectors: Iterable[str]) -> None:
+    """Make writes fail that were checked against the grants of these stacks or patterns."""
+    for selector in selectors:
+        store.put(store.grants, selector, replace(store.grants[selector], version=store.index))
 
 
 def is_outdated(view: StoreView, command: PutService) -> bool:
@@ -115,7 +150,7 @@ def is_confined(store: Store, command: PutService, old: Service | None) -> bool:
 
 def release(store: Store, spec: ServiceSpec) -> None:
     """Remove a service's mark as written by a deployer, until a deployer writes it again."""
-    grants = grants_of(store, stack_of(spec))
+    grants = own_grants(store, stack_of(spec))
     others = tuple(name for name in grants.confined if name != spec.name)
     store.put(store.grants, stack_of(spec), replace(grants, confined=others))
 
@@ -183,7 +218,9 @@ def _has_left_marking_stack(view: StoreView, old: Service | None, spec: ServiceS
 def _mark_as_deployers(store: Store, spec: ServiceSpec) -> None:
     """Note in the grants of its stack that a deployer controls a service."""
     stack = stack_of(spec)
-    grants = grants_of(store, stack)
+    # Two stacks of a pattern could otherwise both take the rest of its quota, or one host name.
+    _outdate_checks(store, granting_patterns(store, stack))
+    grants = own_grants(store, stack)
     has_quota = grants.of(CPUS) or grants.of(MEMORY)
     if has_quota:
         # This outdates writes that were checked at the same time: each could use the same rest.

@@ -20,7 +20,8 @@ from swarmlet.state.store import Store, StoreView
 #: The stacks that have a claim on each name of one kind; "" stands for services outside of stacks.
 Claims = dict[str, tuple[str, ...]]
 
-#: The kind of claim that records the name of every stack that has ever existed.
+#: The kind of claim that records the name of every stack that has ever existed, and the stacks
+#: and patterns that clients have had.
 STACKS: Final = "stack"
 
 #: Stands for a slot or an ID in the name of a volume. No valid name contains it.

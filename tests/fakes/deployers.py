@@ -10,7 +10,7 @@ from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Service, StoredImage
 from swarmlet.model.paths import NETWORK_VERSION
 from swarmlet.model.specs import Role, ServiceSpec
-from swarmlet.state.access import grants_of
+from swarmlet.state.access import own_grants
 from swarmlet.state.commands import (
     PutConfig,
     PutGrants,
@@ -97,11 +97,11 @@ def grant(view, options, stack="shop"):
     for option, value in zip(words[::2], words[1::2], strict=True):
         added.setdefault(option.removeprefix("--"), []).append(value)
     values = changed_values(view, stack, added, {})
-    return PutGrants(stack=stack, values=values, expect=grants_of(view, stack).version)
+    return PutGrants(stack=stack, values=values, expect=own_grants(view, stack).version)
 
 
 def withdraw_all(view, stack="shop"):
-    return PutGrants(stack=stack, values={}, expect=grants_of(view, stack).version)
+    return PutGrants(stack=stack, values={}, expect=own_grants(view, stack).version)
 
 
 def upgrade_nodes(view):

@@ -176,7 +176,7 @@ async def create_client(call: ApiCall) -> ApiResponse:
     client_rights.require_apart(view, client)
     await _put(call, cluster, (*retained, client))
     response: Json = {"Certificate": cert, "CA": cluster.root_ca.cert}
-    response["Warnings"] = list(client_rights.typo_warnings(call.backend.view(), stacks))
+    response["Warnings"] = list(client_rights.name_warnings(call.backend.view(), stacks))
     return ApiResponse({**_to_json(client, cluster, now), **response}, 201)
 
 
@@ -243,7 +243,7 @@ async def update_client(call: ApiCall) -> ApiResponse:
         if (role, stacks) != (old.role, old.stacks):  # nothing may hold up a revocation or a limit
             client_rights.require_apart(view, new)
         await _put(call, cluster, tuple(new if c is old else c for c in cluster.api_clients))
-    warnings = client_rights.typo_warnings(call.backend.view(), set(stacks) - set(old.stacks))
+    warnings = client_rights.name_warnings(call.backend.view(), set(stacks) - set(old.stacks))
     return ApiResponse(_to_json(new, cluster, call.backend.now()) | {"Warnings": list(warnings)})
 
 

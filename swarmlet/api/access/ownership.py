@@ -9,6 +9,7 @@ from swarmlet.control.access.client_rights import FOREIGN_SERVICE
 from swarmlet.control.access.ownership import SERVICE, Owners, StackObject
 from swarmlet.control.volumes.protection import secret_removal_warning
 from swarmlet.errors import About, Concealed, NotAllowed
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import KINDS, SECRET, VOLUME, GrantKind
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
@@ -137,8 +138,14 @@ def _require_own_write(caller: Caller, old: StackObject | None, new: StackObject
 
 def require_own_stack(caller: Caller, stack: str) -> None:
     """Raise NotAllowed unless a stack is the caller's, whether or not it exists."""
-    if not caller.sees_stack(stack):
-        raise _outside(caller, f"this request is for stack {stack[:80]}")
+    if caller.sees_stack(stack):
+        return
+    if stack_patterns.is_near_miss(caller.stacks, stack):
+        raise NotAllowed(
+            f"stack {stack[:80]} is none of the {caller.describe_stacks()} of client {caller.name}",
+            advice=f"choose another name: {stack_patterns.RULE}",
+        )
+    raise _outside(caller, f"this request is for stack {stack[:80]}")
 
 
 def _require_own_names(view: StoreView, caller: Caller, command: commands.BeginDeployment) -> None:

@@ -22,9 +22,12 @@ from swarmlet.control.access import (
     verdict,
 )
 from swarmlet.control.access.denials import Denial, StackScope, describe, shorten
+from swarmlet.control.access.ownership import Owners
 from swarmlet.engine.core.volumes import confined_volume_problem, unchecked_volumes
 from swarmlet.errors import NotAllowed
-from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.access import stack_patterns
+from swarmlet.model.access.grants import IMAGE, VOLUME
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
@@ -51,10 +54,13 @@ def refuse(call: ApiCall, action: str, denials: Iterable[Denial]) -> None:
 
 def stack_denials(call: ApiCall, stack: str) -> list[Denial]:
     """The denial of an object whose label names none of the caller's stacks."""
-    if stack in call.caller.stacks:
+    if call.caller.has_stack(stack):
         return []
     reason = f'"{shorten(stack)}" is another stack' if stack else "it is missing"
-    return [Denial(f"Labels.{STACK_LABEL}", reason, f"write {' or '.join(call.caller.stacks)}")]
+    remedy = f"write {' or '.join(call.caller.stacks)}"
+    if any(map(stack_patterns.is_pattern, call.caller.stacks)):
+        remedy += f"; {stack_patterns.RULE}"
+    return [Denial(f"Labels.{STACK_LABEL}", reason, remedy)]
 
 
 # --- services -----------------------------------------------------------------------------------
@@ -86,6 +92,7 @@ def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[
         yield from (
             confinement.alias_warnings(view, spec) if old and view.confined.get(old.id) else ()
         )
+        yield from client_rights.new_stack_warnings(view, stack_of(spec))
         return
     if not call.query.get("deployment"):
         yield from confinement.alias_warnings(view, spec)
@@ -200,25 +207,41 @@ def object_denials(call: ApiCall, spec: NetworkSpec | SecretSpec | ConfigSpec) -
 
 def require_repository(call: ApiCall, repository: str) -> None:
     """Refuse a deployer's use of a repository of the image store that none of its stacks has."""
-    denials = [list(pushes.push_denials(s, repository)) for s in _scopes(call)]
+    denials = [list(pushes.push_denials(s, repository)) for s in _scopes(call, repository)]
     refuse(call, "push this image", denials[0] if denials and all(denials) else ())
 
 
 def own_repositories(call: ApiCall, repositories: Iterable[str]) -> set[str]:
     """The repositories of the image store that belong to one of the caller's stacks."""
-    scopes = _scopes(call)
     names = {repository: repository.replace("__", ":") for repository in repositories}
-    return {r for r, name in names.items() if any(pushes.has_repository(s, name) for s in scopes)}
+    scopes = _scopes(call)
+    owners = Owners(call.unfiltered.view())
+    return {
+        repository
+        for repository, name in names.items()
+        if call.caller.has_stack(owners.owner(IMAGE, name))
+        or any(pushes.has_repository(scope, name) for scope in scopes)
+    }
 
 
 def require_image(call: ApiCall, image: str) -> None:
     """Refuse a deployer's look-up of an image that another stack has pushed."""
-    denials = [list(references.image_denials(s, "Image", image)) for s in _scopes(call)]
+    scopes = _scopes(call, ImageReference.parse(image).name)
+    denials = [list(references.image_denials(scope, "Image", image)) for scope in scopes]
     refuse(call, "use this image", denials[0] if denials and all(denials) else ())
 
 
-def _scopes(call: ApiCall) -> list[StackScope]:
-    """The caller's stacks; none for an admin."""
-    if call.caller.is_admin:
+def _scopes(call: ApiCall, repository: str = "") -> list[StackScope]:
+    """The caller's stacks and patterns that may have a right to an image; none for an admin.
+
+    A request for an image names no stack. A stack has more rights than its pattern only if the
+    repository is named after it, or if it has a grant of its own.
+    """
+    caller = call.caller
+    if caller.is_admin:
         return []
-    return [StackScope(call.unfiltered.view(), stack) for stack in call.caller.stacks or ("",)]
+    view = call.unfiltered.view()
+    named = filter(caller.has_stack, [repository.partition("_")[0]])
+    granted = [s for s, grants in view.grants.items() if grants.of(IMAGE) and caller.has_all_of(s)]
+    selectors = dict.fromkeys((*named, *caller.stacks, *sorted(granted)))
+    return [StackScope(view, selector) for selector in selectors or ("",)]

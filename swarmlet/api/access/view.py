@@ -170,7 +170,11 @@ class ScopedView(StoreView):
             "volume_uses": lambda name, uses: (
                 uses if sees_volume(self._owners, self._caller, name) else None
             ),
-            "grants": lambda stack, grants: grants if self._caller.sees_stack(stack) else None,
+            "grants": lambda selector, grants: (
+                grants
+                if self._caller.sees_all_stacks or self._caller.has_any_of(selector)
+                else None
+            ),
         }
         keyed_tables = {
             name: _with(vars(source)[name], rows=_Filtered(vars(source)[name].rows, show))
@@ -271,7 +275,7 @@ class ScopedView(StoreView):
         return replace(deployment, message=message, plain_message=plain)
 
     def _is_granted(self, kind: GrantKind, name: str) -> bool:
-        return not self._owners.grantees(kind, name).isdisjoint(self._caller.stacks)
+        return any(map(self._caller.has_any_of, self._owners.grantees(kind, name)))
 
     def _network(self, _: str, network: Network) -> Network | None:
         """A network is visible if it is the caller's, the ingress, granted, or in its use."""

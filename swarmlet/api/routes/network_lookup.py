@@ -5,6 +5,7 @@ two network lists: the old top-level one and the task template's. Responses show
 both places; if a client sends both back, the list that it changed wins.
 """
 
+import shlex
 from typing import Final
 from urllib.parse import quote
 
@@ -126,7 +127,7 @@ async def find_in_engine(call: ApiCall, reference: str) -> JsonObject | None:
 
 def unknown_network(call: ApiCall, reference: str) -> NotFound:
     """The error for a network that a limited client does not see, whether or not it exists."""
-    stack = call.caller.stacks[0] if len(call.caller.stacks) == 1 else "STACK"
+    stack = shlex.quote(call.caller.stacks[0]) if len(call.caller.stacks) == 1 else "STACK"
     return NotFound(
         f"network {reference} not found in {call.caller.describe_stacks()} (an admin can allow a "
         f"shared network: swarmlet grant add {stack} {NETWORK.option(reference)})",

@@ -84,7 +84,7 @@ def _certificate_options(command: Callable[..., None]) -> Callable[..., None]:
 )
 @click.option(
     "--stack", "stacks", metavar="STACK", type=STACK, multiple=True,
-    help="A stack of a deployer or viewer; a viewer without any sees all.",
+    help="A stack, or a pattern such as 'pr-*'; a viewer without any sees all.",
 )  # fmt: skip
 @click.option("--deploy-only", is_flag=True, help=_DEPLOY_ONLY)
 @_certificate_options

@@ -1,5 +1,6 @@
 """``grant add``, ``rm`` and ``ls``: what the deployers of a stack may use beyond the defaults."""
 
+import shlex
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeVar
 
@@ -10,6 +11,7 @@ from swarmlet.cli.common.options import STACK, list_options
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.client.api import encode_filters, quote_segment
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import KINDS
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
@@ -62,6 +64,7 @@ def _change(app: App, stack: str, body: Mapping[str, Json]) -> None:
     epilog=example(
         "swarmlet grant add shop --host shop.example.com --backup /srv/backups/shop",
         "swarmlet grant add shop --port 8000-8099 --cpus 4 --memory 8G",
+        "swarmlet grant add 'pr-*' --host '*.preview.example.com' --memory 4G",
     )
 )
 @_kind_options
@@ -71,6 +74,7 @@ def add(app: App, /, stack: str, **options: Json) -> None:
     """Allow the deployers of STACK more, or set its quota.
 
     The stack need not exist yet. Options can be repeated; a quota or a priority replaces the last.
+    With a pattern such as 'pr-*', all matching stacks get the grants, and share the quota.
     """
     _change(app, stack, {"Add": _values(options)})
 
@@ -101,9 +105,9 @@ def ls(app: App, stack: str | None) -> None:
     """
     query = encode_filters(label=[f"{STACK_LABEL}={stack}"]) if stack else {}  # for the audit log
     rows = [
-        row | {"ID": f"{row['Stack']} {_option(row['Kind'], row['Value'])}"}
+        row | {"ID": f"{shlex.quote(row['Stack'])} {_option(row['Kind'], row['Value'])}"}
         for row in app.client.get("/swarmlet/grants", query)
-        if stack in {None, row["Stack"]}
+        if stack is None or stack_patterns.intersect(stack, row["Stack"])
     ]
     print_table(app, COLUMNS, rows, key="ID")
 

@@ -1,17 +1,19 @@
 """Validates the rights of API clients, and keeps the names of their stacks apart."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from difflib import get_close_matches
 from typing import Final
 
 from swarmlet.control.access.ownership import present_stacks
 from swarmlet.errors import FailedPrecondition, InvalidInput
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.roles import ClientRole
-from swarmlet.model.ids import is_service_name
 from swarmlet.model.objects import ApiClient, Service
+from swarmlet.model.paths import name_some
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.stacks import stack_of
 from swarmlet.state import formats
+from swarmlet.state.access import has_deployer, own_grants, selected_services
 from swarmlet.state.store import StoreView
 
 #: The most stacks of one client.
@@ -29,11 +31,7 @@ def parse_rights(role: str, stacks: Iterable[str]) -> tuple[ClientRole, tuple[st
     if len(names) > MAX_STACKS:
         raise InvalidInput(f"a client can have at most {MAX_STACKS} stacks")
     for name in names:
-        if not is_service_name(name):
-            raise InvalidInput(
-                f"invalid stack name {quote_input(name)}",
-                advice="use at most 63 letters, digits, - and _; there are no patterns",
-            )
+        stack_patterns.require_selector(name)
     if role == ClientRole.ADMIN and names:
         raise InvalidInput(
             "an admin cannot be limited to stacks", advice="add --role deployer or --role viewer"
@@ -56,6 +54,13 @@ def require_enforceable(view: StoreView, client: ApiClient, *, is_limited: bool)
         )
     if client.deploy_only and view.format < formats.V0_4:
         raise formats.older_manager("would let this client enter tasks and remove data")
+    require_known_patterns(view, client.stacks)
+
+
+def require_known_patterns(view: StoreView, selectors: Iterable[str]) -> None:
+    """Refuse patterns while a manager would neither confine their stacks nor count their quota."""
+    if view.format < formats.V0_5 and any(map(stack_patterns.is_pattern, selectors)):
+        raise formats.older_manager("knows no patterns of stacks")
 
 
 def require_apart(view: StoreView, client: ApiClient) -> None:
@@ -65,6 +70,19 @@ def require_apart(view: StoreView, client: ApiClient) -> None:
             require_no_overlap(view, stack, but=client.name)
         for stack in sorted(present_stacks(view)):
             require_distinct(client, stack)
+            _require_meant(view, client, stack)
+
+
+def _require_meant(view: StoreView, deployer: ApiClient, stack: str) -> None:
+    """Refuse a pattern that would hand over an admin's stack, with its secrets, by accident."""
+    if stack in deployer.stacks or has_deployer(view, stack) or own_grants(view, stack).confined:
+        return
+    for pattern in deployer.stacks:
+        if stack_patterns.matches(pattern, stack):
+            raise FailedPrecondition(
+                f"{pattern} matches the existing stack {stack}, which only admins can change",
+                advice=f"choose another prefix, or give {deployer.name} that stack by its name too",
+            )
 
 
 def require_no_overlap(view: StoreView, stack: str, but: str = "") -> None:
@@ -88,14 +106,42 @@ def require_distinct(deployer: ApiClient, stack: str) -> None:
                 f"{longer}_data could belong to either",
                 advice="name one of them differently, for example with - in place of _",
             )
+        if _shares_names(own, stack) or _shares_names(stack, own):
+            raise FailedPrecondition(
+                f"stack {own} of deployer {deployer.name} overlaps stack {stack}: the name of a "
+                "volume or an image could fit either",
+                advice="choose another prefix, or a name in lower case with - in place of _",
+            )
 
 
-def typo_warnings(view: StoreView, stacks: Iterable[str]) -> Iterator[str]:
-    """Hints for those of these stacks that do not exist, but resemble one that does."""
+def _shares_names(pattern: str, stack: str) -> bool:
+    """Whether a stack is outside a pattern, but its objects' names fit a stack inside."""
+    if not stack_patterns.is_pattern(pattern) or stack_patterns.matches(pattern, stack):
+        return False
+    return stack_patterns.matches(pattern, stack.partition("_")[0].lower())
+
+
+def name_warnings(view: StoreView, selectors: Collection[str]) -> Iterator[str]:
+    """The existing stacks that these patterns reach, and those that these names only resemble."""
     present = present_stacks(view)
-    for stack in sorted(set(stacks) - present):
+    patterns = set(filter(stack_patterns.is_pattern, selectors))
+    for pattern in sorted(patterns):
+        if reached := sorted(s for s in present if stack_patterns.matches(pattern, s)):
+            yield f"{pattern} also applies to stacks that exist already: {name_some(reached)}"
+    for stack in sorted(set(selectors) - present - patterns):
         for similar in get_close_matches(stack, sorted(present), n=1, cutoff=0.7):
             yield f"there is no stack {stack} yet; did you mean {similar}?"
+
+
+def new_stack_warnings(view: StoreView, stack: str) -> Iterator[str]:
+    """Tell an admin that a deployer's pattern reaches the stack of a first service."""
+    for client in view.cluster.api_clients if view.cluster else ():
+        is_reached = stack not in client.stacks and stack_patterns.any_matches(client.stacks, stack)
+        if is_reached and client.role is ClientRole.DEPLOYER and not selected_services(view, stack):
+            yield (
+                f"stack {stack} matches a pattern of deployer {client.name}, who can change it "
+                "and read its secrets; to prevent that, give the stack another name"
+            )
 
 
 def is_hidden_from(view: StoreView, service: Service | None, other: Service | None) -> bool:
@@ -107,4 +153,8 @@ def is_hidden_from(view: StoreView, service: Service | None, other: Service | No
         return False
     stack = stack_of(service.spec)
     other_stack = stack_of(other.spec)
-    return any(stack in c.stacks and other_stack not in c.stacks for c in view.cluster.api_clients)
+    return any(
+        stack_patterns.any_matches(client.stacks, stack)
+        and not stack_patterns.any_matches(client.stacks, other_stack)
+        for client in view.cluster.api_clients
+    )

@@ -2,6 +2,7 @@
 
 from swarmlet.control.access import references, verdict
 from swarmlet.control.access.denials import Denial, Denials, StackScope, shorten
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import IMAGE
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.stacks import stack_of
@@ -27,7 +28,7 @@ def push_denials(scope: StackScope, repository: str) -> Denials:
         image = service.spec.task_template.container.image
         if "@" in image or ImageReference.parse(image).repository != repository:
             continue
-        if stack_of(service.spec) != scope.stack:
+        if not stack_patterns.matches(scope.stack, stack_of(service.spec)):
             reason = f"a service outside of stack {scope.stack} runs {name} without a digest"
             yield from scope.require(IMAGE, name, "Image", reason)
         elif verdict.judge_stored(scope.view, service):

@@ -1,14 +1,18 @@
-"""A stack's quota of CPUs and memory: the sum of the limits of the most tasks that it can run."""
+"""A stack's quota of CPUs and memory: the sum of the limits of the most tasks that it can run.
+
+The quota of a pattern bounds all its stacks together.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from swarmlet.control.access.confinement import avoids_managers
 from swarmlet.control.access.denials import Denial, Denials, StackScope, grant_remedy
+from swarmlet.control.access.ownership import specs_in_use
 from swarmlet.control.schedules.runs import max_runs
 from swarmlet.model import releases
-from swarmlet.model.access import grants
+from swarmlet.model.access import grants, stack_patterns
 from swarmlet.model.access.grants import WORKERS_ONLY
 from swarmlet.model.autoscaling import replica_range
 from swarmlet.model.constraints import node_matches
@@ -20,8 +24,7 @@ from swarmlet.model.schedules.labels import schedule_policy
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Resources, ServiceSpec, total_resources
 from swarmlet.model.stacks import stack_of
-from swarmlet.state.access import is_by_deployer
-from swarmlet.state.stacks import stack_services
+from swarmlet.state.access import granting_patterns, is_by_deployer, own_grants, selected_services
 from swarmlet.state.store import StoreView
 
 #: For each kind of quota: its field in ``Resources``, its path, its parser and its formatter.
@@ -29,14 +32,6 @@ _RESOURCES: Final = {
     grants.CPUS: (attrgetter("nano_cpus"), "NanoCPUs", parse_cpus, grants.format_cpus),
     grants.MEMORY: (attrgetter("memory_bytes"), "MemoryBytes", parse_size, grants.format_memory),
 }
-
-
-def specs_in_use(service: Service) -> Iterator[ServiceSpec]:
-    """A service's spec, and those that tasks can still get while its update has not ended."""
-    yield service.spec
-    status = service.update_status
-    if status and (service.has_open_update or service.is_on_trial):
-        yield from filter(None, (service.previous_spec, status.fallback and status.fallback.spec))
 
 
 def peak_tasks(view: StoreView, spec: ServiceSpec) -> int:
@@ -86,12 +81,43 @@ def service_use(
     )
 
 
-def stack_use(view: StoreView, stack: str, kind: grants.GrantKind) -> int:
-    return sum(service_use(view, service, kind) for service in stack_services(view, stack))
+def stack_use(view: StoreView, selector: str, kind: grants.GrantKind) -> int:
+    """What a stack counts against a quota, or all stacks of a pattern."""
+    return sum(service_use(view, service, kind) for service in selected_services(view, selector))
 
 
-def is_exceeded(scope: StackScope, kind: grants.GrantKind, amount: int) -> bool:
-    return any(amount > _RESOURCES[kind][2](value) for value in scope.grants.of(kind))
+class Quota(NamedTuple):
+    """The quota of one resource, with the stack or pattern that has it."""
+
+    selector: str
+    kind: grants.GrantKind
+    value: str
+
+    def is_exceeded_by(self, amount: int) -> bool:
+        return amount > _RESOURCES[self.kind][2](self.value)
+
+    def counts(self, service: Service) -> bool:
+        return stack_patterns.matches(self.selector, stack_of(service.spec))
+
+    def denial(self, users: str, total: int, remark: str = "") -> Denial:
+        """The denial of a ``total`` that ``users``, such as "tasks", could need."""
+        _, field, _, show = _RESOURCES[self.kind]
+        need = f"could need {self.kind.name} {show(total)} at once{remark}"
+        remedy = grant_remedy(self.selector, self.kind, show(total))
+        if stack_patterns.is_pattern(self.selector):
+            reason = f"the {users} of all stacks {self.selector} {need}, and their quota is"
+            remedy = f"remove one of these stacks, or {remedy}"
+        else:
+            reason = f"the stack's {users} {need}, and its quota is"
+        return Denial(f"TaskTemplate.Resources.Limits.{field}", f"{reason} {self.value}", remedy)
+
+
+def quotas_of(view: StoreView, stack: str) -> Iterator[Quota]:
+    """A stack's own quotas, and those of its patterns. It must keep each of them."""
+    for selector in (stack, *granting_patterns(view, stack)):
+        for kind in _RESOURCES:
+            for value in own_grants(view, selector).of(kind):
+                yield Quota(selector, kind, value)
 
 
 def format_amount(kind: grants.GrantKind, amount: int) -> str:
@@ -110,50 +136,39 @@ def limit_denials(scope: StackScope) -> Denials:
 
 
 def quota_denials(scope: StackScope, services: Sequence[Service]) -> Denials:
-    """Writing these services, in any order, must not raise the stack's use above its quota."""
+    """Writing these services, in any order, must not exceed a quota of the scope's stack."""
     view = scope.view
     names = {service.spec.name for service in services}
     sidecars = [
         sidecar
         for name in names
         for sidecar in view.sidecars_naming(name)
-        if sidecar.spec.name not in names and stack_of(sidecar.spec) == scope.stack
+        if sidecar.spec.name not in names
     ]
-    for kind, (_, field, _, show) in _RESOURCES.items():
-        for quota in scope.grants.of(kind):
-            growth = 0
-            for service in (*services, *sidecars):
-                old = view.service(service.id)
-                before = service_use(view, old, kind) if old else 0
-                growth += max(0, service_use(view, service, kind, services) - before)
-            total = stack_use(view, scope.stack, kind) + growth
-            if growth and is_exceeded(scope, kind, total):
-                yield Denial(
-                    f"TaskTemplate.Resources.Limits.{field}",
-                    f"the stack's tasks could need {kind.name} {show(total)} at once, updates "
-                    f"and autoscaling included, and its quota is {quota}",
-                    grant_remedy(scope.stack, kind, show(total)),
-                )
+    for quota in quotas_of(view, scope.stack):
+        growth = 0
+        for service in filter(quota.counts, (*services, *sidecars)):
+            old = view.service(service.id)
+            before = service_use(view, old, quota.kind) if old else 0
+            growth += max(0, service_use(view, service, quota.kind, services) - before)
+        total = stack_use(view, quota.selector, quota.kind) + growth
+        if growth and quota.is_exceeded_by(total):
+            yield quota.denial("tasks", total, ", updates and autoscaling included")
 
 
 def one_off_denials(scope: StackScope) -> Denials:
-    """The limits of a stack's recorded one-offs must fit into what its services leave."""
-    limits = total_resources(list(_one_off_limits(scope.view, scope.stack)))
-    for kind, (amount, field, _, show) in _RESOURCES.items():
-        for quota in scope.grants.of(kind):
-            total = stack_use(scope.view, scope.stack, kind) + amount(limits)
-            if is_exceeded(scope, kind, total):
-                yield Denial(
-                    f"TaskTemplate.Resources.Limits.{field}",
-                    f"the stack's tasks and one-offs could need {kind.name} {show(total)} at "
-                    f"once, and its quota is {quota}",
-                    grant_remedy(scope.stack, kind, show(total)),
-                )
+    """The limits of the recorded one-offs must fit into what services leave of each quota."""
+    for quota in quotas_of(scope.view, scope.stack):
+        amount = _RESOURCES[quota.kind][0]
+        limits = total_resources(list(_one_off_limits(scope.view, quota.selector)))
+        total = stack_use(scope.view, quota.selector, quota.kind) + amount(limits)
+        if quota.is_exceeded_by(total):
+            yield quota.denial("tasks and one-offs", total)
 
 
-def _one_off_limits(view: StoreView, stack: str) -> Iterator[Resources]:
+def _one_off_limits(view: StoreView, selector: str) -> Iterator[Resources]:
     """Those on nodes that are down do not count: they have lost their clients."""
-    services = {service.id for service in stack_services(view, stack)}
+    services = {service.id for service in selected_services(view, selector)}
     for node in view.nodes():
         for container in () if node.id in view.down_nodes() else view.containers_on_node(node.id):
             if container.one_off and container.one_off.service_id in services:

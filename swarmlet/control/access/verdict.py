@@ -10,6 +10,7 @@ from swarmlet.control.access.confinement import avoids_managers, is_manager, lat
 from swarmlet.control.access.denials import Denial, Denials, StackScope
 from swarmlet.control.access.fields import spec_denials
 from swarmlet.control.access.labels import RULES
+from swarmlet.control.access.ownership import specs_in_use
 from swarmlet.model import placement, sidecars
 from swarmlet.model.access.grants import MANAGERS, OPEN_HOST, WORKERS_ONLY
 from swarmlet.model.constraints import node_matches, parse_constraint
@@ -97,7 +98,7 @@ def judge_write(view: StoreView, service: Service) -> list[Denial]:
     """Why a deployer may not store a service, apart from the totals of the stack's quota."""
     scope = StackScope.of(view, service.spec)
     denials = (
-        *(denial for spec in quota.specs_in_use(service) for denial in judge_spec(view, spec)),
+        *(denial for spec in specs_in_use(service) for denial in judge_spec(view, spec)),
         *_data_on_manager_denials(scope, view.service(service.id)),
         *_older_node_denials(scope),
         *quota.limit_denials(scope),
@@ -131,7 +132,7 @@ def judge_stored(view: StoreView, service: Service, task: Task | None = None) ->
 
     The specs of its tasks that have not ended count too, and that of ``task``.
     """
-    specs = list(quota.specs_in_use(service))
+    specs = list(specs_in_use(service))
     tasks = filter(None, (*view.active_tasks(service.id), *view.stopping_tasks(service.id), task))
     templates = [spec.template for spec in specs]
     for template in {id(task.spec): task.spec for task in tasks}.values():

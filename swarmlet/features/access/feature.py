@@ -34,7 +34,7 @@ from swarmlet.model.stack_reports import DeniedSetting, StackCheck
 from swarmlet.model.stacks import stack_of
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.access import grants_of
+from swarmlet.state.access import own_grants
 from swarmlet.state.commands import PutGrants
 from swarmlet.state.lookup import find_config, find_network, find_secret, find_service
 from swarmlet.state.store import StoreView
@@ -82,13 +82,14 @@ class ChangesBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 async def list_grants(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/grants``: the grants of stacks, with what is ``Used`` of each quota."""
     view = await fresh_view(call)
+    whole = call.unfiltered.view()  # stacks that the caller does not see use a shared quota too
     return ApiResponse(
         [
             {
                 "Stack": stack,
                 "Kind": kind.name,
                 "Value": value,
-                "Used": quota.format_amount(kind, quota.stack_use(view, stack, kind))
+                "Used": quota.format_amount(kind, quota.stack_use(whole, stack, kind))
                 if kind in {CPUS, MEMORY}
                 else "",
             }
@@ -105,7 +106,7 @@ async def change_grants(call: ApiCall) -> ApiResponse:
 
     async def write() -> None:
         view = await fresh_view(call)
-        old = grants_of(view, stack)
+        old = own_grants(view, stack)
         removed = old.values if body.remove_all else body.remove
         values = grant_changes.changed_values(view, stack, body.add, removed)
         if values != old.values:
@@ -214,9 +215,12 @@ async def _require_allowed(call: ApiCall, body: ChangesBody) -> None:
         replace(old := find_service(own, name), spec=old.spec.with_replicas(count))
         for name, count in body.replicas.items()
     ]
-    for stack in caller.stacks:
+    for stack in sorted({stack_of(service.spec) for service in scaled}):
         services = [service for service in scaled if stack_of(service.spec) == stack]
         policy.refuse(call, "scale these services", verdict.judge_writes(view, stack, services))
+        # Each stack may fit into a shared quota alone, but not with the others.
+        together = quota.quota_denials(StackScope(view, stack), scaled)
+        policy.refuse(call, "scale these services", together)
     volumes = {(v.name, v.labels.get(STACK_LABEL, "")) for each in listings.values() for v in each}
     for name, label in sorted(volumes | {(name, "") for name in body.volumes}):
         if name in body.volumes or label in body.stack_volumes:

@@ -12,6 +12,7 @@ from swarmlet.api import streaming
 from swarmlet.api.core.json_stream import json_array, json_object
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.events import parse_time
+from swarmlet.control.access.ownership import expand_patterns
 from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.features.dashboard.core.peak_sums import PeakSums
 from swarmlet.features.dashboard.disk_meter import DISK_OWNERS, OwnersQuery
@@ -77,10 +78,13 @@ def _parse_peak_query(call: ApiCall) -> PeakQuery:
     until = parse_time(call.query.get("until", "")) or now
     if since > until:
         raise InvalidInput("the period ends before it begins: since must be before until and now")
+    stacks = None
+    if not call.caller.sees_all_stacks:
+        stacks = expand_patterns(call.unfiltered.view(), call.caller.stacks)
     return PeakQuery(
         since=window_start(max(since, now - PEAKS_KEPT_FOR)),
         until=Instant(min(until, now)),
-        stacks=None if call.caller.sees_all_stacks else call.caller.stacks,
+        stacks=stacks,
         names=tuple(filter(None, call.query.get("services", "").split(","))),
     )
 

@@ -126,9 +126,12 @@ def _require_readable(call: ApiCall, digest: str) -> None:
     if call.caller.is_admin:
         return
     same = [image for image in call.backend.view().images.ordered() if image.digest == digest]
-    stacks = call.caller.stacks or ("",)
-    if same and not any(image.is_open_to(stack) for image in same for stack in stacks):
+    if same and not any(_is_open_to_caller(call, image) for image in same):
         raise NotAllowed(f"{digest} was copied with the registry login of another stack")
+
+
+def _is_open_to_caller(call: ApiCall, image: StoredImage) -> bool:
+    return not image.open_to or any(map(call.caller.has_stack, image.open_to))
 
 
 async def get_usage(call: ApiCall) -> ApiResponse:
@@ -162,7 +165,7 @@ async def list_images(call: ApiCall) -> ApiResponse:
     if not call.caller.sees_all_stacks:
         own = policy.own_repositories(call, {image.repository for image in listed})
         listed = [image for image in listed if image.id in users or image.repository in own]
-        listed = [image for image in listed if any(map(image.is_open_to, call.caller.stacks))]
+        listed = [image for image in listed if _is_open_to_caller(call, image)]
     entries = (
         _image_to_json(view, image)
         | {

@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.api.handler import ApiCall
+from swarmlet.control.access.ownership import expand_patterns
 from swarmlet.errors import About, NotFound, SwarmletError
 from swarmlet.features.logs.messages import FIND_LOGS
 from swarmlet.model.logs.lines import REQUESTS, LogOrigin, LogSelector
@@ -98,7 +99,10 @@ async def select_logs(
     Raises NotFound if neither the state nor a node has anything for one of them.
     """
     caller = call.caller
-    base = LogSelector(visible_stacks=None if caller.sees_all_stacks else frozenset(caller.stacks))
+    base = LogSelector()
+    if not caller.sees_all_stacks:
+        visible = expand_patterns(call.unfiltered.view(), caller.stacks)
+        base = LogSelector(visible_stacks=frozenset(visible))
     service_ids, names, task_references = set[str](), set[str](), list[str]()
     listed_tasks, unlisted = list[Task](), dict[About, LogSelector]()
     for reference in services:

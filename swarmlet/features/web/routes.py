@@ -101,7 +101,8 @@ def _narrowed(caller: Caller, body: WebLinkBody) -> tuple[ClientRole, tuple[str,
     role, stacks = parse_rights(body.role or caller.role, body.stacks or caller.stacks)
     if not caller.is_admin and role not in {ClientRole.VIEWER, caller.role}:
         raise NotAllowed(f"client {caller.name} is a {caller.role}, and gets no link as {role}")
-    if foreign := [stack for stack in stacks if not caller.sees_stack(stack)]:
+    foreign = [stack for stack in stacks if not caller.has_all_of(stack)]
+    if foreign and not caller.sees_all_stacks:
         raise NotAllowed(
             f"client {caller.name} has only {caller.describe_stacks()}, not {foreign[0]}"
         )

@@ -264,7 +264,7 @@ KINDS: Final = {
 
 
 class StackGrants(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The canonical values of a stack's grants, by the name of their kind.
+    """The canonical values of the grants of a stack or a pattern, by the name of their kind.
 
     ``version`` is the index of the last change. Under a quota, a deployer's write of a service is
     such a change too, so that two concurrent writes cannot both use the remaining quota.

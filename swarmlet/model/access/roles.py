@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from swarmlet.model.access import stack_patterns
 from swarmlet.model.naming import STACK_LABEL
 
 
@@ -32,7 +33,8 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The sender of a request, and its rights.
 
     ``name`` and ``address`` are "" on the daemon's own socket. ``stacks`` limits a viewer or a
-    deployer; a viewer without stacks sees all of them. ``serial`` is that of its certificate.
+    deployer, by names or patterns; a viewer without stacks sees all of them. ``serial`` is that of
+    its certificate.
     """
 
     role: ClientRole
@@ -53,14 +55,27 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     def sees_stack(self, stack: str) -> bool:
         """Whether the caller sees the objects of a stack; "" means objects outside of stacks."""
-        return self.sees_all_stacks or stack in self.stacks
+        return self.sees_all_stacks or self.has_stack(stack)
+
+    def has_stack(self, stack: str) -> bool:
+        """Whether a stack is one of those to which the caller is limited."""
+        return stack_patterns.any_matches(self.stacks, stack)
+
+    def has_all_of(self, selector: str) -> bool:
+        """Whether the caller has this stack, or all stacks of this pattern."""
+        return any(stack_patterns.includes(own, selector) for own in self.stacks)
+
+    def has_any_of(self, selector: str) -> bool:
+        """Whether the grants of a stack or a pattern apply to one of the caller's stacks."""
+        return any(stack_patterns.intersect(own, selector) for own in self.stacks)
 
     def sees(self, labels: Mapping[str, str]) -> bool:
         return self.sees_stack(labels.get(STACK_LABEL, ""))
 
     def describe_stacks(self) -> str:
         """The caller's stacks in a message: ``stack shop``, or ``stacks blog, shop``."""
-        noun = "stacks" if len(self.stacks) > 1 else "stack"
+        has_many = len(self.stacks) > 1 or any(map(stack_patterns.is_pattern, self.stacks))
+        noun = "stacks" if has_many else "stack"
         return f"{noun} {', '.join(self.stacks)}"
 
     def has(self, permission: Permission) -> bool:

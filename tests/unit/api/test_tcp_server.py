@@ -242,14 +242,16 @@ async def test_a_change_of_rights_ends_only_that_clients_streams(rig):
     assert (await other.receive_some()).startswith(b"HTTP/1.1 200")
 
 
-async def test_removing_a_grant_ends_a_deployers_connections(rig):
+@pytest.mark.parametrize(("own", "granted"), [("a", "a"), ("a-1", "a-*"), ("a-*", "a-1")])
+async def test_removing_a_grant_ends_a_deployers_connections(rig, own, granted):
     certs = await rig.enroll("ci")
-    await ask(rig.api, "POST", "/swarmlet/clients/ci/update", {"Role": "deployer", "Stacks": ["a"]})
-    rig.backend.apply(PutGrants(stack="a", values={"capability": ("NET_ADMIN",)}, expect=0))
+    await ask(rig.api, "POST", "/swarmlet/clients/ci/update", {"Role": "deployer", "Stacks": [own]})
+    rig.backend.apply(PutGrants(stack=granted, values={"capability": ("NET_ADMIN",)}, expect=0))
     connection = await rig.connect(certs)
     await connection.send_all(PING)
     assert (await connection.receive_some()).startswith(b"HTTP/1.1 200")
-    rig.backend.apply(PutGrants(stack="a", values={}, expect=rig.backend.store.grants["a"].version))
+    version = rig.backend.store.grants[granted].version
+    rig.backend.apply(PutGrants(stack=granted, values={}, expect=version))
     with trio.fail_after(30):
         assert await connection.receive_some() == b""
 

@@ -153,7 +153,7 @@ def _require_allowed(
     if call.caller.is_admin:
         return
     stack = Owners(call.unfiltered.view()).owner(VOLUME, name)
-    if stack not in call.caller.stacks:
+    if not call.caller.has_stack(stack):
         raise no_such_volume(name)
     scope = StackScope(call.unfiltered.view(), stack)
     denials = list(volume_policy.volume_denials(scope, "Volume", name))
