@@ -24,7 +24,7 @@ from swarmlet.control.access import (
 from swarmlet.control.access.denials import Denial, StackScope, describe, shorten
 from swarmlet.control.access.ownership import Owners
 from swarmlet.engine.core.volumes import confined_volume_problem, unchecked_volumes
-from swarmlet.errors import NotAllowed
+from swarmlet.errors import NotAllowed, OutOfSequence
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import IMAGE, VOLUME
 from swarmlet.model.images.store import ImageReference
@@ -37,13 +37,17 @@ from swarmlet.model.stacks import stack_of
 from swarmlet.model.volumes.labels import KEEP, REPOSITORY
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Seconds
-from swarmlet.state.access import grants_of, is_by_deployer
+from swarmlet.state.access import grants_of, is_by_deployer, is_outdated
 from swarmlet.state.commands import PutService
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels
 
 #: Timeout in seconds for a node's engine to describe a container or a volume.
 _INSPECT_TIMEOUT: Final = Seconds(10.0)
+
+#: Of the concurrent writes in all stacks of a pattern, one wins each round. With few tries,
+#: pipelines would fail when many branches are pushed at once.
+_VERDICT_TRIES: Final = 100
 
 
 def refuse(call: ApiCall, action: str, denials: Iterable[Denial]) -> None:
@@ -104,26 +108,45 @@ def warnings(call: ApiCall, spec: ServiceSpec, old: Service | None) -> Iterator[
 async def put_service(call: ApiCall, command: PutService) -> None:
     """Commit a service; for a deployer, check grants and quota first. Raises NotAllowed.
 
-    Raises OutOfSequence if the grants or the use of the quota change before the commit, and
-    FailedPrecondition for an admin's new stack whose name overlaps a deployer's stack.
+    Raises OutOfSequence if the service changes before the commit, and FailedPrecondition for an
+    admin's new stack whose name overlaps a deployer's stack.
     """
     if not call.caller.is_admin:
-        service = command.service
-        scope = StackScope.of(call.unfiltered.view(), service.spec)
-        if old := scope.view.service(service.id):
-            require_changeable(call, old)
-        denials = [
-            *verdict.judge_write(scope.view, service),
-            *quota.quota_denials(scope, [service]),
-            *retention_denials(call, service.spec),
-        ]
-        refuse(call, f"deploy service {service.spec.name}", denials)
-        command = replace(command, grants_version=scope.grants.version)
-    elif stack := stack_of(command.service.spec):
+        await _put_for_deployer(call, command)
+        return
+    if stack := stack_of(command.service.spec):
         old = call.backend.view().service(command.service.id)
         if old is None or stack_of(old.spec) != stack:
             client_rights.require_no_overlap(call.backend.view(), stack)
     await call.backend.propose(command)
+
+
+async def _put_for_deployer(call: ApiCall, command: PutService) -> None:
+    """Judge and commit a service, again if the grants or the use of a quota change meanwhile."""
+    for remaining in reversed(range(_VERDICT_TRIES)):
+        judged = _judged(call, command)
+        try:
+            await call.backend.propose(judged)
+        except OutOfSequence:
+            if not remaining or not is_outdated(call.unfiltered.view(), judged):
+                raise
+        else:
+            return
+
+
+def _judged(call: ApiCall, command: PutService) -> PutService:
+    """A deployer's write with the version of the grants that allow it. Raises NotAllowed."""
+    service = command.service
+    scope = StackScope.of(call.unfiltered.view(), service.spec)
+    if old := scope.view.service(service.id):
+        require_changeable(call, old)
+    denials = [
+        *verdict.judge_write(scope.view, service),
+        *quota.quota_denials(scope, [service]),
+        *retention_denials(call, service.spec),
+    ]
+    refuse(call, f"deploy service {service.spec.name}", denials)
+    return replace(command, grants_version=scope.grants.version)
 
 
 def retention_denials(call: ApiCall, spec: ServiceSpec) -> Iterator[Denial]:

@@ -127,7 +127,7 @@ def name_warnings(view: StoreView, selectors: Collection[str]) -> Iterator[str]:
     patterns = set(filter(stack_patterns.is_pattern, selectors))
     for pattern in sorted(patterns):
         if reached := sorted(s for s in present if stack_patterns.matches(pattern, s)):
-            yield f"{pattern} also applies to stacks that exist already: {name_some(reached)}"
+            yield f"{pattern} matches these existing stacks: {name_some(reached)}"
     for stack in sorted(set(selectors) - present - patterns):
         for similar in get_close_matches(stack, sorted(present), n=1, cutoff=0.7):
             yield f"there is no stack {stack} yet; did you mean {similar}?"

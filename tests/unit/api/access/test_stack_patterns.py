@@ -269,6 +269,21 @@ async def test_two_branches_at_once_cannot_both_take_the_rest_of_the_quota(previ
     assert "--cpus 2" in await previews.refused("pr-1")
 
 
+async def test_a_write_succeeds_although_many_other_branches_come_first(previews, monkeypatch):
+    await previews.grant("pr-*", cpus="100")
+    rivals = [f"pr-rival-{number}" for number in range(15)]
+    propose = previews.backend.propose
+
+    async def let_a_rival_win(command):
+        if rivals and command.service.spec.name == "pr-1_web":
+            await previews.deploy(rivals.pop())
+        return await propose(command)
+
+    monkeypatch.setattr(previews.backend, "propose", let_a_rival_win)
+    await previews.deploy("pr-1")
+    assert not rivals
+
+
 async def test_scaling_autoscaling_and_one_offs_count_all_branches(previews):
     await previews.grant("pr-*", cpus="3")
     await previews.deploy("pr-1")
