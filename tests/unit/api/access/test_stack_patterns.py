@@ -9,15 +9,18 @@ from swarmlet.api.access import policy
 from swarmlet.control.access import quota
 from swarmlet.control.access.client_rights import is_hidden_from
 from swarmlet.control.access.denials import StackScope
-from swarmlet.control.access.ownership import expand_patterns
+from swarmlet.control.access.ownership import Owners, expand_patterns
 from swarmlet.errors import NotAllowed
 from swarmlet.features.web.routes import WebLinkBody, _narrowed
+from swarmlet.model.access.grants import BACKUP
 from swarmlet.model.access.roles import LOCAL_ADMIN, Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import Service
 from swarmlet.state import formats
 from swarmlet.state.access import is_by_deployer
+from swarmlet.state.commands import DeleteService, PutService
 
-from tests.fakes.deployers import limits, shop_json, two_stacks, upgrade_nodes, volume
+from tests.fakes.deployers import limits, shop_json, shop_spec, two_stacks, upgrade_nodes, volume
 from tests.unit.api.access.test_clients import create
 from tests.unit.api.access.test_policy import BIND, PORT, before_next_write
 from tests.unit.api.http_client import ask, ask_as
@@ -164,8 +167,9 @@ async def test_a_branch_cannot_use_the_volumes_or_images_of_another(previews, ot
 
 async def test_a_pipeline_pushes_the_images_of_a_stack_that_does_not_exist_yet(previews):
     await previews.grant("pr-8", image="acme/web")
+    await previews.grant("blog", image="acme/blog")
     own = {"pr-7_web", "acme/web"}
-    foreign = {"blog_app", "pr-7", "prod_web"}
+    foreign = {"blog_app", "pr-7", "prod_web", "acme/blog"}
     assert policy.own_repositories(previews.call, own | foreign) == own
     for name in own:
         policy.require_repository(previews.call, name)
@@ -192,6 +196,15 @@ async def test_a_branch_keeps_its_host_name_until_it_is_removed(previews):
     await previews.send("DELETE", "/services/pr-1_web")
     await previews.deploy("pr-2", route("demo.pv.test"))
     assert "another stack has" in await previews.refused("pr-1", route("demo.pv.test", "/api"))
+
+
+async def test_a_removed_branch_keeps_its_place_for_backups(previews):
+    await previews.grant("pr-*", backup="/srv")
+    spec = shop_spec("pr-1_db", labels={STACK_LABEL: "pr-1", "swarmlet.backup.to": "/srv/one"})
+    previews.backend.apply(PutService(service=Service(id="db", spec=spec), expect=0))
+    previews.backend.apply(DeleteService(id="db"))
+    assert Owners(previews.store).is_contested("pr-2", BACKUP, "/srv/one")
+    assert not Owners(previews.store).is_contested("pr-1", BACKUP, "/srv/one")
 
 
 async def test_a_branch_gets_no_name_that_an_outside_stack_had_or_another_was_granted(previews):
