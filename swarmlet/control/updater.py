@@ -20,6 +20,7 @@ from swarmlet.control.autoscaling.sleepers import may_sleep
 from swarmlet.control.decision import is_far_ahead, without_rpc_prefix
 from swarmlet.control.enforcer import keeps_tasks
 from swarmlet.control.filters import TaskRequirements
+from swarmlet.control.loosening import neighbours
 from swarmlet.control.nodeset import load_of
 from swarmlet.control.releases import status as release
 from swarmlet.control.task_template import TaskTemplate, is_same_version
@@ -36,6 +37,7 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.https.routes import has_routes, with_guards_of, with_routes_of
+from swarmlet.model.loosening.changes import loosened_guards
 from swarmlet.model.naming import without_task_prefix
 from swarmlet.model.objects import (
     THE_CLUSTER,
@@ -48,6 +50,7 @@ from swarmlet.model.objects import (
     UpdateWait,
     WaitCause,
 )
+from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
@@ -546,6 +549,9 @@ def _rollback_command(view: StoreView, service: Service, failure: UpdateFailure)
         # The failed version must not stay because another service has taken an old name.
         spec = replace(spec, labels=with_routes_of(spec.labels, service.spec.labels))
         failure = failure.with_note(f"its routes were not rolled back: {refusal}")
+    # A new policy may be why the update failed, so it is not kept like the guards of routes.
+    if loosened := _loosened_by_rollback(view, service, spec):
+        failure = failure.with_note(name_some(loosened))
     assert previous.update_status is not None
     status = failure.recorded_in(previous.update_status, _ROLLED_BACK)
     restored = replace(previous, spec=spec, update_status=status)
@@ -554,6 +560,12 @@ def _rollback_command(view: StoreView, service: Service, failure: UpdateFailure)
     return PutService(
         service=after, expect=service.version, author=THE_CLUSTER, reason=status.message
     )
+
+
+def _loosened_by_rollback(view: StoreView, service: Service, restored: ServiceSpec) -> list[str]:
+    around = neighbours(view, [service.spec, restored])
+    visible = (other.spec for other in around if not is_hidden_from(view, service, other))
+    return [found.text for found in loosened_guards([service.spec], [restored], visible)]
 
 
 def _route_refusal(view: StoreView, service: Service, restored: Service) -> str:

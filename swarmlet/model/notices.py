@@ -14,6 +14,8 @@ class NoticeCause(enum.StrEnum):
     RESTART_LIMIT = "restart-limit"
     #: The label that has no effect.
     LABEL = "label"
+    #: The route, port or service, and the label that has guarded it.
+    GUARD_LOOSENED = "guard-loosened"
     IMAGE_FROM_STORE = "image-from-store"
     #: The program of a host that listens on a published port.
     PORT_IN_USE = "port-in-use"

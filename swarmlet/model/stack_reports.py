@@ -52,8 +52,9 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
 
 
 class DroppedGuard(_Report, frozen=True):
-    """A guard that a route loses by a rollback, and the plan's warning that says so."""
+    """A guard that a rollback loosens, and the plan's warning that says so."""
 
+    #: What it guards: a route, a port or a service.
     route: str
     guard: str
     warning: str

@@ -19,6 +19,7 @@ from swarmlet.api.routes.network_lookup import with_changed_networks, with_netwo
 from swarmlet.control import admission, allowed_clients, planned_work, serving
 from swarmlet.control.autoscaling import edits as scaling_edits
 from swarmlet.control.https import route_notes
+from swarmlet.control.loosening import loosened_in
 from swarmlet.control.network_policies import records as network_policies
 from swarmlet.control.recovery.progress import require_data
 from swarmlet.control.releases.status import without_promotion
@@ -122,7 +123,8 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *map(SpecNotice, allowed_clients.warnings(view, spec)),
         *map(SpecNotice, network_policies.warnings(view, spec)),
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
-        *map(SpecNotice, route_notes.write_warnings(view, spec, before)),
+        *map(SpecNotice, route_notes.write_warnings(view, spec)),
+        *_loosened_guards(call, admitted.spec, before),
         *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),
         *map(
             SpecNotice,
@@ -135,6 +137,15 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
     ]
+
+
+def _loosened_guards(call: ApiCall, spec: ServiceSpec, old: ServiceSpec | None) -> list[SpecNotice]:
+    found = loosened_in(call.backend.view(), [old] if old else [], [spec])
+    # A guarded route may be on its way to a service that the deployment has yet to write.
+    doubt = (
+        ", unless the rest of the deployment changes that" if call.query.get("deployment") else ""
+    )
+    return [each.notice._replace(text=each.text + doubt) for each in found]
 
 
 def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:

@@ -5,6 +5,7 @@ from contextlib import suppress
 
 from swarmlet.cli.app import App, for_each_name
 from swarmlet.client.api import Client, RemoteError, quote_segment
+from swarmlet.model.json_types import Json
 
 
 def remove_each(app: App, path: str, names: Sequence[str]) -> None:
@@ -17,8 +18,8 @@ def remove_each(app: App, path: str, names: Sequence[str]) -> None:
     for_each_name(app, names, remove)
 
 
-def remove_object(app: App, client: Client, noun: str, reference: str) -> None:
-    """Remove a service, a network, a secret or a config, and print ``reference``."""
+def remove_object(app: App, client: Client, noun: str, reference: str) -> Json:
+    """Remove a service, network, secret or config, print ``reference``, and return the object."""
     path = f"/{noun}s/{quote_segment(reference)}"
     found = None
     with suppress(RemoteError):  # the removal reports it
@@ -29,6 +30,7 @@ def remove_object(app: App, client: Client, noun: str, reference: str) -> None:
         note_removal(app, noun, reference, found["Name"], found["Id"])
     elif found:
         note_removal(app, noun, reference, found["Spec"]["Name"], found["ID"])
+    return found
 
 
 def note_removal(app: App, noun: str, reference: str, name: str, ident: str) -> None:

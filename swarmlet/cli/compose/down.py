@@ -9,6 +9,7 @@ from swarmlet.cli import contexts, lifecycle
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import is_before_0_5
 from swarmlet.cli.common.options import YES
 from swarmlet.cli.compose import options as flags
@@ -149,6 +150,8 @@ def _remove_services(
     secrets.warn_of_backup_secrets(app, files, [each.details for each in project.deployed.values()])
     if not names:
         app.note(f"{stack}: no service to remove")
+    leaving = [project.deployed[name].details.spec for name in names]
+    warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
     for stage in ending_stages(project.outline, names):
         members = [project.deployed[name].details for name in stage]
         commands.remove_services(app, members)

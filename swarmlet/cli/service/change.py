@@ -10,6 +10,7 @@ from swarmlet.cli.app import App, example, for_each_name, pass_app
 from swarmlet.cli.common import services, values
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import require_support
 from swarmlet.cli.common.options import DETACH, HUSH, SERVICE, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.output import print_warnings
@@ -26,6 +27,7 @@ from swarmlet.model.https.routes import labels_by_route
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.spec_diff import comparable, diff_specs
+from swarmlet.model.specs import ServiceSpec
 
 
 def _wait_and_report(
@@ -371,4 +373,13 @@ def override(app: App, service: str) -> None:
 def rm(app: App, service: tuple[str, ...]) -> None:
     """Remove services and stop their tasks."""
     require_allowed(app, Services=service)
-    for_each_name(app, service, partial(remove_object, app, app.client, "service"))
+    removed: list[ServiceSpec] = []
+
+    def remove(name: str) -> None:
+        if found := remove_object(app, app.client, "service", name):
+            removed.append(decode(found, ApiService).spec)
+
+    try:
+        for_each_name(app, service, remove)
+    finally:  # a wrong name must not hide what the other removals have opened
+        warn_of_loosened_guards(app, removed, [])

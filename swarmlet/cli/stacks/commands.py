@@ -10,6 +10,7 @@ from swarmlet.cli.common import polling, tasks
 from swarmlet.cli.common import services as listing
 from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService, decode
 from swarmlet.cli.common.limited_access import require_allowed
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, list_options
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import Column, print_table
@@ -119,11 +120,13 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: bool) -> None:
         # After an interrupted removal, a stack has no services but still has other objects.
         may_have_leftovers = nets or files or how["volumes"]
         fetch = list_stack_services if may_have_leftovers else require_stack_services
-        stack_services = decode(fetch(app, name), list[ApiObject])
+        stack_services = decode(fetch(app, name), list[ApiService])
         count = count_of(len(stack_services), "service")
         with_data = ", and all their data" if how["volumes"] else ""
         question = f"This removes the stack {name} with {count} and all containers{with_data}."
         secrets.warn_of_backup_secrets(app, files, stack_services)
+        leaving = [service.spec for service in stack_services]
+        warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
         app.confirm(question, assume_yes=how["yes"])
         # Only the services say which volumes are the stack's own, and which are external.
         had = data.list_data(app, name) if how["volumes"] else []

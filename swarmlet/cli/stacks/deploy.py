@@ -11,6 +11,7 @@ from click.core import ParameterSource
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import services
 from swarmlet.cli.common.api_objects import ApiObject, ApiService, EditableService, decode
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.common.options import DETACH, ENV_FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
@@ -177,6 +178,12 @@ def deploy_stack(
         for service_name in sorted(existing.keys() - desired.keys())
     }
     changes.check_changes(app, desired)
+    warn_of_loosened_guards(
+        app,
+        [spec for key, spec in current.items() if prune or key in desired],
+        [change.spec for change in desired.values()],
+        when="after this deployment, ",
+    )
     if options.dry:
         changes.print_plan(app, desired, fields=options.diff)
         if prune:

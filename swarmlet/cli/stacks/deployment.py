@@ -7,6 +7,7 @@ from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.errors import DidNotConverge, rewrite_docker_message
@@ -22,6 +23,7 @@ from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import older_texts
 from swarmlet.model.objects import UpdateState
 from swarmlet.model.paths import name_first
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_reports import DeploymentProgress, DeploymentReport, RollbackPlan
 from swarmlet.model.stacks import Action, DeploymentState
 
@@ -46,6 +48,8 @@ class RecordedDeployment:
         self.id = ""
         #: The services that were updated, for a cluster that keeps no history.
         self.updated: list[str] = []
+        #: The specs that were sent, to say which of their guards a rollback takes away.
+        self.written: dict[str, ServiceSpec] = {}
         self._app = app
         self.stack = stack
         self.atomic = atomic
@@ -301,6 +305,7 @@ class RecordedDeployment:
         plan = rollback.request(app, stack, target, dry_run=True)
         for warning in _warnings_with_guards_kept(plan):
             app.warn(warning)
+        self._warn_of_guards_taken_back()
         if target:
             result = f"{stack} is back at version {target}"
             rest = f"swarmlet stack ps {stack} shows the tasks"
@@ -308,6 +313,12 @@ class RecordedDeployment:
             result = "its services were removed"
             rest = f"swarmlet stack rm {stack} removes what is left"
         _add_outcome(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
+
+    def _warn_of_guards_taken_back(self) -> None:
+        members = decode(list_stack_services(self._app, self.stack), list[ApiService])
+        restored = [member.spec for member in members if member.spec.name in self.written]
+        written = self.written.values()
+        warn_of_loosened_guards(self._app, written, restored, when="after the rollback, ")
 
 
 def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:

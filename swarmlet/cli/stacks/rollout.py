@@ -200,6 +200,7 @@ class Rollout:
         existing = change.existing or self._create(name, change)
         if isinstance(existing, idempotent.Created):
             print_warnings(self._app, existing.answer)
+            self._record.written[name] = change.spec
             self._app.note(f"service {name}  created")
             return existing.id
         service_id = existing.details.id
@@ -258,6 +259,7 @@ class Rollout:
         query = {"registryAuthFrom": "spec", **self._record.query}
         effects = find_effects(app, service, desired)
         print_warnings(app, write_service(app, service.document, desired, change.headers, **query))
+        self._record.written[name] = change.spec
         if service.details.job_status is None:
             self._record.updated.append(name)
         app.note(f"service {name}  {'runs again' if change.runs_again else 'updated'}")

@@ -4,13 +4,12 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Final
 
 from swarmlet.model.autoscaling import is_switched_off
-from swarmlet.model.https.options import GUARDS, LOGIN, MAINTENANCE, PASSWORD, password_digests
-from swarmlet.model.https.routes import declared_routes, has_routes, route_pairs, route_problems
+from swarmlet.model.https.options import GUARDS, LOGIN, PASSWORD, password_digests
+from swarmlet.model.https.routes import declared_routes, has_routes, route_problems
 from swarmlet.model.https.settings import runs_proxy
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
-from swarmlet.model.stack_reports import DroppedGuard
 from swarmlet.state import formats
 from swarmlet.state.https.routes import lacks_routes, route_refusal
 from swarmlet.state.stopping import is_stopped
@@ -78,22 +77,13 @@ def passwords_of(view: StoreView, salt: str, labels: Mapping[str, str]) -> tuple
         return ()
 
 
-def dropped_guards(old: ServiceSpec, new: ServiceSpec) -> Iterator[DroppedGuard]:
-    """The guards that routes lose if a service is updated from ``old`` to ``new``."""
-    for host, path, earlier, route in route_pairs(old, new):
-        for name in sorted(earlier.guards.keys() - {*route.guards, MAINTENANCE.name}):
-            yield DroppedGuard(host + path, name, f"{host}{path} is no longer guarded by {name}")
-
-
-def write_warnings(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> Iterator[str]:
-    """Warnings for a service with routes that is created, or updated from ``old``."""
+def write_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    """Warnings for a service with routes that is created or updated."""
     if not has_routes(spec):
         return
     if view.format < formats.V0_3:
         yield "the route labels are not in effect: a manager runs an older release of swarmlet"
         return
-    if old is not None:
-        yield from (guard.warning for guard in dropped_guards(old, spec))
     nodes = [node for node in view.nodes() if runs_proxy(view.cluster_labels, node)]
     if not nodes:
         yield "no node serves routes: none matches swarmlet update --http-nodes"

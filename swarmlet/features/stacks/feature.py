@@ -13,7 +13,8 @@ from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
-from swarmlet.control.https.route_notes import dropped_guards, write_warnings
+from swarmlet.control.https.route_notes import write_warnings
+from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.supervisor import begin_rollback
@@ -270,7 +271,8 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
     for spec in filter(None, (step.restored for step in steps)):
         denials += (denial.of(spec.name) for denial in policy.retention_denials(call, spec))
     obstacles = [*map(str, rollback.obstacles(view, stack, steps, now)), *map(str, denials)]
-    warnings = list(_warnings(view, history, target, steps))
+    dropped = _dropped_guards(view, steps)
+    warnings = [*_warnings(view, history, target, steps), *(guard.warning for guard in dropped)]
     if not obstacles:  # admission would repeat the first of them in other words
         obstacles, notices = await _admit(call, steps)
         warnings += notices
@@ -279,7 +281,7 @@ async def _roll_back(call: ApiCall) -> ApiResponse:
         steps=tuple(map(_describe_step, steps)),
         obstacles=tuple(obstacles),
         warnings=tuple(dict.fromkeys(warnings)),
-        dropped_guards=tuple(_dropped_guards(steps)),
+        dropped_guards=dropped,
     )
     if body.dry_run and denials:
         call.record_step("stack.check", stack, refused=True, details=(d.path for d in denials))
@@ -335,10 +337,12 @@ def _describe_step(step: Step) -> ServiceStep:
     return ServiceStep(step.name, step.action)
 
 
-def _dropped_guards(steps: Sequence[Step]) -> Iterator[DroppedGuard]:
-    for step in steps:
-        if step.restored and step.service and step.spec:
-            yield from dropped_guards(step.service.spec, step.spec)
+def _dropped_guards(view: StoreView, steps: Sequence[Step]) -> tuple[DroppedGuard, ...]:
+    writes = [step for step in steps if step.restored or step.action is Action.REMOVE]
+    before = [step.service.spec for step in writes if step.service]
+    after = [step.restored for step in writes if step.restored]
+    found = loosened_in(view, before, after)
+    return tuple(DroppedGuard(each.subject, each.guard, each.text) for each in found)
 
 
 def _warnings(
@@ -356,7 +360,7 @@ def _warnings(
             yield from _image_warnings(view, spec)
             if step.service is not None:
                 yield from texts_of(changed_volume_warnings(step.service.spec, spec))
-                yield from write_warnings(view, spec, step.service.spec)
+                yield from write_warnings(view, spec)
             elif _may_leave_data(view, spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
 

@@ -10,7 +10,7 @@ from swarmlet.state import formats
 from swarmlet.state.commands import PutCluster, PutSecret
 
 from tests.fakes.routes import route_labels
-from tests.fakes.world import a_secret, a_service
+from tests.fakes.world import a_secret
 from tests.unit.api.http_client import ask, ask_as
 from tests.unit.api.routes.test_port_conflicts import create, spec, update
 from tests.unit.api.routes.test_swarm import get
@@ -79,7 +79,7 @@ async def test_an_inactive_route_is_attributed_to_the_older_manager_not_to_nodes
     await create(api, spec())
     routed = replace(backend.store.service_by_name("git").spec, labels=route_labels("git.test"))
     backend.store.format = formats.V0_2
-    (warning,) = write_warnings(backend.store, routed, routed)
+    (warning,) = write_warnings(backend.store, routed)
     assert "not in effect: a manager runs an older release" in warning
 
 
@@ -128,15 +128,3 @@ async def test_a_malformed_allow_password_or_login_option_is_refused(api, option
     message = await refusal_of(api, spec(**route_labels("git.test", **option)))
     assert f"swarmlet.http.{[*option][-1].replace('_', '-')}: " in message
     assert "sesame" not in message
-
-
-async def test_removing_the_allow_list_of_a_path_is_warned_of(backend):
-    admin = route_labels("git.test", number=2, path="/admin", allow="::1", maintenance="true")
-    old = a_service(labels=route_labels("git.test") | admin).spec
-
-    def warnings(**options):
-        new = a_service(labels=route_labels("git.test", **options)).spec
-        return [line for line in write_warnings(backend.store, new, old) if "guarded" in line]
-
-    assert warnings() == ["git.test/admin is no longer guarded by swarmlet.http.allow"]
-    assert warnings(allow="::2") == []

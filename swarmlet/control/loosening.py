@@ -1,0 +1,27 @@
+"""Finds the services around a change, to say which guards it loosens."""
+
+from collections.abc import Sequence
+
+from swarmlet.model.loosening.changes import loosened_guards
+from swarmlet.model.loosening.findings import Loosening
+from swarmlet.model.loosening.routes import host_names, matching_names
+from swarmlet.model.objects import Service
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.state.store import StoreView
+
+
+def loosened_in(
+    view: StoreView, before: Sequence[ServiceSpec], after: Sequence[ServiceSpec]
+) -> list[Loosening]:
+    """``view`` is the caller's own, or the answer would show the paths of other stacks."""
+    around = neighbours(view, [*before, *after])
+    return loosened_guards(before, after, (service.spec for service in around))
+
+
+def neighbours(view: StoreView, specs: Sequence[ServiceSpec]) -> list[Service]:
+    """The main services of these specs, and the services with routes for their host names."""
+    names = {name for host in host_names(specs) for name in matching_names(host)}
+    owners = {owner for name in names for owner, _ in view.routes.of_host(name).values()}
+    mains = (view.service_by_name(main_name(spec)) for spec in specs)
+    return list(filter(None, (*map(view.service, sorted(owners)), *mains)))

@@ -1,0 +1,1 @@
+"""Which guards a change of services loosens (docs/guards.md)."""

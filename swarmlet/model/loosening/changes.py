@@ -1,0 +1,39 @@
+"""The one definition of "loosened", which every command that changes services asks."""
+
+from collections.abc import Iterable, Mapping
+
+from swarmlet.model.loosening.connections import loosened_policy, loosened_ports
+from swarmlet.model.loosening.findings import Loosening
+from swarmlet.model.loosening.routes import loosened_routes
+from swarmlet.model.sidecars import main_name
+from swarmlet.model.specs import ServiceSpec
+
+
+def loosened_guards(
+    before: Iterable[ServiceSpec], after: Iterable[ServiceSpec], cluster: Iterable[ServiceSpec] = ()
+) -> list[Loosening]:
+    """The guards that refuse less once the services ``before`` are replaced by those ``after``.
+
+    A service that only one side has is created or removed. ``cluster`` has the services around
+    them; those that a side names are ignored there, so it may be read before or after the change.
+    """
+    old = {spec.name: spec for spec in before}
+    new = {spec.name: spec for spec in after}
+    others = {spec.name: spec for spec in cluster if spec.name not in old and spec.name not in new}
+    found = list(loosened_routes(old, new, list(others.values())))
+    for name in sorted(old.keys() & new.keys()):
+        found += loosened_ports(old[name], new[name])
+        main = main_name(old[name])
+        if main and main == main_name(new[name]):
+            continue  # a change of its policy is reported for the main service
+        earlier = _policy_holder(old[name], others | old)
+        found += loosened_policy(name, earlier, _policy_holder(new[name], others | new))
+    unique: dict[tuple[str, str], Loosening] = {}
+    for each in found:
+        unique.setdefault((each.subject, each.guard), each)
+    return list(unique.values())
+
+
+def _policy_holder(spec: ServiceSpec, services: Mapping[str, ServiceSpec]) -> ServiceSpec:
+    """A sidecar has the policy of its main service, and loses it when it leaves."""
+    return services.get(main_name(spec), spec)

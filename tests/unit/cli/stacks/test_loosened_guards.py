@@ -1,0 +1,117 @@
+"""Each command that loosens a guard says so: the command line against the real API and leader."""
+
+import json
+from functools import partial
+
+import pytest
+import trio
+
+from tests.fakes.deployers import upgrade_nodes
+from tests.unit.cli.stacks.test_versions import served_cluster
+
+SITE = {"hosts": "a.test", "port": 80}
+OPEN_ADMIN = SITE | {"path": "/admin"}
+ADMIN = OPEN_ADMIN | {"allow": "192.0.2.7"}
+OPENED = "a.test/admin is no longer guarded by swarmlet.http.allow"
+NO_POLICY = "service shop_web is no longer guarded by swarmlet.policy.to"
+DEPLOY = "stack deploy --resolve-image=never -c compose.yml"
+
+
+def write_file(cluster, **settings):
+    services = {
+        name: {"image": own.pop("image", "app:1"), "deploy": {"x-swarmlet": own}}
+        for name, own in settings.items()
+    }
+    (cluster.folder / "compose.yml").write_text(json.dumps({"services": services}))
+
+
+async def run(cluster, line, *, fails=False):
+    result = await trio.to_thread.run_sync(partial(cluster.cli, *line.split()))
+    assert bool(result.status) == fails, result.err
+    return result.err
+
+
+@pytest.fixture
+async def shop(tmp_path, nursery, monkeypatch):
+    """A stack whose second version has added a service with a guarded path below an open site."""
+    monkeypatch.chdir(tmp_path)
+    with served_cluster(tmp_path, nursery) as cluster:
+        await cluster.propose(*upgrade_nodes(cluster.store))
+        write_file(cluster, web={"http": SITE})
+        await run(cluster, f"{DEPLOY} shop")
+        write_file(cluster, web={"http": SITE}, admin={"http": ADMIN})
+        assert "guarded" not in await run(cluster, f"{DEPLOY} shop")
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "service update -d --label-rm swarmlet.http.allow shop_admin",
+        "service update -d --route-rm a.test/admin shop_admin",
+        "service update -d --route-add a.test/admin,port=81 shop_admin",
+        "service rm shop_admin",
+        "stack rollback shop",
+        "stack rollback --dry-run shop",
+        "compose -p shop down admin",
+    ],
+)
+async def test_a_command_that_opens_a_guarded_path_warns_once(shop, line):
+    assert (await run(shop, line)).count(OPENED) == 1
+
+
+async def test_a_wrong_name_does_not_hide_the_warning_of_a_removal(shop):
+    assert OPENED in await run(shop, "service rm shop_admin typo", fails=True)
+
+
+@pytest.mark.parametrize("line", ["service rm shop_admin shop_web", "stack rm --yes shop"])
+async def test_removing_the_whole_site_opens_nothing(shop, line):
+    assert "guarded" not in await run(shop, line)
+
+
+async def test_routes_of_services_outside_the_stack_count(shop):
+    create = "service create -d --no-resolve-image --route"
+    assert "/admin/x is no longer" in await run(shop, f"{create} a.test/admin/x,port=1 app:1")
+    await run(shop, "service rm shop_web")
+    await run(shop, f"{create} a.test,port=1 app:1")
+    assert OPENED in await run(shop, "stack rm --yes shop")
+
+
+@pytest.mark.parametrize(("options", "count"), [("", 0), ("--prune", 1), ("--prune --dry-run", 1)])
+async def test_a_service_that_left_the_file_opens_its_path_only_if_pruned(shop, options, count):
+    write_file(shop, web={"http": SITE})
+    assert (await run(shop, f"{DEPLOY} {options} shop")).count(OPENED) == count
+
+
+@pytest.mark.parametrize(("route", "count"), [(ADMIN, 0), (OPEN_ADMIN, 1)])
+async def test_a_path_that_moves_to_another_service_warns_only_without_its_guard(
+    shop, route, count
+):
+    write_file(shop, web={"http": SITE}, admin={}, panel={"http": route})
+    assert (await run(shop, f"{DEPLOY} shop")).count(OPENED) == count
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        f"{DEPLOY} shop",
+        f"{DEPLOY} --dry-run shop",
+        "service rollback -d shop_web",
+        "compose -p shop up -d --pull never",
+    ],
+)
+async def test_undoing_a_guard_and_a_policy_that_flags_have_set_warns_once_of_each(shop, line):
+    await run(shop, "service update --http-allow ::1 --policy-to none shop_web")
+    said = await run(shop, line)
+    assert said.count("a.test is no longer guarded by swarmlet.http.allow") == 1
+    assert said.count(NO_POLICY) == 1
+
+
+async def test_an_atomic_rollback_names_the_policy_that_it_takes_back(shop):
+    write_file(shop, web={"http": SITE, "policy": {"to": "none"}}, worker={"image": "bad"})
+    assert NO_POLICY in await run(shop, f"{DEPLOY} --atomic shop", fails=True)
+
+
+async def test_a_failed_update_names_the_policy_that_its_rollback_takes_back(shop):
+    update = "service update --no-resolve-image --update-failure-action rollback --image bad"
+    assert NO_POLICY in await run(shop, f"{update} --policy-to none shop_web", fails=True)
