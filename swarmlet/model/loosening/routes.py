@@ -104,16 +104,16 @@ def _new_routes_around(old: ServiceSpec, new: ServiceSpec, router: _Router) -> I
         if own.find(guarded.hosts[0], old_path) != guarded:
             continue
         path = _path_at_proxy(route, page)
-        for host in route.hosts:
-            earlier = own.find(host, path)
-            if router.find(host, path) != route or _had_page(earlier, route, guarded.port):
-                continue
-            for found in _weaker_options(host + path, guarded.labels, route.labels):
-                text = (
-                    f"{host}{path} opens the pages of {guarded.hosts[0]}{old_path} to requests "
-                    f"that {found.guard} has refused there"
-                )
-                yield found._replace(text=text)
+        served = (host for host in route.hosts if router.find(host, path) == route)
+        added = [h + path for h in served if not _had_page(own.find(h, path), route, guarded.port)]
+        if not added:
+            continue
+        for subject, found in product(added, _weaker_options("", guarded.labels, route.labels)):
+            text = (
+                f"{subject} opens the pages of {guarded.hosts[0]}{old_path} to requests "
+                f"that {found.guard} has refused there"
+            )
+            yield Loosening(subject, found.guard, text)
 
 
 def _had_page(earlier: RouteRecord | None, route: RouteRecord, port: int) -> bool:
