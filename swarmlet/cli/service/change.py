@@ -70,6 +70,8 @@ def create(app: App, /, image: str, args: tuple[str, ...], **given: Json) -> Non
     # A command that waits should fail at once if no node can run the image.
     query = None if given["detach"] else {"requirePlatform": "1"}
     answer = app.client.post("/services/create", spec, query, headers)
+    for warning in edit.route_warnings(spec, given):
+        app.warn(warning)
     print_warnings(app, answer)
     app.out(str(answer["ID"]))
     if not given["detach"]:
@@ -189,6 +191,8 @@ def edit_service(app: App, name: str, options: Json) -> None:
             app, service, spec, headers, registryAuthFrom="spec", **query
         )
         for warning in edit.removal_warnings(service["Spec"], options):
+            app.warn(warning)
+        for warning in edit.route_warnings(spec, options):
             app.warn(warning)
         print_warnings(app, answer)
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from swarmlet.cli.common.values import capability, parse_command, parse_env
 from swarmlet.cli.errors import BadValue, parse_option
+from swarmlet.cli.https import flag_reach
 from swarmlet.cli.https import flags as route_flags
 from swarmlet.cli.service.flags import (
     CONTAINER,
@@ -29,7 +30,7 @@ FlagValues = Mapping[str, Any]
 
 #: Options that change nothing in a spec.
 _NOT_SPEC: Final = frozenset(
-    {"detach", "timeout", "with_registry_auth", "no_resolve_image", "rollback"}
+    {"detach", "timeout", "with_registry_auth", "no_resolve_image", "rollback", "all_routes"}
 )
 
 _MODES: Final = {
@@ -173,6 +174,27 @@ def _add_routes(spec: Json, options: FlagValues) -> None:
     for flag, name in (("--route", "route"), ("--route-add", "route_add")):
         if options.get(name):
             route_flags.add_routes(_ensure_path(spec, ("Labels",)), flag, options[name])
+    if given := _route_options(options):
+        apply = flag_reach.apply_to_all if options.get("all_routes") else flag_reach.apply_to_first
+        apply(_ensure_path(spec, ("Labels",)), given)
+
+
+def _route_options(options: FlagValues) -> flag_reach.GivenOptions:
+    values = {label: options.get(param_name(label.flag)) for label in flag_reach.SHARED}
+    return {label: _label_text(value) for label, value in values.items() if value not in (None, ())}
+
+
+def route_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
+    """Yield a warning for each option ``--http-…`` that some routes of the new spec lack."""
+    names_first = bool(options.get(param_name(http_routes.HOSTS.flag)))
+    labels = spec.get("Labels") or {}
+    return flag_reach.unreached_routes(labels, _route_options(options), names_first=names_first)
+
+
+def _label_text(value: Json) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
+    return ",".join(value) if isinstance(value, tuple) else str(value)
 
 
 def _apply_labels(spec: Json, options: FlagValues) -> None:
@@ -196,8 +218,7 @@ def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
 
 
 def _set_service_label(spec: Json, label: Label[Any], value: Json) -> None:
-    value = ",".join(value) if isinstance(value, tuple) else value
-    if text := str(value).lower() if isinstance(value, bool) else value:
+    if text := _label_text(value):
         parse_option(label.flag, label.parse, text)
         _ensure_path(spec, ("Labels",))[label.name] = text
     elif label is http_routes.HOSTS:

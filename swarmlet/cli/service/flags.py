@@ -12,6 +12,7 @@ import click
 
 from swarmlet.cli.common import values
 from swarmlet.cli.common.options import FILE, NETWORK, SERVICE, ObjectNameType, OpenChoiceType
+from swarmlet.cli.https.flag_reach import ALL_ROUTES, ALL_ROUTES_HELP
 from swarmlet.cli.https.flags import ROUTE_HELP, ROUTE_METAVAR
 from swarmlet.model import quantities, service_labels
 from swarmlet.model.json_types import Json
@@ -280,6 +281,7 @@ def _scalar_options() -> list[click.Option]:
         for flag, _, help_ in SWITCHES
     ]
     options += map(label_option, LABELS)
+    options.append(click.Option([ALL_ROUTES, "all_routes"], is_flag=True, help=ALL_ROUTES_HELP))
     return [*options, *_common_options()]
 
 
