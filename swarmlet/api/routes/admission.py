@@ -90,6 +90,11 @@ async def admit(
         require_backup_place(call.backend.view(), spec, old.spec if old else None)
         https.require_supported(call.backend.view(), spec, old)
         network_policies.require_enforceable(call.backend.view(), spec, old.spec if old else None)
+        # A deployment has checked its file, and writes a sidecar before its main service.
+        if not call.query.get("deployment"):
+            network_policies.require_closed_group(
+                call.backend.view(), spec, old.spec if old else None
+            )
         spec = await with_changed_networks(call, spec, old.spec if old else ServiceSpec())
         spec = spec if old else without_promotion(spec)
     warnings += map(SpecNotice, await _check_certificates(call, spec, old, is_restored=is_restored))

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final
 
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.access.grants import OPEN_HOST
 from swarmlet.model.forwarding import NetworkPolicy, PublishedPort, ServiceRecord
 from swarmlet.model.naming import STACK_LABEL
@@ -22,13 +22,13 @@ from swarmlet.model.network_policies.labels import (
 )
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
-from swarmlet.model.sidecars import main_name
+from swarmlet.model.sidecars import host_problem, is_sidecar, main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import DeploymentState, stack_of
 from swarmlet.state import formats
 from swarmlet.state.access import enforced_spec, grants_of, has_deployer
 from swarmlet.state.lookup import older_node_names
-from swarmlet.state.sidecars import main_of
+from swarmlet.state.sidecars import main_of, sidecars_of
 from swarmlet.state.stacks import latest
 from swarmlet.state.store import StoreView
 
@@ -39,10 +39,16 @@ def named_service(view: StoreView, labels: Mapping[str, str], name: str) -> str:
     """The full name of a service in a policy. A service of the policy's own stack comes first."""
     stack = labels.get(STACK_LABEL, "")
     own = f"{stack}_{name}" if stack else name
-    service = view.service_by_name(own) or view.service_by_name(name)
+    service = _find_named(view, labels, name)
     if service is None:
         return name if name.startswith(f"{stack}_") else own
     return main_name(service.spec) or service.spec.name  # a sidecar has its main task's addresses
+
+
+def _find_named(view: StoreView, labels: Mapping[str, str], name: str) -> Service | None:
+    stack = labels.get(STACK_LABEL)
+    own = view.service_by_name(f"{stack}_{name}") if stack else None
+    return own or view.service_by_name(name)
 
 
 def policy_of(view: StoreView, labels: Mapping[str, str]) -> NetworkPolicy | None:
@@ -96,7 +102,8 @@ class PolicyDependants:
     """Finds the services whose :func:`policy_record` may change with other services."""
 
     def __init__(self) -> None:
-        self._known: set[str] = set()
+        #: The name of each service's main service; "" if it is no sidecar.
+        self._mains: dict[str, str] = {}
         self._with_policy: set[str] = set()
         self._with_names: set[str] = set()
 
@@ -113,9 +120,12 @@ class PolicyDependants:
                 self._with_policy.add(ident)
             if FROM.name in labels or TO.name in labels:
                 self._with_names.add(ident)
-            # A short name means another service when one is created or removed.
-            if (service is None) == (ident in self._known):
-                self._known ^= {ident}
+            # A short name means another service when one is created or removed, and the name of a
+            # sidecar must not go on admitting a main service that it has left.
+            before = self._mains.pop(ident, None)
+            if service is not None:
+                self._mains[ident] = main_name(service.spec)
+            if before != self._mains.get(ident):
                 dependants = self._with_names
         if had_policies != bool(self._with_policy):
             return dependants | {service.id for service in view.services() if service.ports}
@@ -153,6 +163,25 @@ def require_enforceable(view: StoreView, spec: ServiceSpec, old: ServiceSpec | N
     raise FailedPrecondition(f"{changed[0]}: {reason}", advice=_ADVICE)
 
 
+def require_closed_group(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> None:
+    """Raise InvalidInput if a sidecar's closed host would not hold, whichever is written first.
+
+    A label that is stored already blocks no update. :func:`gaps` reports it.
+    """
+    service = Service(id="", spec=spec)
+    if main := main_of(view, service):
+        is_stored = old is not None and closes_host(old.labels) and main_name(old) == main.spec.name
+        reason = host_problem(spec.labels, enforced_spec(view, main).labels)
+        if reason and not is_stored:
+            raise InvalidInput(f"Labels.{HOST.name}: {reason}")
+    stack = stack_of(spec)
+    will_be_closed = has_deployer(view, stack) and not grants_of(view, stack).of(OPEN_HOST)
+    if old is None and not will_be_closed:
+        for sidecar in sidecars_of(view, service):
+            if reason := host_problem(sidecar.spec.labels, spec.labels):
+                raise InvalidInput(f"{HOST.name} of {sidecar.spec.name}: {reason}")
+
+
 def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     """Warnings about rules that match nothing, and about nodes that cannot enforce them.
 
@@ -171,6 +200,9 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     deployment = latest(view, stack_of(spec))
     if deployment is not None and deployment.state is DeploymentState.APPLYING:
         expected.update(deployment.services)
+    if stored and main_name(spec) not in expected:
+        yield from _sidecar_gaps(view, main_of(view, stored) or stored)
+    yield from _rules_for_groups(view, spec.labels)
 
     for label in (FROM, TO):
         rules = label.get(spec.labels, ())
@@ -186,6 +218,30 @@ def warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
                 )
 
 
+def _rules_for_groups(view: StoreView, labels: Mapping[str, str]) -> Iterator[str]:
+    """The rules that allow more than they say, because they name a sidecar."""
+    for label in (FROM, TO):
+        names = (rule.name for rule in label.get(labels, ()) if rule.peer is PolicyPeer.SERVICE)
+        for name in dict.fromkeys(names):
+            service = _find_named(view, labels, name)
+            if service and is_sidecar(service.spec):
+                yield (
+                    f"{label.name}: {name} is a sidecar, so its rule allows "
+                    f"{main_name(service.spec)} with all its sidecars"
+                )
+
+
+def _sidecar_gaps(view: StoreView, main: Service) -> Iterator[str]:
+    """The sidecars whose own setting for the host differs from the one that holds."""
+    for sidecar in sidecars_of(view, main):
+        labels = enforced_spec(view, main).labels
+        start = f"{HOST.name} of {sidecar.spec.name} has no effect"
+        if reason := host_problem(enforced_spec(view, sidecar).labels, labels):
+            yield f"{start}: {reason}"
+        elif HOST.read(sidecar.spec.labels) == "open" and closes_host(labels):
+            yield f"{start}: a sidecar shares the policy of {main.spec.name}"
+
+
 def _connects_from_outside(service: Service) -> bool:
     """Whether a service's tasks are refused even by a policy that names the service.
 
@@ -198,6 +254,8 @@ def _connects_from_outside(service: Service) -> bool:
 def notes(view: StoreView, service: Service) -> Iterator[str]:
     """The lines of ``service why`` about a service's policy, and about where it does not hold."""
     service = main_of(view, service) or service  # a sidecar is in its network namespace
+    if is_sidecar(service.spec):
+        return  # its main service is missing, and its own labels decide nothing
     labels = enforced_spec(view, service).labels
     suffix = " (only counted, not enforced)" if MODE.read(labels) == "count" else ""
     for label, noun in ((FROM, "clients"), (TO, "destinations")):
@@ -205,11 +263,13 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
             yield f"{noun}: {', '.join(map(str, label.get(labels, ()))) or 'none'}{suffix}"
     if closes_host(labels):
         yield "the nodes and the metadata address are closed"
+    yield from _rules_for_groups(view, labels)
     yield from gaps(view, service)
 
 
 def gaps(view: StoreView, service: Service) -> Iterator[str]:
     """Where a service's policy does not hold yet."""
+    yield from _sidecar_gaps(view, service)
     spec = enforced_spec(view, service)
     if not has_policy(spec.labels):
         return
