@@ -12,6 +12,7 @@ from swarmlet.runtime.plain_text import one_line
     epilog=example(
         "swarmlet network why shop_api shop_db --port 5432",
         "swarmlet network why 192.0.2.7 shop_web",
+        "swarmlet network why 192.0.2.7 m1 --port 8080",
         "swarmlet network why shop_api metadata",
     )
 )
@@ -23,7 +24,7 @@ from swarmlet.runtime.plain_text import one_line
 def why(app: App, client: str, server: str, port: str) -> None:
     """Show whether CLIENT may connect to SERVER, and by which rule of a network policy.
 
-    Each is a service, an address outside the cluster, nodes or metadata. No packet is sent. The
+    Each is a service, a node, an address, nodes or metadata. No packet is sent. The
     exit status is 1 if the connection is forbidden.
     """
     query = {"from": client, "to": server, "port": port}

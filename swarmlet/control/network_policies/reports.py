@@ -2,13 +2,21 @@
 
 import ipaddress
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
+from swarmlet.control import allowed_clients
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
+from swarmlet.control.network_policies.entrances import (
+    Destination,
+    Entrance,
+    entrances_of,
+    node_at,
+    obstacle,
+    port_text,
+)
 from swarmlet.control.network_policies.records import gaps, policy_of
-from swarmlet.errors import InvalidInput
-from swarmlet.model.allowed_clients import allowed_ranges
+from swarmlet.errors import InvalidInput, NotAllowed
 from swarmlet.model.forwarding import RefusalCount
 from swarmlet.model.https.options import ALLOW
 from swarmlet.model.network_policies.decision import (
@@ -22,13 +30,14 @@ from swarmlet.model.network_policies.decision import (
 )
 from swarmlet.model.network_policies.labels import METADATA_RANGES, MODE, PolicyPeer, PolicyRule
 from swarmlet.model.networks import NODE_POOL
-from swarmlet.model.objects import NodeState, Service
+from swarmlet.model.objects import Node, NodeState, Service
 from swarmlet.model.paths import name_some
+from swarmlet.model.publish_addresses import publish_addresses
 from swarmlet.state.access import enforced_spec
 from swarmlet.state.store import StoreView
 
-#: A service; or an address, ``nodes`` or ``metadata``.
-ConnectionEnd = Service | str
+#: A service or a node; or an address, ``nodes`` or ``metadata``.
+ConnectionEnd = Service | Node | str
 
 #: The most peers that ``service why`` lists for one side of a policy.
 _LISTED: Final = 5
@@ -57,6 +66,13 @@ def explain(
     Only rules that cover the other end are quoted, so no third service is named. Raises
     InvalidInput for an address inside an overlay network.
     """
+    if not isinstance(source, Service):
+        client = _as_party(view, source)
+        is_on_host = isinstance(target, Service) and target.spec.is_in_host_network
+        if client is not NODE and not is_on_host:
+            return _explain_from_outside(view, visible, client, target, port)
+        if not isinstance(target, Service):
+            raise InvalidInput("name a service as one of the two ends, or a client from outside")
     found = _find_publisher(view, target, port) if port and isinstance(source, Service) else None
     if not (port and found):
         return _explain_ends(view, visible, source, target, port)
@@ -65,7 +81,7 @@ def explain(
     reasons = [f"{FOREIGN_SERVICE} publishes this port"]
     if visible.service(service.id):
         reasons = [f"this port leads to {_end_name(service)}'s port {target_port}", *report.reasons]
-    where = f" at port {_port_text(*port)}"
+    where = f" at port {port_text(*port)}"
     return _connection_report(source, target, where, reasons, allowed=report.allowed)
 
 
@@ -79,7 +95,7 @@ def _explain_ends(
     """Explain a connection. It needs both a way through the networks and the policies' consent."""
     client = _as_party(view, source)
     server = _as_party(view, target)
-    where = f" at port {_port_text(*port)}" if port else ""
+    where = f" at port {port_text(*port)}" if port else ""
     if dead_end := _dead_end(view, source, target):
         # No policy is quoted: it would suggest that another rule could open the way.
         return _connection_report(source, target, where, [dead_end], allowed=False)
@@ -99,12 +115,14 @@ def _explain_ends(
         reasons.append("no policy limits these connections")
     if client is NODE:
         reasons.append("programs of the nodes may always connect")
+    elif server is NODE and isinstance(target, Service):
+        reasons.append(f"{_end_name(target)} is in the network host: its nodes' firewalls decide")
 
     # A policy opens no way by itself. Without this, two services without a policy would seem to
     # reach each other although they are in different networks.
     is_direct = NODE in (client, server) or _network_ids(source) & _network_ids(target)
     if is_allowed and isinstance(target, Service) and not is_direct:
-        is_allowed = _has_entrance(view, source, target, port, verdict)
+        is_allowed = _has_entrance(view, target, port, verdict)
         way = "only a published port or a route" if is_allowed else "no published port or route"
         reasons.append(
             f"{_end_name(source)} and {_end_name(target)} share no network; {way} leads there"
@@ -122,16 +140,14 @@ def _explain_ends(
 
 def _has_entrance(
     view: StoreView,
-    source: ConnectionEnd,
     target: Service,
     port: tuple[str, int] | None,
     verdict: PolicyVerdict,
 ) -> bool:
     """Whether a published port or a route leads to a port of ``target`` that the policies allow."""
-    address = "" if isinstance(source, Service) else source
-    for entrance in _entrance_ports(view, target, address):
-        is_asked_for = port is None or port == entrance
-        if is_asked_for and verdict.allows(*entrance):
+    for entrance in entrances_of(view, target):
+        is_asked_for = port is None or port == entrance.target
+        if is_asked_for and verdict.allows(*entrance.target):
             return True
     return False
 
@@ -148,7 +164,8 @@ def _find_publisher(
     view: StoreView, end: ConnectionEnd, port: tuple[str, int]
 ) -> tuple[Service, int] | None:
     """The service that publishes this ingress port, and its target port, if ``end`` is a node."""
-    if not isinstance(end, str) or end not in _node_addresses(view):
+    is_node = node_at(view, end) if isinstance(end, str) else isinstance(end, Node)
+    if not is_node:
         return None
     matches = (
         (service, p.target_port)
@@ -160,11 +177,9 @@ def _find_publisher(
 
 
 def _end_name(end: ConnectionEnd) -> str:
+    if isinstance(end, Node):
+        return end.display_name
     return end if isinstance(end, str) else end.spec.name
-
-
-def _port_text(protocol: str, port: int) -> str:
-    return f"{port}/{protocol}".removesuffix("/tcp")
 
 
 def _as_party(view: StoreView, end: ConnectionEnd) -> Party:
@@ -176,16 +191,13 @@ def _as_party(view: StoreView, end: ConnectionEnd) -> Party:
         )
     if end == PolicyPeer.METADATA:
         return Party(PartyKind.ADDRESS, METADATA_RANGES[0].partition("/")[0])
-    if end == PolicyPeer.NODES or end in _node_addresses(view) or _is_in(end, NODE_POOL):
+    if isinstance(end, Node) or end == PolicyPeer.NODES:
+        return NODE
+    if node_at(view, end) or _is_in(end, NODE_POOL):
         return NODE
     if any(_is_in(end, network.subnet) for network in view.networks()):
         raise InvalidInput(f"{end} is an address of an overlay network; name its service")
     return Party(PartyKind.ADDRESS, end)
-
-
-def _node_addresses(view: StoreView) -> set[str]:
-    nodes = (node for node in view.nodes() if not node.behind_nat)
-    return {(n.description and n.description.data_addr) or n.status.addr for n in nodes}
 
 
 def _is_in(address: str, subnet: str) -> bool:
@@ -212,21 +224,8 @@ def _describe_check(
     return f"{label} {missing or f'has no rule for {_end_name(other)}'}{suffix}"
 
 
-def _entrance_ports(view: StoreView, service: Service, address: str) -> Iterator[tuple[str, int]]:
-    """The target ports that a client ``address`` ("" for any) reaches, published or routed."""
-
-    def admits(ranges: Iterable[object] | None) -> bool:
-        return not address or ranges is None or any(_is_in(address, str(r)) for r in ranges)
-
-    for port in service.ports:
-        if admits(allowed_ranges(service.spec.labels, *port.key)):
-            yield port.target_key
-    routes = view.routes.of(service.id)
-    yield from (("tcp", route.port) for route in routes if admits(ALLOW.read(route.labels)))
-
-
 def _network_ids(end: ConnectionEnd) -> set[str]:
-    return set() if isinstance(end, str) else {a.network_id for a in end.attachments}
+    return {a.network_id for a in end.attachments} if isinstance(end, Service) else set()
 
 
 def _dead_end(view: StoreView, source: ConnectionEnd, target: ConnectionEnd) -> str:
@@ -241,6 +240,103 @@ def _dead_end(view: StoreView, source: ConnectionEnd, target: ConnectionEnd) -> 
     if is_isolated and own.isdisjoint(_network_ids(target)):
         return f"{_end_name(source)} is in internal networks only, which have no way out"
     return ""
+
+
+# --- clients from outside -----------------------------------------------------------------------
+
+
+def _explain_from_outside(
+    view: StoreView,
+    visible: StoreView,
+    client: Party,
+    target: ConnectionEnd,
+    port: tuple[str, int] | None,
+) -> ConnectionReport:
+    """Such a client reaches a service only by a published port or a route."""
+    where = f" at port {port_text(*port)}" if port else ""
+    if dead_end := _dead_end(view, client.name, target):
+        return _connection_report(client.name, target, where, [dead_end], allowed=False)
+    if isinstance(target, Service):
+        at = Destination()
+        entrances = _entrances_to_service(view, target, port)
+    else:
+        at = _destination(view, visible, target)
+        entrances = _entrances_at_nodes(view, visible, port)
+    if not entrances:
+        return _without_entrance(view, client, target, port)
+    reasons: list[str] = []
+    is_allowed = False
+    for entrance in entrances:
+        if reason := obstacle(view, entrance, client.name, at):
+            reasons.append(f"{entrance.description}, but {reason}")
+            continue
+        service = entrance.service
+        guards = entrance.route.guards if entrance.route else {}
+        further = " and ".join(name for name in guards if name != ALLOW.name)
+        reasons.append(entrance.description + (f", guarded by {further}" if further else ""))
+        verdict = decide(client, _as_party(view, service))
+        is_allowed |= verdict.allows(*entrance.target)
+        for check in verdict.checks:
+            reasons.append(_describe_check(check, client.name, service, entrance.target))
+        reasons += gaps(visible, service)
+    # A refusal is not certain while a node ignores the list of allowed clients.
+    for spec in {entrance.service.id: entrance.service.spec for entrance in entrances}.values():
+        reasons += allowed_clients.warnings(visible, spec)
+    if is_allowed and not port:
+        where = " at some ports"
+    return _connection_report(client.name, target, where, reasons, allowed=is_allowed)
+
+
+def _entrances_to_service(
+    view: StoreView, service: Service, port: tuple[str, int] | None
+) -> list[Entrance]:
+    """A number may be the tasks' port, as in policies, or the one that clients connect to."""
+    entrances = entrances_of(view, service)
+    return [each for each in entrances if port is None or port in (each.target, *each.outer)]
+
+
+def _entrances_at_nodes(
+    view: StoreView, visible: StoreView, port: tuple[str, int] | None
+) -> list[Entrance]:
+    """Those of the caller's services. Answers for others would show whom they admit."""
+    services = sorted(view.services(), key=_end_name)
+    entrances = (each for service in services for each in entrances_of(view, service))
+    found = [each for each in entrances if port is None or port in each.outer]
+    own = [each for each in found if visible.service(each.service.id)]
+    if found and not own:
+        raise NotAllowed(f"only {FOREIGN_SERVICE} is reached there; name one of your services")
+    return own
+
+
+def _destination(view: StoreView, visible: StoreView, end: Node | str) -> Destination:
+    if isinstance(end, Node):
+        return Destination(end)
+    if end == PolicyPeer.NODES:
+        return Destination()
+    node = node_at(view, end)
+    published_at = (
+        publish_addresses(s.spec.labels, p.key) for s in visible.services() for p in s.ports
+    )
+    if node is None and not any(end in addresses for addresses in published_at):
+        raise InvalidInput(
+            f"the cluster does not know {end} as an address of a node",
+            advice="name a node or a service as the server, or write nodes for any node",
+        )
+    return Destination(node, end)
+
+
+def _without_entrance(
+    view: StoreView, client: Party, target: ConnectionEnd, port: tuple[str, int] | None
+) -> ConnectionReport:
+    where = f" at port {port_text(*port)}" if port else ""
+    reasons = ["no published port or route leads there"]
+    if isinstance(target, Service):
+        checks = decide(client, _as_party(view, target)).checks
+        reasons += (_describe_check(check, client.name, target, port) for check in checks)
+    else:
+        where += " through swarmlet"
+        reasons.append("for its own programs and the network host, a node's firewall decides")
+    return _connection_report(client.name, target, where, reasons, allowed=False)
 
 
 # --- refusals -----------------------------------------------------------------------------------

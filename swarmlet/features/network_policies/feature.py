@@ -12,7 +12,7 @@ from swarmlet.features.base import Feature
 from swarmlet.features.network_policies.node import RefusalCounter
 from swarmlet.model.network_policies.labels import PolicyPeer, parse_ports
 from swarmlet.model.quantities import quote_input
-from swarmlet.state.lookup import find_service
+from swarmlet.state.lookup import find_node, find_service
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 
@@ -21,8 +21,8 @@ async def explain_connection(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/network/why?from=&to=&port=``: whether policies allow a connection."""
     view = await fresh_view(call)
     source, target = (_find_end(view, call.query.get(key, "")) for key in ("from", "to"))
-    if isinstance(source, str) and isinstance(target, str):
-        raise InvalidInput("policies belong to services; name a service as one of the two ends")
+    if isinstance(source, str) and _is_loopback(source):
+        source = PolicyPeer.NODES
     port = _parse_port(call.query["port"]) if call.query.get("port") else None
     answer = explain(call.unfiltered.view(), view, source, target, port)
     return ApiResponse(
@@ -37,8 +37,15 @@ def _find_end(view: StoreView, text: str) -> ConnectionEnd:
         return text
     with suppress(ValueError):
         return str(ip_address(text))
+    # Before the beginnings of IDs, which a short host name such as "m1" may be too.
+    if not view.service_by_name(text) and any(text in (n.hostname, n.id) for n in view.nodes()):
+        return find_node(view, text)
     service = find_service(view, text)
     return main_of(view, service) or service
+
+
+def _is_loopback(end: str) -> bool:
+    return end not in {PolicyPeer.NODES, PolicyPeer.METADATA} and ip_address(end).is_loopback
 
 
 def _parse_port(text: str) -> tuple[str, int]:

@@ -74,3 +74,12 @@ async def test_a_sidecar_gets_the_answer_of_its_main_service(api, backend, datab
     assert (await ask(api, "POST", "/services/create", body)).status == 201
     reply = await ask(api, "GET", f"{WHY}?from=shop_web&to=shop_logs&port=5432")
     assert reply.json["Summary"] == "shop_web may reach shop_db at port 5432"
+
+
+async def test_a_viewer_does_not_learn_whom_another_stacks_published_port_admits(api, ids):
+    body = service_body("bank", "door")
+    body["EndpointSpec"] = {"Ports": [{"PublishedPort": 7070, "TargetPort": 80}]}
+    assert (await ask(api, "POST", "/services/create", body)).status == 201
+    reply = await ask_as(api, VIEWER, "GET", f"{WHY}?from=198.51.100.9&to=nodes&port=7070")
+    assert reply.status == 403
+    assert b"bank" not in reply.body

@@ -28,7 +28,7 @@ def write_file(cluster, **settings):
 async def run(cluster, line, *, fails=False):
     result = await trio.to_thread.run_sync(partial(cluster.cli, *line.split()))
     assert bool(result.status) == fails, result.err
-    return result.err
+    return result.out + result.err
 
 
 @pytest.fixture
