@@ -136,9 +136,14 @@ def host_problem(sidecar: Mapping[str, str], main: Mapping[str, str]) -> str:
     if not closes_host(sidecar) or closes_host(main):
         return ""
     return (
-        "a sidecar shares the policy of its main service, which leaves the nodes open; "
+        "a sidecar shares the policy of its main service; "
         f"set {HOST.name}=closed on {main_name_in(sidecar)}"
     )
+
+
+def had_closed_host(sidecar: "ServiceSpec", old: "ServiceSpec | None") -> bool:
+    """Whether a sidecar has that label already. Releases up to 0.4 accepted it in any group."""
+    return old is not None and closes_host(old.labels) and main_name(old) == main_name(sidecar)
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

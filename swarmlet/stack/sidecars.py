@@ -6,7 +6,6 @@ from typing import Final
 from swarmlet.model import sidecars
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.network_policies.labels import HOST
 from swarmlet.stack.dependencies import Dependency, DependencyCondition
 from swarmlet.stack.extensions import label_locations
 from swarmlet.stack.reader import FieldReader
@@ -61,8 +60,6 @@ def check_groups(services: FieldReader, specs: Sequence[Json]) -> None:
             _refuse(reader, f"there is no service {short}, or its profile is off{hint}")
         elif root := sidecars.main_name_in(by_name[main]["Labels"]):
             _refuse(reader, _chain_reason(name, short, root.removeprefix(prefix)))
-        elif reason := sidecars.host_problem(spec["Labels"], by_name[main]["Labels"]):
-            _refuse(reader, reason, HOST.name)
         elif _has_own_replicas(reader, spec, by_name[main]):
             reason = f"a sidecar has one task beside each task of {short}"
             reader.child("deploy").ignore("replicas", reason)
@@ -84,8 +81,8 @@ def _has_own_replicas(reader: FieldReader, spec: Json, main: Json) -> bool:
     return is_written and spec["Mode"] != main["Mode"]
 
 
-def _refuse(service: FieldReader, reason: str, label: str = sidecars.OF.name) -> None:
-    location = label_locations(service).get(label)
+def _refuse(service: FieldReader, reason: str) -> None:
+    location = label_locations(service).get(sidecars.OF.name)
     if location is None:
         service.refuse("network_mode", reason)
     else:

@@ -47,8 +47,9 @@ from swarmlet.cli.stacks.treatments import Treatment, treated_services
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
 from swarmlet.errors import FailedPrecondition, SwarmletError
-from swarmlet.model import host_access
+from swarmlet.model import host_access, sidecars
 from swarmlet.model.json_types import Json
+from swarmlet.model.network_policies.labels import HOST
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.volumes import labels as volume_labels
@@ -267,6 +268,7 @@ def _require_workable(
     current = {name: service.details.spec for name, service in existing.items()}
     meaning.require_same_data(app, desired, current)
     _require_backup_places(app, desired, current)
+    _require_closed_groups(app, desired, current)
     if loaded.as_compose:
         require_privileges(app, loaded.stack.services)
     else:
@@ -296,6 +298,20 @@ def _require_backup_places(
             if backups.get("Place"):
                 return
             raise InvalidSpec(f"service {name}: {reason}", advice=volume_labels.GIVE_PLACE)
+
+
+def _require_closed_groups(
+    app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
+) -> None:
+    """The cluster cannot refuse a sidecar's closed host: it gets the main service afterwards."""
+    specs = {**current, **desired}
+    for name, spec in desired.items():
+        main = specs.get(sidecars.main_name(spec))
+        if main and (reason := sidecars.host_problem(spec.labels, main.labels)):
+            message = f"{HOST.name} of {name} has no effect: {reason}"
+            if not sidecars.had_closed_host(spec, current.get(name)):
+                raise InvalidSpec(message, why="nothing was deployed")
+            app.warn(message)
 
 
 def _name_unchecked(app: App, images: Sequence[str]) -> None:

@@ -22,7 +22,7 @@ from swarmlet.model.network_policies.labels import (
 )
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
-from swarmlet.model.sidecars import host_problem, is_sidecar, main_name
+from swarmlet.model.sidecars import had_closed_host, host_problem, is_sidecar, main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import DeploymentState, stack_of
 from swarmlet.state import formats
@@ -170,9 +170,8 @@ def require_closed_group(view: StoreView, spec: ServiceSpec, old: ServiceSpec | 
     """
     service = Service(id="", spec=spec)
     if main := main_of(view, service):
-        is_stored = old is not None and closes_host(old.labels) and main_name(old) == main.spec.name
         reason = host_problem(spec.labels, enforced_spec(view, main).labels)
-        if reason and not is_stored:
+        if reason and not had_closed_host(spec, old):
             raise InvalidInput(f"Labels.{HOST.name}: {reason}")
     stack = stack_of(spec)
     will_be_closed = has_deployer(view, stack) and not grants_of(view, stack).of(OPEN_HOST)

@@ -38,9 +38,11 @@ async def test_a_file_closes_the_host_of_a_sidecar_only_with_that_of_its_main_se
     write_file(cluster, vpn={})
     await run(cluster, f"{DEPLOY} shop")
     write_file(cluster, vpn={}, app=app)
-    assert "x-swarmlet.policy.host: a sidecar" in await run(cluster, f"{DEPLOY} shop", fails=True)
+    assert "closed on shop_vpn" in await run(cluster, f"{DEPLOY} shop", fails=True)
     write_file(cluster, vpn={"policy": CLOSED}, app=app)
     assert "policy.host of" not in await run(cluster, f"{DEPLOY} -d shop")
+    write_file(cluster, vpn={}, app=app)  # a sidecar that runs so already blocks no deployment
+    assert "host of shop_app has no effect" in await run(cluster, f"{DEPLOY} --dry-run shop")
 
 
 async def test_a_closed_host_that_an_older_release_stored_is_reported_and_blocks_nothing(cluster):
