@@ -2,10 +2,9 @@
 
 from collections.abc import Sequence
 
-from swarmlet.model.loosening.changes import loosened_guards
-from swarmlet.model.loosening.findings import Loosening
-from swarmlet.model.loosening.routes import host_names, matching_names
+from swarmlet.model.loosening import Loosening
 from swarmlet.model.objects import Service
+from swarmlet.model.service_guards import loosened_guards, names_at_stake
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.store import StoreView
@@ -21,7 +20,7 @@ def loosened_in(
 
 def neighbours(view: StoreView, specs: Sequence[ServiceSpec]) -> list[Service]:
     """The main services of these specs, and the services with routes for their host names."""
-    names = {name for host in host_names(specs) for name in matching_names(host)}
+    names = names_at_stake(specs)
     owners = {owner for name in names for owner, _ in view.routes.of_host(name).values()}
     mains = (view.service_by_name(main_name(spec)) for spec in specs)
     return list(filter(None, (*map(view.service, sorted(owners)), *mains)))

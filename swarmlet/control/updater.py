@@ -37,7 +37,6 @@ from swarmlet.model.defaults import (
 )
 from swarmlet.model.external_proxies import rollback_config
 from swarmlet.model.https.routes import has_routes, with_guards_of, with_routes_of
-from swarmlet.model.loosening.changes import loosened_guards
 from swarmlet.model.naming import without_task_prefix
 from swarmlet.model.objects import (
     THE_CLUSTER,
@@ -51,6 +50,7 @@ from swarmlet.model.objects import (
     WaitCause,
 )
 from swarmlet.model.paths import name_some
+from swarmlet.model.service_guards import loosened_guards
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant

@@ -6,7 +6,6 @@ from typing import Final
 
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
-from swarmlet.model.network_policies.labels import HOST, closes_host
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import STEPS
 from swarmlet.model.specs import ServiceSpec
@@ -126,24 +125,6 @@ def release_problem(main: "ServiceSpec", sidecar: "ServiceSpec") -> str:
         f"in a release of {main.name} ({STEPS.name}), two tasks of {sidecar.name} would write "
         f"volume {written[0]}; if that does no harm, set {POLICY.name}=none on {sidecar.name}"
     )
-
-
-def host_problem(sidecar: Mapping[str, str], main: Mapping[str, str]) -> str:
-    """Why the labels of a sidecar cannot close the host, given those of its main service; or "".
-
-    Nodes tell tasks apart by their addresses, and a group has only those of its main task.
-    """
-    if not closes_host(sidecar) or closes_host(main):
-        return ""
-    return (
-        "a sidecar shares the policy of its main service; "
-        f"set {HOST.name}=closed on {main_name_in(sidecar)}"
-    )
-
-
-def had_closed_host(sidecar: "ServiceSpec", old: "ServiceSpec | None") -> bool:
-    """Whether a sidecar has that label already. Releases up to 0.4 accepted it in any group."""
-    return old is not None and closes_host(old.labels) and main_name(old) == main_name(sidecar)
 
 
 def _problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

@@ -35,6 +35,7 @@ MAY_IMPORT_ANY: Final = (
     "swarmlet.display",
     "swarmlet.features.all",
     "swarmlet.features.leader_tasks",
+    "swarmlet.model.service_guards",
     "swarmlet.model.service_labels",
     "swarmlet.state.commands",
     "swarmlet.state.formats",

@@ -49,6 +49,7 @@ from swarmlet.display.ports import port_ranges
 from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model import host_access, sidecars
 from swarmlet.model.json_types import Json
+from swarmlet.model.network_policies.groups import had_closed_host, host_problem
 from swarmlet.model.network_policies.labels import HOST
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import PortConfig, ServiceSpec
@@ -307,9 +308,9 @@ def _require_closed_groups(
     specs = {**current, **desired}
     for name, spec in desired.items():
         main = specs.get(sidecars.main_name(spec))
-        if main and (reason := sidecars.host_problem(spec.labels, main.labels)):
+        if main and (reason := host_problem(spec.labels, main.labels)):
             message = f"{HOST.name} of {name} has no effect: {reason}"
-            if not sidecars.had_closed_host(spec, current.get(name)):
+            if not had_closed_host(spec, current.get(name)):
                 raise InvalidSpec(message, why="nothing was deployed")
             app.warn(message)
 

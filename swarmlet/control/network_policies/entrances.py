@@ -37,7 +37,7 @@ class Entrance(NamedTuple):
         return f"{way}{mode} leads to port {port_text(*self.target)} of {self.service.spec.name}"
 
 
-class Destination(NamedTuple):
+class EntryPlace(NamedTuple):
     """Where a client connects. Without a ``node`` or an ``address``, any will do."""
 
     node: Node | None = None
@@ -66,7 +66,7 @@ def node_at(view: StoreView, address: str) -> Node | None:
     return None
 
 
-def obstacle(view: StoreView, entrance: Entrance, client: str, at: Destination) -> str:
+def obstacle(view: StoreView, entrance: Entrance, client: str, at: EntryPlace) -> str:
     """What keeps a client's address from using an entrance, apart from policies; or ""."""
     if entrance.route:
         if at.node and not runs_proxy(view.cluster_labels, at.node):
@@ -88,7 +88,7 @@ def _unlisted(client: str, ranges: Iterable[str] | None, label: str) -> str:
     return f"{label} does not list {client}"
 
 
-def _published_elsewhere(view: StoreView, entrance: Entrance, client: str, at: Destination) -> str:
+def _published_elsewhere(view: StoreView, entrance: Entrance, client: str, at: EntryPlace) -> str:
     addresses = publish_addresses(entrance.service.spec.labels, entrance.outer[0])
     version = ip_address(client).version
     own = addresses.ipv4 if version == 4 else addresses.ipv6

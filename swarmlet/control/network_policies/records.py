@@ -7,6 +7,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.access.grants import OPEN_HOST
 from swarmlet.model.forwarding import NetworkPolicy, PublishedPort, ServiceRecord
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.network_policies.groups import had_closed_host, host_problem
 from swarmlet.model.network_policies.labels import (
     FROM,
     HOST,
@@ -22,7 +23,7 @@ from swarmlet.model.network_policies.labels import (
 )
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
-from swarmlet.model.sidecars import had_closed_host, host_problem, is_sidecar, main_name
+from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import DeploymentState, stack_of
 from swarmlet.state import formats

@@ -8,8 +8,8 @@ from typing import Final, NamedTuple
 from swarmlet.control import allowed_clients
 from swarmlet.control.access.client_rights import FOREIGN_SERVICE, is_hidden_from
 from swarmlet.control.network_policies.entrances import (
-    Destination,
     Entrance,
+    EntryPlace,
     entrances_of,
     node_at,
     obstacle,
@@ -257,7 +257,7 @@ def _explain_from_outside(
     if dead_end := _dead_end(view, client.name, target):
         return _connection_report(client.name, target, where, [dead_end], allowed=False)
     if isinstance(target, Service):
-        at = Destination()
+        at = EntryPlace()
         entrances = _entrances_to_service(view, target, port)
     else:
         at = _destination(view, visible, target)
@@ -308,11 +308,11 @@ def _entrances_at_nodes(
     return own
 
 
-def _destination(view: StoreView, visible: StoreView, end: Node | str) -> Destination:
+def _destination(view: StoreView, visible: StoreView, end: Node | str) -> EntryPlace:
     if isinstance(end, Node):
-        return Destination(end)
+        return EntryPlace(end)
     if end == PolicyPeer.NODES:
-        return Destination()
+        return EntryPlace()
     node = node_at(view, end)
     published_at = (
         publish_addresses(s.spec.labels, p.key) for s in visible.services() for p in s.ports
@@ -322,7 +322,7 @@ def _destination(view: StoreView, visible: StoreView, end: Node | str) -> Destin
             f"the cluster does not know {end} as an address of a node",
             advice="name a node or a service as the server, or write nodes for any node",
         )
-    return Destination(node, end)
+    return EntryPlace(node, end)
 
 
 def _without_entrance(

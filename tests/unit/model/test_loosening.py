@@ -1,8 +1,8 @@
 """Which changes of services let pass what a guard has refused."""
 
 import pytest
-from swarmlet.model.loosening.changes import loosened_guards
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.service_guards import loosened_guards
 from swarmlet.model.specs import EndpointSpec, PortConfig, ServiceSpec
 
 from tests.fakes.routes import route_labels

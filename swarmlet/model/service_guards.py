@@ -1,10 +1,14 @@
-"""The one definition of "loosened", which every command that changes services asks."""
+"""The one definition of "loosened", which every command that changes services asks.
+
+This is the list of the features that guard a service. Each compares its own labels.
+"""
 
 from collections.abc import Iterable, Mapping
 
-from swarmlet.model.loosening.connections import loosened_policy, loosened_ports
-from swarmlet.model.loosening.findings import Loosening
-from swarmlet.model.loosening.routes import loosened_routes
+from swarmlet.model.https.loosening import host_names, loosened_routes, matching_names
+from swarmlet.model.https.routes import declared_routes
+from swarmlet.model.loosening import Loosening
+from swarmlet.model.network_policies.loosening import loosened_policy, loosened_ports
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
 
@@ -32,6 +36,16 @@ def loosened_guards(
     for each in found:
         unique.setdefault((each.subject, each.guard), each)
     return list(unique.values())
+
+
+def names_at_stake(specs: Iterable[ServiceSpec]) -> set[str]:
+    """The host names under which other services can gain or lose requests by these specs."""
+    return {name for host in host_names(specs) for name in matching_names(host)}
+
+
+def changes_routes(before: Iterable[ServiceSpec], after: Iterable[ServiceSpec]) -> bool:
+    old = {route for spec in before for route in declared_routes(spec)}
+    return old != {route for spec in after for route in declared_routes(spec)}
 
 
 def _policy_holder(spec: ServiceSpec, services: Mapping[str, ServiceSpec]) -> ServiceSpec:

@@ -10,7 +10,7 @@ from typing import Final
 
 from swarmlet.model.https.options import ALLOW, GUARDS, MAX_BODY, RATE_LIMIT
 from swarmlet.model.https.routes import RouteRecord, declared_routes
-from swarmlet.model.loosening.findings import Loosening, added_ranges, dropped, widened
+from swarmlet.model.loosening import Loosening, added_ranges, dropped, widened
 from swarmlet.model.specs import ServiceSpec
 
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600}

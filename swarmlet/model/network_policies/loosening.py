@@ -4,7 +4,7 @@ from collections.abc import Iterator, Sequence
 
 from swarmlet.model.allowed_clients import ALLOW, allowed_ranges
 from swarmlet.model.labels import Label
-from swarmlet.model.loosening.findings import Loosening, added_ranges, dropped, widened
+from swarmlet.model.loosening import Loosening, added_ranges, dropped, widened
 from swarmlet.model.network_policies.decision import address_ranges
 from swarmlet.model.network_policies.labels import (
     FROM,

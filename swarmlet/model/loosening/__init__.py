@@ -1,1 +1,0 @@
-"""Which guards a change of services loosens (docs/guards.md)."""

@@ -1,0 +1,25 @@
+"""What ``policy.host`` means on a sidecar (docs/sidecars.md)."""
+
+from collections.abc import Mapping
+
+from swarmlet.model.network_policies.labels import HOST, closes_host
+from swarmlet.model.sidecars import main_name, main_name_in
+from swarmlet.model.specs import ServiceSpec
+
+
+def host_problem(sidecar: Mapping[str, str], main: Mapping[str, str]) -> str:
+    """Why the labels of a sidecar cannot close the host, given those of its main service; or "".
+
+    Nodes tell tasks apart by their addresses, and a group has only those of its main task.
+    """
+    if not closes_host(sidecar) or closes_host(main):
+        return ""
+    return (
+        "a sidecar shares the policy of its main service; "
+        f"set {HOST.name}=closed on {main_name_in(sidecar)}"
+    )
+
+
+def had_closed_host(sidecar: ServiceSpec, old: ServiceSpec | None) -> bool:
+    """Whether a sidecar has that label already. Releases up to 0.4 accepted it in any group."""
+    return old is not None and closes_host(old.labels) and main_name(old) == main_name(sidecar)
