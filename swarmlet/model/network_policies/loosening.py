@@ -15,6 +15,13 @@ from swarmlet.model.network_policies.labels import (
     PolicyRule,
     closes_host,
 )
+from swarmlet.model.paths import name_some
+from swarmlet.model.publish_addresses import (
+    ADDRESS,
+    EVERYWHERE,
+    PublishAddresses,
+    publish_addresses,
+)
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stacks import stack_of
 
@@ -64,20 +71,31 @@ def _is_covered(rule: PolicyRule, earlier: Sequence[PolicyRule]) -> bool:
 
 
 def loosened_ports(old: ServiceSpec, new: ServiceSpec) -> Iterator[Loosening]:
-    """Compare the allowed clients by the tasks' port, which may be published under a new number."""
-    if ALLOW.name not in old.labels:
+    """Compare addresses and allowed clients by the tasks' port, which may get a new number."""
+    if ALLOW.name not in old.labels and ADDRESS.name not in old.labels:
         return
     by_number = {(port.key, port.target_key): port for port in old.ports}
     by_target = {port.target_key: port for port in old.ports}
     for port in new.ports:
         earlier = by_number.get((port.key, port.target_key)) or by_target.get(port.target_key)
-        before = allowed_ranges(old.labels, *earlier.key) if earlier else None
-        after = allowed_ranges(new.labels, *port.key)
-        if before is None or before == after:
+        if earlier is None:
             continue
         number = f"{port.published_port or port.target_port}/{port.key[0]}".removesuffix("/tcp")
         subject = f"port {number} of {new.name}"
+        was_at = publish_addresses(old.labels, earlier.key)
+        if _is_bound(was_at) and not _is_bound(publish_addresses(new.labels, port.key)):
+            text = f"{subject} is published at every address, not only at {name_some(was_at.shown)}"
+            yield Loosening(subject, ADDRESS.name, text)
+        before = allowed_ranges(old.labels, *earlier.key)
+        after = allowed_ranges(new.labels, *port.key)
+        if before is None or before == after:
+            continue
         if after is None:
             yield dropped(subject, ALLOW.name)
         elif added := added_ranges(before, after):
             yield widened(subject, ALLOW.name, added)
+
+
+def _is_bound(addresses: PublishAddresses) -> bool:
+    """Whether a port is published, but only at single addresses such as 127.0.0.1."""
+    return any(addresses) and set(addresses).isdisjoint(EVERYWHERE)

@@ -132,3 +132,11 @@ def test_publishing_the_port_of_a_guarded_route_is_reported_once():
     new = publishing(81, old.labels)
     assert loosened([old], [new]) == "port 8080 of web password"
     assert loosened([new], [new]) == ""
+
+
+def test_a_port_at_loopback_that_becomes_public_is_reported():
+    private = publishing(81, {"swarmlet.publish.address": "127.0.0.1"})
+    public = publishing(81, {"swarmlet.publish.address": "0.0.0.0"})
+    assert loosened([private], [publishing(81, {})]) == "port 81 of web address"
+    assert loosened([private], [public]) == "port 81 of web address"
+    assert loosened([public], [private]) == loosened([private], [private]) == ""
