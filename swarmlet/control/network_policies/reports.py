@@ -314,6 +314,9 @@ def _destination(view: StoreView, visible: StoreView, end: Node | str) -> EntryP
     if end == PolicyPeer.NODES:
         return EntryPlace()
     node = node_at(view, end)
+    holders = [n for n in view.nodes() if n.description and end in n.description.addresses]
+    if node is None and holders:  # a public address, or a floating one, which any holder may get
+        return EntryPlace(holders[0] if len(holders) == 1 else None, end)
     published_at = (
         publish_addresses(s.spec.labels, p.key) for s in visible.services() for p in s.ports
     )

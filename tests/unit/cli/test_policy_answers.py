@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.control.network_policies.records import PolicyDependants
+from swarmlet.model.objects import ADDRESS_PLUGIN, Plugin
+from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.fakes.deployers import upgrade_nodes
 from tests.unit.cli.stacks.test_loosened_guards import DEPLOY, run, write_file
@@ -73,6 +75,18 @@ async def test_a_node_that_serves_no_routes_is_no_way_to_a_route(cluster):
     await run(cluster, "update --http-nodes node.labels.edge==true")
     said = await run(cluster, "network why 198.51.100.9 n1 --port 443", fails=True)
     assert "n1 serves no routes" in said
+
+
+async def test_a_node_can_be_named_by_a_public_address_that_it_does_not_advertise(cluster):
+    await run(cluster, f"{CREATE} web -p 8080:80 app:1")
+    line = "network why 198.51.100.9 203.0.113.5 --port 8080"
+    assert "does not know 203.0.113.5" in await run(cluster, line, fails=True)
+    [node] = cluster.store.nodes()
+    description = replace(
+        node.description, plugins=(Plugin(type=ADDRESS_PLUGIN, name="203.0.113.5"),)
+    )
+    await cluster.propose(ChangeNodes(changes=(NodeChange(id=node.id, description=description),)))
+    assert "may reach" in await run(cluster, line)
 
 
 PORT = "-p 8080:80"
