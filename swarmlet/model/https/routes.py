@@ -181,6 +181,11 @@ class RouteRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
         return {guard.name: labels[guard.name] for guard in options.GUARDS if guard.read(labels)}
 
     @property
+    def has_limit(self) -> bool:
+        """Whether the route limits the rate or the size of requests."""
+        return any(limit.read(self.labels) for limit in (options.RATE_LIMIT, options.MAX_BODY))
+
+    @property
     def names(self) -> tuple[str, ...]:
         """All host names of the route, the redirecting ones included."""
         return self.hosts + self.redirect_from

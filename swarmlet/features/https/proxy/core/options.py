@@ -8,8 +8,8 @@ import re
 import zlib
 from collections.abc import Iterator, Sequence
 from typing import Final
-from urllib.parse import unquote_to_bytes
 
+from swarmlet.features.https.proxy.core import spellings
 from swarmlet.features.https.proxy.core.access import range_lines
 from swarmlet.features.https.proxy.core.plan import PlannedRoute, user_headers
 from swarmlet.model.https import options
@@ -17,7 +17,7 @@ from swarmlet.model.https import options
 #: The status and the text of each answer by which the proxy refuses a request.
 REFUSALS: Final = {
     "options": (503, "This node cannot read the options of the route."),
-    "spelling": (400, "This spelling of the host name or path could bypass a guard."),
+    "spelling": (400, "This spelling of the host name or path could bypass a guard or a limit."),
     "address": (403, "The route is closed to this address."),
     "rate": (429, "This address has sent too many requests."),
     "maintenance": (503, "The route is closed for maintenance."),
@@ -26,14 +26,6 @@ REFUSALS: Final = {
     "password": (401, "The user or password is missing or wrong."),
     "login": (503, "The login service cannot be asked."),
 }
-
-#: Replacements that normalize a decoded path in each way that an application might.
-_SIMPLIFICATIONS: Final = (
-    (r"[\\?#]", "/"),
-    (";[^/]*", ""),
-    ("/[/ ]+", "/"),
-    ("([^/. ])[. ]+/", r"\1/"),
-)
 
 #: How many cookies a login service can set while it admits a request.
 _LOGIN_COOKIES: Final = 8
@@ -53,7 +45,8 @@ def _literal(text: str) -> str:
 def _refuse(reason: str, *conditions: str, reply: str = "") -> Iterator[str]:
     """Rules that refuse a request if it meets any condition, and record the reason for the log."""
     status, text = REFUSALS[reason]
-    yield f"http-request set-var(txn.why) str({reason}) if {' || '.join(conditions)}"
+    for condition in conditions:  # together, they could exceed HAProxy's 64 words in a line
+        yield f"http-request set-var(txn.why) str({reason}) if {condition}"
     page = "" if "content-type" in reply else f'content-type text/plain string "{text}\\n"'
     yield f"http-request return status {status} {page} {reply} if {{ var(txn.why) -m found }}"
 
@@ -63,7 +56,7 @@ def backend_rules(route: PlannedRoute) -> Iterator[str]:
     labels = route.record.labels
     if not route.is_readable:
         yield from _refuse("options", "TRUE")
-    if route.is_near_guard:
+    if route.is_near_guard or route.is_near_limit:
         yield from _spelling_rules(route)
     if options.ALLOW.read(labels):
         yield from _refuse("address", f"!{{ var(txn.client) -m ip -f {route.name}.allowed }}")
@@ -97,33 +90,9 @@ def _login_rules(route: PlannedRoute, login: options.Login) -> Iterator[str]:
 
 
 def _spelling_rules(route: PlannedRoute) -> Iterator[str]:
-    """Refuse a request that an application could read as one for another, guarded route."""
-    path = "var(txn.plain)"
-    odd = "-m reg '[[:cntrl:]]'"
-    steps = (f"regsub(\"'{old}'\",\"'{new}'\",g)" for old, new in _SIMPLIFICATIONS)
-    simplify = ",".join(steps).replace("\\", "\\\\")
-    yield "http-request set-var(txn.once) path,url_dec"
-    yield "http-request set-var(txn.plain) var(txn.once)"
-    # This fails for a text such as 100%, which then stays as it is.
-    yield "http-request set-var(txn.plain) var(txn.once),url_dec"
-    yield f"http-request set-var(txn.simple) {path},lower,concat(/),{simplify}"
-    owner = "concat(,txn.simple),hex,map_beg"
-    yield f"http-request set-var(txn.owner) var(txn.host),{owner}(guarded-hosts.map)"
-    yield (
-        f"http-request set-var(txn.owner) var(txn.host),field(2,.,0),{owner}(guarded-wildcards.map)"
-        " unless { var(txn.owner) -m found }"
-    )
-    yield from _refuse(
-        "spelling",
-        "!{ req.fhdr(host) -m reg '^[A-Za-z0-9._-]+(:[0-9]*)?$' }",
-        "!{ var(txn.simple) -m beg / }",
-        # Some servers remove a parameter before they decode, and others afterwards.
-        r"{ path -i -m reg ';[^/;]*(%2f|%5c|%25|%3f|%23|\\)' %00 }",
-        f"{{ var(txn.once) {odd} %00 }}",
-        f"{{ {path} -i {odd} '%[0-9a-fu][0-9a-f]' }}",
-        "{ var(txn.simple) -m reg '/[. ]+/' }",
-        f"{{ var(txn.owner) -m found }} !{{ var(txn.owner) -m str open {route.name} }}",
-    )
+    """Refuse a request that an application could read as one for a guarded or limited route."""
+    yield from spellings.reading_rules(route)
+    yield from _refuse("spelling", *spellings.bypasses(route))
     # Frameworks take the path from the first two, and many read "_" in a name as "-".
     forged = "|".join(("x-original-(ur[il]|method)", "x-rewrite-url", *route.forged_headers))
     yield f"http-request del-header '^({re.sub('[_-]', '.', forged)})$' -m reg"
@@ -173,21 +142,11 @@ def rate_table(route: PlannedRoute) -> Iterator[str]:
 
 def option_files(routes: Sequence[PlannedRoute]) -> dict[str, list[str]]:
     """The lists, maps and pages that the rules read."""
-    files: dict[str, list[str]] = {}
-    owners: dict[str, dict[str, str]] = {"guarded-hosts.map": {}, "guarded-wildcards.map": {}}
-    # Where two paths are spellings of each other, the guarded route owns both.
-    near = (route for route in routes if route.is_near_guard)
-    for route in sorted(near, key=lambda route: bool(route.record.guards)):
+    files = spellings.spelling_files(routes)
+    for route in routes:
         record = route.record
-        path = unquote_to_bytes(unquote_to_bytes(record.path)).lower() + b"/"
-        for old, new in _SIMPLIFICATIONS:
-            path = re.sub(old.encode(), new.encode(), path)
-        for host in record.hosts:
-            table = owners[f"guarded-{'wildcards' if host.startswith('*.') else 'hosts'}.map"]
-            key = (host.removeprefix("*.").encode() + path).hex().upper()
-            table[key] = route.name if record.guards else "open"
         if record.guards:
             files[f"{route.name}.allowed"] = list(range_lines(options.ALLOW.get(record.labels, ())))
             files[f"{route.name}.users"] = list(filter(str.isalnum, record.passwords))
             files[f"{route.name}.html"] = [options.MAINTENANCE.get(record.labels, "")]
-    return files | {name: list(map(" ".join, table.items())) for name, table in owners.items()}
+    return files

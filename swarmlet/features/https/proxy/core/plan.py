@@ -58,6 +58,8 @@ class PlannedRoute(NamedTuple):
     has_canaries: bool = False
     canary_header: tuple[str, str] | None = None
     is_near_guard: bool = False
+    #: Whether another path of one of its host names has a limit.
+    is_near_limit: bool = False
     #: The name of the route to its login service; "" if that is missing.
     login: str = ""
     #: The headers that login services set for the service, so that no client may.
@@ -107,7 +109,7 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
     names = guarded_names(record for service in routed for record in service.routes)
     planned = [(service.name, list(_routes_of(tables, service, names))) for service in routed]
     by_service = dict(planned)
-    routes = [route for _, group in planned for route in group]
+    routes = list(_mark_near_limits([route for _, group in planned for route in group]))
     logins: dict[str, PlannedRoute] = {}
     for index, route in enumerate(routes):
         login = options.LOGIN.read(route.record.labels)
@@ -116,6 +118,27 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
             logins[asked.name] = asked
             routes[index] = route._replace(login=asked.name)
     return (*routes, *logins.values())
+
+
+def _mark_near_limits(routes: list[PlannedRoute]) -> Iterator[PlannedRoute]:
+    """Only these routes check spellings for a limit, so a limit on a whole site refuses no path."""
+    limited = defaultdict[str, set[str]](set)
+    limited_below = defaultdict[str, set[str]](set)
+    for record in (route.record for route in routes if route.record.has_limit):
+        for host in record.hosts:
+            limited[host].add(record.path)
+            limited_below[_wildcard_of(host)].add(record.path)
+    for route in routes:
+        paths = set[str]()
+        for host in route.record.hosts:
+            paths |= limited[host] | limited_below[host]
+            if route.record.path:  # otherwise the name leaves no path to a wildcard's routes
+                paths |= limited[_wildcard_of(host)]
+        yield route._replace(is_near_limit=bool(paths - {route.record.path}))
+
+
+def _wildcard_of(host: str) -> str:
+    return f"*.{host.partition('.')[2]}"
 
 
 def _login_route(routes: list[PlannedRoute], port: int) -> PlannedRoute:
