@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.evictions import slot_name
 from swarmlet.model.constraints import node_matches
+from swarmlet.model.https.older_options import unreadable_by_0_4
 from swarmlet.model.https.routes import changed_ports
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.paths import name_some
@@ -93,8 +94,10 @@ def standby_notes(view: StoreView, service: Service) -> Iterator[str]:
 
 def _ignored_by_older_nodes(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
     names = set_since_0_5(spec)
-    if not names or is_optional(spec.task_template):
-        return  # with optional readiness, no older node gets a task
+    if is_optional(spec.task_template):  # then older nodes get no task, but they serve the routes
+        names = unreadable_by_0_4(spec.labels)
+    if not names:
+        return
     if older := [node.display_name for node in view.nodes() if node.is_before_0_5]:
         yield f"{', '.join(names)} does not hold on {name_some(older)}: upgrade swarmlet there"
 

@@ -1,7 +1,7 @@
 """How a feature declares its labels. :mod:`.service_labels` lists all of them."""
 
 import enum
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from swarmlet.model.quantities import quote_input
@@ -45,6 +45,8 @@ class Label(NamedTuple, Generic[_T]):
     strict: bool = False
     #: The value is a list with commas, so its option can be repeated.
     is_list: bool = False
+    #: Makes the label's text of the values of a repeated option.
+    join: Callable[[Sequence[str]], str] = ",".join
 
     def read(self, labels: Mapping[str, str]) -> _T | None:
         """The parsed value; None if absent or malformed (older versions store any text)."""

@@ -29,6 +29,7 @@ from swarmlet.model.access import viewer_socket
 from swarmlet.model.https import acme_settings
 from swarmlet.model.https import routes as http_routes
 from swarmlet.model.https import settings as http_settings
+from swarmlet.model.https.older_options import unreadable_by_0_4
 from swarmlet.model.images import store as images
 from swarmlet.model.labels import LabelGroup, Place
 from swarmlet.model.logs import settings as log_settings
@@ -86,7 +87,7 @@ def set_since_0_5(spec: "ServiceSpec") -> list[str]:
         basic_labels.LINKS,
         host_access.NAMESPACES,
     )
-    return [label.name for label in newer if label.read(labels)]
+    return [label.name for label in newer if label.read(labels)] + unreadable_by_0_4(spec.labels)
 
 
 def problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:

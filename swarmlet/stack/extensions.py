@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
 from swarmlet.model import label_places
-from swarmlet.model.https import options
+from swarmlet.model.https import headers, options
 from swarmlet.model.https.routes import unnumbered
 from swarmlet.model.labels import Place
 from swarmlet.model.network_policies import labels as network_policy
@@ -42,6 +42,10 @@ _ROUTE_WANTED: Final = "a route is wanted, such as {hosts: [shop.example.com], p
 _POLICY_LISTS: Final = (network_policy.FROM.name, network_policy.TO.name)
 
 _ROUTE_GUARDS: Final = (options.ALLOW.name, options.PASSWORD.name, options.LOGIN.name)
+
+_HEADERS: Final = (options.REQUEST_HEADERS.name, options.RESPONSE_HEADERS.name)
+#: The settings whose value may be a mapping.
+_MAPPINGS: Final = (*_HEADERS, options.REDIRECT_PATHS.name)
 
 KeyPath = Sequence[str | int]
 
@@ -82,7 +86,7 @@ def convert_extensions(deploy: FieldReader) -> ExtensionLabels:
             remedy = "write none" if label in _POLICY_LISTS else "give one"
             message = f"an empty value would allow everything; {remedy}, or remove the key"
             deploy.findings.report(leaf.mark, path, message)
-        elif text := _text(leaf):
+        elif text := _header_text(leaf) if label in _HEADERS else _text(leaf):
             _check_items(label, leaf, path, deploy.findings)
             owner = labels.service if label in SETTINGS[Place.SERVICE] else labels.container
             owner[PREFIX + name] = text
@@ -140,9 +144,7 @@ def _leaves(node: YamlNode, name: str, path: str) -> Iterator[tuple[str, str, Ya
     if name == "http" and isinstance(node.value, list):
         for index, route in enumerate(node.items):
             yield from _leaves(route, f"http.{index + 1}", f"{path}[{index}]")
-    elif isinstance(node.value, dict) and not name.endswith(
-        (".request-headers", ".response-headers")
-    ):
+    elif isinstance(node.value, dict) and unnumbered(PREFIX + name) not in _MAPPINGS:
         for key, child in node.fields.items():
             yield from _leaves(child, f"{name}.{key}" if name else key, f"{path}.{key}")
     else:
@@ -152,10 +154,22 @@ def _leaves(node: YamlNode, name: str, path: str) -> Iterator[tuple[str, str, Ya
 def _text(node: YamlNode) -> str:
     if isinstance(node.value, bool):
         return str(node.value).lower()
-    if isinstance(node.value, dict):  # only headers are written as a mapping
-        values = {name: _text(value) for name, value in node.fields.items()}
-        return ",".join(f"{name}: {text}" if text else f"-{name}" for name, text in values.items())
+    if isinstance(node.value, dict):
+        return ",".join(f"{name}={value.text}" for name, value in node.fields.items())
     return ",".join(item.text for item in node.items or [node] if not item.blank)
+
+
+def _header_text(node: YamlNode) -> str:
+    """Each entry of a mapping or a list is one header, whatever commas its value has."""
+    if isinstance(node.value, dict):
+        return headers.header_label([(name, _text(value)) for name, value in node.fields.items()])
+    if not node.items:
+        return headers.join_headers([_text(node)])
+    entries = (item.text.strip() for item in node.items if not item.blank)
+    try:
+        return headers.header_label([headers.parse_header(entry) for entry in entries])
+    except ValueError:
+        return _text(node)  # the check of the items reports it
 
 
 # --- misspelt and misplaced ---------------------------------------------------------------------

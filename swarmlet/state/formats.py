@@ -71,6 +71,7 @@ V0_4: Final = 8
 #: A stored image names the stacks that built it or may use it, and a copy its architectures.
 #: A service can be stopped, and its history says which changes were made by hand.
 #: An attached container may be a one-off of a service.
+#: Routes can redirect paths and have an error page. Their headers and pages may be in any script.
 #: A published port may have addresses of its own.
 #: A restored cluster may be a rehearsal.
 #: A cluster can back up its state, and gives volumes a place for their backups.
@@ -93,7 +94,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2}
     | dict.fromkeys(("cause", "failed_task", "plain_reason", "by_hand"), V0_5),
-    RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4),
+    RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4)
+    | {"newer_options": V0_5},
     Service: {"scaling": V0_2},
     StoredImage: dict.fromkeys(("architectures", "open_to", "built_for"), V0_5),
     UpdateStatus: {

@@ -101,6 +101,8 @@ def apply(store: Store, batch: Batch, index: int) -> list[Outcome]:
         claims.record_earlier(store)
         confined_specs.mend(store)
         routes.apply_options(store)
+    elif store.format < formats.V0_5 <= batch.format:
+        routes.apply_options(store)
     store.format = max(store.format, batch.format)
     # The commands after a refused stop may build on it, so they are refused too.
     allowed = takewhile(lambda command: not budgets.overdraws(store, command), batch.commands)

@@ -9,6 +9,8 @@ import re
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeVar
 
+from swarmlet.model.https.headers import join_headers, parse_header_names, parse_headers
+from swarmlet.model.https.redirects import parse_redirects
 from swarmlet.model.labels import Label, one_of
 from swarmlet.model.networks import parse_ranges
 from swarmlet.model.quantities import parse_size, quote_input
@@ -20,15 +22,10 @@ _T = TypeVar("_T")
 SECRET: Final = "secret:"  # noqa: S105 - no password
 
 MAX_USERS: Final = 100
-#: The most bytes of the headers in one label, and of a maintenance page.
-MAX_HEADER_TEXT: Final = 4000
+#: The most bytes of a maintenance page or an error page.
 MAX_PAGE: Final = 16_000
 
 _NAME: Final = "[A-Za-z0-9][A-Za-z0-9_-]{0,63}"
-#: A comma before a header. After a space, a word such as "data:" still belongs to the value.
-_NEXT_HEADER: Final = rf",(?: +(?=[A-Z]|\w*-))?(?={_NAME}: |-{_NAME}(?:,|$))"
-#: The headers that delimit a message. A changed one would let a body pass as the next request.
-_FRAMING: Final = frozenset({"connection", "content-length", "transfer-encoding", "upgrade"})
 
 
 class Login(NamedTuple):
@@ -67,34 +64,6 @@ def _parse_login(text: str) -> Login:
     return Login(match[1], int(match[2] or 0), match[3])
 
 
-def _parse_header_name(text: str) -> str:
-    if not re.fullmatch(_NAME, text):
-        raise ValueError(f"{quote_input(text)} is not the name of a header")
-    if text.lower() in _FRAMING:
-        raise ValueError(f"the header {text} belongs to the connection, and cannot be changed")
-    return text.lower()
-
-
-def _parse_header_names(text: str) -> tuple[str, ...]:
-    names = text.replace(",", " ").split()
-    if not 1 <= len(names) <= 20:
-        raise ValueError("1 to 20 names of headers are wanted, such as Remote-User")
-    return tuple(map(_parse_header_name, names))
-
-
-def _parse_headers(text: str) -> dict[str, str]:
-    """The values of headers by name; "" removes one. Commas within a value stay in it."""
-    if len(text.encode(errors="replace")) > MAX_HEADER_TEXT:
-        raise ValueError(f"the headers may have {MAX_HEADER_TEXT} bytes together")
-    headers = {}
-    for entry in re.split(_NEXT_HEADER, text.strip()):
-        match = re.fullmatch(r"-([^:]+)|([^:]+): *([!-~][ -~]*)", entry)
-        if match is None:
-            raise ValueError(f"'Name: value' in ASCII or -Name is wanted, not {quote_input(entry)}")
-        headers[_parse_header_name(match[1] or match[2])] = match[3] or ""
-    return headers
-
-
 def _parse_rate(text: str) -> tuple[int, str]:
     match = re.fullmatch(r"([1-9][0-9]{0,6})/([smh])", text.strip())
     if match is None:
@@ -102,12 +71,31 @@ def _parse_rate(text: str) -> tuple[int, str]:
     return int(match[1]), match[2]
 
 
-def _parse_page(text: str) -> str:
-    """Parse the maintenance page; "" for ``false``. A bare word such as "off" is refused."""
+def _parse_page(text: str, wanted: str = "a page") -> str:
+    """A page's text or HTML. Visitors must not be shown a word like "off", or a file's name."""
     page = text.strip().encode(errors="replace").decode()
-    if len(page.encode()) > MAX_PAGE or not re.search("(?i)^(true|false)$|[ <]", page):
-        raise ValueError(f"true, false, or a page's HTML of up to {MAX_PAGE} bytes is wanted")
-    return {"true": "This site is down for maintenance.", "false": ""}.get(page.lower(), page)
+    if len(page.encode()) > MAX_PAGE:
+        raise ValueError(f"a page may have {MAX_PAGE} bytes, not {len(page.encode())}")
+    is_one_word = not re.search(r"[ \n<]", page)
+    # Chinese, Japanese and Thai have no spaces between their words.
+    is_sentence = not page.isascii() or page.endswith((".", "!"))
+    is_file = page.lower().endswith((".html", ".htm", ".txt"))
+    if is_one_word and (is_file or not is_sentence):
+        raise ValueError(
+            f"{wanted} is wanted, not {quote_input(text)}; give the text or the HTML itself, "
+            "such as '<p>Closed</p>'"
+        )
+    return page
+
+
+def _parse_maintenance(text: str) -> str:
+    """The maintenance page; "" for ``false``."""
+    word = text.strip().lower()
+    if word == "false":
+        return ""
+    if word == "true":
+        return "This site is down for maintenance."
+    return _parse_page(text, "true, false, or a page")
 
 
 def route_label(name: str, parse: Callable[[str], _T], metavar: str, text: str) -> Label[_T]:
@@ -133,23 +121,23 @@ LOGIN: Final = route_label(
 )
 LOGIN_HEADERS: Final = route_label(
     "swarmlet.http.login-headers",
-    _parse_header_names,
+    parse_header_names,
     "NAME,...",
     "Headers that the login service passes on.",
 )
 LOG: Final = route_label("swarmlet.http.log", parse_switch, "", "Keep each request for route logs.")
 REQUEST_HEADERS: Final = route_label(
     "swarmlet.http.request-headers",
-    _parse_headers,
+    parse_headers,
     "'NAME: VALUE',...",
     "Headers for the tasks; -NAME removes.",
-)
+)._replace(join=join_headers)
 RESPONSE_HEADERS: Final = route_label(
     "swarmlet.http.response-headers",
-    _parse_headers,
+    parse_headers,
     "'NAME: VALUE',...",
     "Headers for clients; -NAME removes.",
-)
+)._replace(join=join_headers)
 HSTS: Final = route_label(
     "swarmlet.http.hsts", parse_switch, "", "Tell browsers to use only HTTPS, for a year."
 )
@@ -176,14 +164,35 @@ RATE_LIMIT: Final = route_label(
 )
 MAINTENANCE: Final = route_label(
     "swarmlet.http.maintenance",
-    _parse_page,
+    _parse_maintenance,
     "true|PAGE",
     "Answer all requests with a page and status 503.",
+)
+ERROR_PAGE: Final = route_label(
+    "swarmlet.http.error-page",
+    _parse_page,
+    "PAGE",
+    "Text or HTML for the proxy's own 502, 503 and 504.",
+)
+REDIRECT_PATHS: Final = route_label(
+    "swarmlet.http.redirect-paths",
+    parse_redirects,
+    "PATH=TARGET,...",
+    "Paths that redirect to another path or a URL.",
 )
 
 OPTIONS: Final = (
     *(ALLOW, PASSWORD, LOGIN, LOGIN_HEADERS, LOG, REQUEST_HEADERS, RESPONSE_HEADERS, HSTS),
-    *(COMPRESS, STICKY_COOKIE, HTTP2, MAX_BODY, RATE_LIMIT, MAINTENANCE),
+    *(
+        COMPRESS,
+        STICKY_COOKIE,
+        HTTP2,
+        MAX_BODY,
+        RATE_LIMIT,
+        MAINTENANCE,
+        ERROR_PAGE,
+        REDIRECT_PATHS,
+    ),
 )
 
 #: The options that decide who may enter. A node that does not know them must not serve the route.

@@ -13,8 +13,10 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.model.https import options
+from swarmlet.model.https.headers import doubtful_header
 from swarmlet.model.https.names import is_local_host, is_wildcard_host, parse_host, parse_path
 from swarmlet.model.https.options import route_label
+from swarmlet.model.https.redirects import circular_path
 from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.quantities import quote_input
@@ -169,10 +171,12 @@ class RouteRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
     #: Only for nodes: the port of a route near a guard. Its ``port`` is then 0, so that releases
     #: that know no guards do not serve the route.
     guarded_port: int = 0
+    #: Only for nodes: the options that 0.4 cannot read. They replace those of the same names.
+    newer_options: tuple[tuple[str, str], ...] = ()
 
     @property
     def labels(self) -> dict[str, str]:
-        return dict(self.options)
+        return dict(self.options + self.newer_options)
 
     @property
     def guards(self) -> dict[str, str]:
@@ -353,8 +357,13 @@ def _only_target_port(spec: "ServiceSpec") -> int:
     return targets.pop() if len(targets) == 1 else 0
 
 
-def route_problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
-    """Why a service cannot have the routes that it declares, as (label, reason)."""
+def route_problems(
+    spec: "ServiceSpec", stricter: Mapping[str, Label[Any]] | None = None
+) -> Iterator[tuple[str, str]]:
+    """Why a service cannot have the routes that it declares, as (label, reason).
+
+    ``stricter`` has the labels, by name, that an older log format parses in its own way.
+    """
     by_route = labels_by_route(spec.labels)
     if len(by_route) > MAX_SERVICE_ROUTES:
         number, labels = list(by_route.items())[MAX_SERVICE_ROUTES]
@@ -362,7 +371,9 @@ def route_problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         yield next(iter(numbered(labels, number))), reason
         return
     incomplete = [
-        problem for number, labels in by_route.items() for problem in _malformed(number, labels)
+        problem
+        for number, labels in by_route.items()
+        for problem in _malformed(number, labels, stricter or {})
     ]
     if incomplete or not by_route:
         yield from incomplete
@@ -374,13 +385,17 @@ def route_problems(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
     for number, route in routes.items():
         for label, reason in _problems_of_route(number, route):
             yield label_name(label, number), reason
+        if reason := _redirect_problem(route, tuple(routes.values())):
+            yield label_name(options.REDIRECT_PATHS, number), reason
     yield from _problems_between_routes(routes)
 
 
-def _malformed(number: int, labels: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+def _malformed(
+    number: int, labels: Mapping[str, str], stricter: Mapping[str, Label[Any]]
+) -> Iterator[tuple[str, str]]:
     present = [label for label in ROUTE_LABELS.values() if label.name in labels]
     for label in present:
-        if reason := label.problem(labels):
+        if reason := stricter.get(label.name, label).problem(labels):
             yield label_name(label, number), reason
     if HOSTS.name not in labels:
         reason = (
@@ -427,6 +442,20 @@ def _problems_of_route(number: int, route: RouteRecord) -> Iterator[tuple[Label[
         yield HOSTS if name in route.hosts else REDIRECT_FROM, reason
 
 
+def _redirect_problem(route: RouteRecord, of_service: tuple[RouteRecord, ...]) -> str:
+    targets = options.REDIRECT_PATHS.get(route.labels, {})
+    for path in targets:
+        if not any(_route_for(of_service, host, path) == route for host in route.hosts):
+            return (
+                f"requests for {path} do not reach this route; write the whole path, in the route "
+                "that covers it"
+            )
+    for host in route.hosts:
+        if path := circular_path(targets, route.url(host).removesuffix(route.path)):
+            return f"{host}{path} would be redirected endlessly; give it another target"
+    return ""
+
+
 def public_wildcards(spec: "ServiceSpec") -> list[str]:
     """The names of a service for which only the DNS challenge can get a certificate."""
     names = (n for route in declared_routes(spec) if route.tls == TLS_AUTO for n in route.names)
@@ -463,6 +492,13 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
         ):
             if applies and label.read(labels):
                 yield label_name(label, number), reason
+        for headers in (options.REQUEST_HEADERS, options.RESPONSE_HEADERS):
+            if name := doubtful_header(labels.get(headers.name, "")):
+                reason = (
+                    f"{name} is taken as a header of its own; if it belongs to the value before "
+                    'it, write the headers as {"Name": "value"}'
+                )
+                yield label_name(headers, number), reason
     if CANARY_HEADER.name in spec.labels and not routes:
         yield CANARY_HEADER.name, "has no effect: the service has no route"
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import About, FailedPrecondition, InvalidInput
 from swarmlet.model.https.names import is_wildcard_host
+from swarmlet.model.https.older_options import STRICTER_IN_0_4, UNKNOWN_TO_0_4
 from swarmlet.model.https.routes import (
     MAX_CLUSTER_NAMES,
     PROTOCOL,
@@ -48,9 +49,12 @@ def displaces_none(_owner: Service, _route: RouteRecord) -> bool:
 
 
 def as_format_reads(view: StoreView, spec: ServiceSpec) -> ServiceSpec:
-    """A spec as the cluster's log format reads it: before 0.4, no route options or ``https``."""
-    if view.effective_format >= formats.V0_4:
+    """A spec as the cluster's log format reads it: without the route options of later ones."""
+    if view.effective_format >= formats.V0_5:
         return spec
+    if view.effective_format >= formats.V0_4:
+        known = (name for name in spec.labels if unnumbered(name) not in UNKNOWN_TO_0_4)
+        return replace(spec, labels={name: spec.labels[name] for name in known})
     labels = {name: text for name, text in spec.labels.items() if not is_option(name, text)}
     malformed = {name: "" for name in spec.labels if unnumbered(name) == PROTOCOL.name}
     return replace(spec, labels=malformed | labels)
@@ -67,7 +71,7 @@ def resolve_routes(
     if refusal is not None and old is not None and has_inactive_routes(view, old, new.spec):
         routes = view.routes.of(new.id)
         is_checked = routes and view.effective_format >= formats.V0_4
-        refusal = _invalid_routes(new.spec) if is_checked else None
+        refusal = _invalid_routes(view, new.spec) if is_checked else None
     return refusal or _published_port_refusal(view, new) or routes
 
 
@@ -106,7 +110,7 @@ def route_refusal(
     view: StoreView, service: Service, may_displace: MayDisplace = displaces_none
 ) -> Refusal | None:
     """Why a service cannot have the routes of its labels; None if it can."""
-    if refusal := _invalid_routes(as_format_reads(view, service.spec)):
+    if refusal := _invalid_routes(view, service.spec):
         return refusal
     names = public_wildcards(service.spec) if view.effective_format < formats.V0_4 else ()
     if names:
@@ -125,8 +129,9 @@ def route_refusal(
     return None if view.routes else _port_publisher_refusal(view, service)
 
 
-def _invalid_routes(spec: ServiceSpec) -> Refusal | None:
-    for label, reason in route_problems(spec):
+def _invalid_routes(view: StoreView, spec: ServiceSpec) -> Refusal | None:
+    stricter = STRICTER_IN_0_4 if view.effective_format < formats.V0_5 else None
+    for label, reason in route_problems(as_format_reads(view, spec), stricter):
         return Refusal(InvalidInput.code, f"Labels.{label}: {reason}")
     return None
 
@@ -212,7 +217,7 @@ def settle_routes(store: Store, stack: str) -> None:
 
 
 def apply_options(store: Store) -> None:
-    """Put into effect the route options, such as guards, that 0.3 ignored as unknown labels."""
+    """Put into effect the route options, such as guards, that an older release ignored."""
     _return_names(store, list(filter(None, map(store.service, sorted(store.routes)))))
 
 

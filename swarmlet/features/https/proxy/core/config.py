@@ -5,12 +5,11 @@ and values are written in hexadecimal. :mod:`.plan` has checked the characters o
 """
 
 import hashlib
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.features.https.proxy.core import access, health, options
+from swarmlet.features.https.proxy.core import access, health, options, spellings
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
 from swarmlet.features.https.proxy.core.plan import CANARIES, REDIRECT, WAITING, PlannedRoute
 from swarmlet.features.https.proxy.core.slots import SHARES_MAP, RouteState, server_name, sticky_map
@@ -137,7 +136,7 @@ def _lookup_files(layout: ProxyLayout, states: Iterable[RouteState]) -> dict[str
         ):
             for host in hosts:
                 file = "wildcards.map" if host.startswith("*.") else "hosts.map"
-                for path in _spellings(record.path):
+                for path in spellings.as_sent(record.path):
                     files[file].append(f"{host.removeprefix('*.')}{path}/ {backend}")
             if record.plain:
                 files["plain.list"].append(backend)
@@ -145,11 +144,6 @@ def _lookup_files(layout: ProxyLayout, states: Iterable[RouteState]) -> dict[str
         for name, entries in state.maps.items():
             files[name] += (f"{key} {value}" for key, value in entries.items())
     return files
-
-
-def _spellings(path: str) -> list[str]:
-    """A path as browsers encode it, and with escapes in lower case, as curl encodes it."""
-    return sorted({path, re.sub("%..", lambda escape: escape[0].lower(), path)})
 
 
 def _http2_conditions() -> str:

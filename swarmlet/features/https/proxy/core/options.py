@@ -13,6 +13,7 @@ from swarmlet.features.https.proxy.core import spellings
 from swarmlet.features.https.proxy.core.access import range_lines
 from swarmlet.features.https.proxy.core.plan import PlannedRoute, user_headers
 from swarmlet.model.https import options
+from swarmlet.model.labels import Label
 
 #: The status and the text of each answer by which the proxy refuses a request.
 REFUSALS: Final = {
@@ -26,6 +27,11 @@ REFUSALS: Final = {
     "password": (401, "The user or password is missing or wrong."),
     "login": (503, "The login service cannot be asked."),
 }
+
+_YEAR: Final = 365 * 24 * 3600
+
+#: A tag or an entity of HTML.
+_MARKUP: Final = re.compile(r"<[!/]|<[A-Za-z][A-Za-z0-9-]*[\s/>]|&#?\w+;")
 
 #: How many cookies a login service can set while it admits a request.
 _LOGIN_COOKIES: Final = 8
@@ -64,9 +70,8 @@ def backend_rules(route: PlannedRoute) -> Iterator[str]:
         yield f"http-request track-sc2 var(txn.client),ipmask(32,64) table {route.name}.rates"
         retry = f"hdr retry-after {60 ** 'smh'.index(rate[1])}"
         yield from _refuse("rate", f"{{ sc2_http_req_rate gt {rate[0]} }}", reply=retry)
-    if options.MAINTENANCE.read(labels):
-        page = f"content-type 'text/html; charset=utf-8' file {route.name}.html"
-        yield from _refuse("maintenance", "TRUE", reply=f"{page} hdr cache-control no-store")
+    if page := _page_reply(route, options.MAINTENANCE):
+        yield from _refuse("maintenance", "TRUE", reply=page)
     if limit := options.MAX_BODY.read(labels):
         yield from _size_rules(limit)
     if options.PASSWORD.read(labels):
@@ -76,7 +81,34 @@ def backend_rules(route: PlannedRoute) -> Iterator[str]:
         yield from _refuse("password", f"!{{ {digest} -m str -f {route.name}.users }}", reply=ask)
     if login := options.LOGIN.read(labels):
         yield from _login_rules(route, login)
+    if options.REDIRECT_PATHS.read(labels):  # after the guards, since a target may be private
+        yield from _redirect_rules(route)
+    if page := _page_reply(route, options.ERROR_PAGE):
+        yield from (f"http-error status {status} {page}" for status in (502, 503, 504))
     yield from _message_rules(route)
+
+
+def _page_reply(route: PlannedRoute, label: Label[str]) -> str:
+    """The arguments that make an answer of one of a route's pages; "" if it has no such page."""
+    page = label.read(route.record.labels)
+    if not page:
+        return ""
+    # As HTML, the lines of a plain text would run together.
+    is_plain = "\n" in page and not _MARKUP.search(page)
+    kind = f"'text/{'plain' if is_plain else 'html'}; charset=utf-8'"
+    return f"content-type {kind} file {route.name}.{label.name} hdr cache-control no-store"
+
+
+def _redirect_rules(route: PlannedRoute) -> Iterator[str]:
+    target = "var(txn.target)"
+    found = f"{{ {target} -m found }}"
+    yield f"http-request set-var(txn.target) path,map({route.name}.redirects)"
+    yield f"http-request set-var(txn.query) query if {found} !{{ {target} -m reg '[?#]' }}"
+    has_query = "{ var(txn.query) -m found }"
+    yield f"http-request set-var(txn.target) {target},concat(?,txn.query) if {has_query}"
+    # All clients know 301, but after it they may turn another method into GET.
+    yield f"http-request redirect location %[{target}] code 301 if {found} METH_GET"
+    yield f"http-request redirect location %[{target}] code 308 if {found}"
 
 
 def _login_rules(route: PlannedRoute, login: options.Login) -> Iterator[str]:
@@ -84,7 +116,8 @@ def _login_rules(route: PlannedRoute, login: options.Login) -> Iterator[str]:
     if route.login:
         arguments = f"{route.login} {_literal(login.target)} {','.join(user_headers(route.record))}"
         yield f"\n.if feature(LUA)\n  http-request lua.login {arguments}\n.endif"
-    yield from _refuse("login", "!{ var(txn.admitted) -m found }")
+    page = _page_reply(route, options.ERROR_PAGE)
+    yield from _refuse("login", "!{ var(txn.admitted) -m found }", reply=page)
     for cookie in (f"var(txn.cookie{index + 1})" for index in range(_LOGIN_COOKIES)):
         yield f"http-after-response add-header set-cookie %[{cookie}] if {{ {cookie} -m found }}"
 
@@ -107,11 +140,24 @@ def _size_rules(limit: int) -> Iterator[str]:
     yield from _refuse("size", f"{{ req.body_size gt {limit} }}")
 
 
+def _hsts_rule() -> str:
+    """Set the header, unless the application's own lasts as long, or covers more names.
+
+    The latter is not made longer: it may be a trial, and a subdomain may still lack HTTPS.
+    """
+    name = "strict-transport-security"
+    own = f"res.fhdr({name},1),lower"  # browsers heed only the first
+    seconds = f"{own},regsub(\"'^.*max-age[^0-9]*'\",)"
+    lasts = f"{{ {seconds} -m int ge {_YEAR} }}"
+    covers_more = f"{{ {own} -m sub includesubdomains }} {{ {seconds} -m int gt 0 }}"
+    return f"http-after-response set-header {name} max-age={_YEAR} unless {lasts} || {covers_more}"
+
+
 def _message_rules(route: PlannedRoute) -> Iterator[str]:
     record = route.record
     labels = route.record.labels
     if options.HSTS.read(labels) and not record.plain:
-        yield "http-after-response set-header strict-transport-security max-age=31536000"
+        yield _hsts_rule()
     for label, side in (
         (options.REQUEST_HEADERS, "http-request"),
         (options.RESPONSE_HEADERS, "http-after-response"),
@@ -148,5 +194,11 @@ def option_files(routes: Sequence[PlannedRoute]) -> dict[str, list[str]]:
         if record.guards:
             files[f"{route.name}.allowed"] = list(range_lines(options.ALLOW.get(record.labels, ())))
             files[f"{route.name}.users"] = list(filter(str.isalnum, record.passwords))
-            files[f"{route.name}.html"] = [options.MAINTENANCE.get(record.labels, "")]
+        for label in (options.MAINTENANCE, options.ERROR_PAGE):
+            if page := label.read(record.labels):
+                files[f"{route.name}.{label.name}"] = [page]
+        if targets := options.REDIRECT_PATHS.read(record.labels):
+            files[f"{route.name}.redirects"] = [
+                f"{sent} {targets[path]}" for path in targets for sent in spellings.as_sent(path)
+            ]
     return files

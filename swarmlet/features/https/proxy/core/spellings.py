@@ -67,6 +67,11 @@ class _Place(NamedTuple):
     is_protected: bool
 
 
+def as_sent(path: str) -> list[str]:
+    """A path as browsers encode it, and with escapes in lower case, as curl encodes it."""
+    return sorted({path, re.sub("%..", lambda escape: escape[0].lower(), path)})
+
+
 def _kinds_near(route: PlannedRoute) -> Iterator[str]:
     if route.is_near_guard:
         yield _GUARDED

@@ -5,6 +5,9 @@ import json
 import ssl
 
 import trio
+from swarmlet.features.https.proxy.core import config
+from swarmlet.model.https.headers import header_label
+from swarmlet.model.https.older_options import readable_by_0_4
 
 from tests.unit.features.https.proxy.rig import CA, NEEDS_HAPROXY
 from tests.unit.features.https.proxy.test_requests import values
@@ -133,3 +136,79 @@ async def test_size_of_0_is_no_limit_as_in_other_proxies(rig):
     await rig.add_service("web", rig.route("a.test", max_body="0"))
     await rig.settle()
     assert await rig.served_by("a.test", method="POST", body=b"x") == "web.1"
+
+
+async def test_header_values_and_plain_pages_arrive_in_any_script(rig):
+    text = 'noindex, max-snippet: 20,X-B: "维护中"  für\t100% $1 🙂'
+    label = header_label([("X-A", text)])
+    page = "系统维护中\n1<2"
+    routes = (
+        rig.route("a.test", request_headers=label, response_headers=label),
+        rig.route("b.test", maintenance=page),
+    )
+    await rig.add_service("web", *map(readable_by_0_4, routes))
+    await rig.settle()
+    reply = await rig.get("a.test")
+    assert (values(reply, "x-a"), reply.headers["x-a"]) == ([text], text)
+    reply = await rig.get("b.test")
+    assert reply.body.decode() == page + "\n"
+    assert reply.headers["content-type"] == "text/plain; charset=utf-8"
+
+
+async def test_hsts_replaces_only_a_weaker_header_of_the_application(rig):
+    await rig.add_service("web", rig.route("a.test", plain=False, hsts="true"))
+    await rig.certify("a.test")
+    await rig.settle()
+    name = "strict-transport-security"
+    stronger = (
+        "max-age=31536000; preload",
+        'preload; Max-Age="63072000"',
+        "max-age=15552000; includeSubDomains",
+    )
+    for own in (*stronger, "max-age=31535999", "max-age=0; includeSubDomains", "nonsense"):
+        reply = await rig.get("a.test", tls=True, headers=[(f"answer-{name}", own)])
+        assert reply.headers[name] == (own if own in stronger else "max-age=31536000")
+
+
+async def test_listed_paths_are_redirected_for_clients_that_pass_the_guards(rig):
+    paths = "/.well-known/carddav=/remote.php/dav/,/=/app,/app=/app/,/ü=https://b.test/ö?a=%20$b#c"
+    await rig.add_service("web", rig.route("a.test", redirect_paths=paths, allow="127.0.0.1"))
+    await rig.settle()
+    for method, target, status, location in (
+        ("GET", "/.well-known/carddav", 301, "/remote.php/dav/"),
+        ("PROPFIND", "/.well-known/carddav/?a=%20", 308, "/remote.php/dav/?a=%20"),
+        ("GET", "/", 301, "/app"),
+        ("GET", "/app", 301, "/app/"),
+        ("GET", "/%c3%bc?x", 301, "https://b.test/%C3%B6?a=%20$b#c"),
+        ("GET", "/app/", 200, None),
+        ("GET", "/.well-known/carddav/x", 200, None),
+    ):
+        reply = await rig.get("a.test", target, method=method)
+        assert (reply.status, reply.headers.get("location")) == (status, location)
+    assert await rig.served_by("a.test", "/app", source=OTHER_CLIENT) == 403
+
+
+async def test_error_page_replaces_the_proxys_own_errors_but_not_the_applications(rig, monkeypatch):
+    preamble = config._preamble
+    monkeypatch.setattr(config, "_preamble", lambda host: preamble(host) + "  timeout server 2s\n")
+    page = "<h1>出错了</h1>\n100% %[src] $HOME"
+    await rig.add_service(
+        "web",
+        rig.route("a.test", error_page=page),
+        rig.route("login.test", error_page=page, login="gone/"),
+    )
+    rig.set_service("off", rig.route("b.test", error_page=page), rig.route("c.test"), stopped=True)
+    await rig.settle()
+    for host, target, status in (
+        ("a.test", "/crash", 502),
+        ("a.test", "/hang", 504),
+        ("b.test", "/", 503),
+        ("login.test", "/", 503),
+    ):
+        reply = await rig.get(host, target)
+        assert (reply.status, reply.body.decode()) == (status, page + "\n")
+        assert reply.headers["content-type"] == "text/html; charset=utf-8"
+        assert reply.headers["cache-control"] == "no-store"
+    for host in ("a.test", "c.test"):
+        reply = await rig.get(host, headers=[("status", "503")])
+        assert (reply.status, page in reply.body.decode()) == (503, False)
