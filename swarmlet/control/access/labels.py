@@ -175,6 +175,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     **_free_labels("swarmlet.http.", "port path strip-path protocol canary-header"),
     **_free_labels("swarmlet.http.", "allow login-headers log request-headers response-headers"),
     **_free_labels("swarmlet.http.", "hsts compress sticky-cookie http2 max-body rate-limit"),
+    **_free_labels("swarmlet.http.", "error-page redirect-paths"),
     http_options.MAINTENANCE.name: _always_allowed,
     **_same_rule_for(_host_name_denials, "swarmlet.http.", "hosts redirect-from"),
     # These only take away what a service could do without them.
