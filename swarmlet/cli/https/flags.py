@@ -40,8 +40,9 @@ def parse_route(text: str) -> dict[str, str]:
             raise ValueError(f"there is no {quote_input(key)}, but {', '.join(ROUTE_LABELS)}")
         for label, field in fields:
             label.parse(field)
-            if label.is_list and label.name in labels:
-                labels[label.name] += f",{field}"
+            if label.is_list:
+                earlier = [labels[label.name]] if label.name in labels else []
+                labels[label.name] = label.join([*earlier, field])
             elif labels.setdefault(label.name, field) != field:
                 raise ValueError(f"a route has one {label.name.rpartition('.')[2]}; add a route")
     if HOSTS.name not in labels:

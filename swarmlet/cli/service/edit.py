@@ -181,7 +181,11 @@ def _add_routes(spec: Json, options: FlagValues) -> None:
 
 def _route_options(options: FlagValues) -> flag_reach.GivenOptions:
     values = {label: options.get(param_name(label.flag)) for label in flag_reach.SHARED}
-    return {label: _label_text(value) for label, value in values.items() if value not in (None, ())}
+    return {
+        label: _label_text(label, value)
+        for label, value in values.items()
+        if value not in (None, ())
+    }
 
 
 def route_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
@@ -191,10 +195,10 @@ def route_warnings(spec: Json, options: FlagValues) -> Iterator[str]:
     return flag_reach.unreached_routes(labels, _route_options(options), names_first=names_first)
 
 
-def _label_text(value: Json) -> str:
+def _label_text(label: Label[Any], value: Json) -> str:
     if isinstance(value, bool):
         return str(value).lower()
-    return ",".join(value) if isinstance(value, tuple) else str(value)
+    return label.join(value) if isinstance(value, tuple) else str(value)
 
 
 def _apply_labels(spec: Json, options: FlagValues) -> None:
@@ -218,7 +222,7 @@ def _set_container_label(spec: Json, label: Label[Any], value: Json) -> None:
 
 
 def _set_service_label(spec: Json, label: Label[Any], value: Json) -> None:
-    if text := _label_text(value):
+    if text := _label_text(label, value):
         parse_option(label.flag, label.parse, text)
         _ensure_path(spec, ("Labels",))[label.name] = text
     elif label is http_routes.HOSTS:
