@@ -31,7 +31,13 @@ from swarmlet.model.forwarding import (
 )
 from swarmlet.model.https.older_options import readable_by_0_4
 from swarmlet.model.https.routes import CANARY_HEADER, RouteRecord, is_near_guard
-from swarmlet.model.https.settings import NOTICE, PROXY_PROTOCOL, TRUSTED_PROXIES, runs_proxy
+from swarmlet.model.https.settings import (
+    NOTICE,
+    PROXY_PROTOCOL,
+    TRUSTED_HEADERS,
+    TRUSTED_PROXIES,
+    runs_proxy,
+)
 from swarmlet.model.ids import SHORT_ID
 from swarmlet.model.naming import SLOT_TEMPLATE
 from swarmlet.model.objects import (
@@ -99,6 +105,7 @@ def _with_proxy_settings(view: StoreView, node: Node, record: PeerRecord) -> Pee
         record,
         no_proxy=not runs_proxy(labels, node),
         trusted_proxies=TRUSTED_PROXIES.get(labels, ()),
+        trusted_headers=TRUSTED_HEADERS.get(labels, ()),
         balancers=PROXY_PROTOCOL.get(labels, ()),
         drained=node.is_drained,
         notice=NOTICE.read(labels),

@@ -51,7 +51,7 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     encryption: Encryption = Encryption.OFF
     #: Whether the node is excluded from serving HTTP routes.
     no_proxy: bool = False
-    #: The address ranges whose ``X-Forwarded-*`` headers the node's HTTP proxy believes.
+    #: The address ranges from which the node's HTTP proxy believes a client's address and scheme.
     trusted_proxies: tuple[str, ...] = ()
     #: The address ranges from which it expects the PROXY protocol.
     balancers: tuple[str, ...] = ()
@@ -61,6 +61,8 @@ class PeerRecord(ForwardingRecord, frozen=True, kw_only=True, gc=False):
     drained: bool = False
     #: The nanoseconds of ``--http-notice``; None for the default.
     notice: int | None = None
+    #: The further ``X-Forwarded-*`` headers that it believes from ``trusted_proxies``.
+    trusted_headers: tuple[str, ...] = ()
 
     @property
     def may_be_stalled(self) -> bool:

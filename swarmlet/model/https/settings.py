@@ -1,9 +1,11 @@
 """The cluster's settings for the HTTP proxy: its nodes and the proxies in front of it."""
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
 from swarmlet.model.constraints import constraint_problems, node_matches
+from swarmlet.model.https.headers import parse_header_names
 from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.networks import parse_ranges
 from swarmlet.model.objects import Node
@@ -38,6 +40,24 @@ def _parse_constraints(text: str) -> tuple[str, ...]:
     return expressions
 
 
+def is_trustable_header(name: str) -> bool:
+    """Whether a header can be passed on as a trusted proxy sends it. Nodes write the other two."""
+    return re.fullmatch("x-forwarded-(?!(for|proto)$)[a-z0-9_-]+", name) is not None
+
+
+def _parse_trusted_headers(text: str) -> tuple[str, ...]:
+    names = parse_header_names(text)
+    if names == ("none",):
+        return ()
+    for name in names:
+        if not is_trustable_header(name):
+            raise ValueError(
+                "none, or X-Forwarded-… headers other than -For and -Proto are wanted, such as "
+                f"X-Forwarded-Host, not {quote_input(name)}"
+            )
+    return names
+
+
 NODES: Final = Label(
     "swarmlet.http.nodes",
     _parse_constraints,
@@ -53,6 +73,15 @@ TRUSTED_PROXIES: Final = Label(
     "RANGE,...",
     "HTTP proxies in front of the nodes whose X-Forwarded-For is kept; never a TCP load balancer.",
     places=(Place.CLUSTER,),
+)
+TRUSTED_HEADERS: Final = Label(
+    "swarmlet.http.trusted-headers",
+    _parse_trusted_headers,
+    "--http-trusted-headers",
+    "NAME,...",
+    "Further X-Forwarded-… headers that the trusted proxies always set (default: none).",
+    places=(Place.CLUSTER,),
+    is_list=True,
 )
 PROXY_PROTOCOL: Final = Label(
     "swarmlet.http.proxy-protocol",
@@ -71,7 +100,7 @@ NOTICE: Final = Label(
     places=(Place.CLUSTER,),
 )
 
-GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES, PROXY_PROTOCOL, NOTICE))
+GROUP: Final = LabelGroup((NODES, TRUSTED_PROXIES, TRUSTED_HEADERS, PROXY_PROTOCOL, NOTICE))
 
 
 def runs_proxy(cluster_labels: Mapping[str, str], node: Node) -> bool:

@@ -16,6 +16,7 @@ from swarmlet.features.https.proxy.core.slots import SHARES_MAP, RouteState, ser
 from swarmlet.model.https.http2 import OFFERED_FROM, asks_for_http2
 from swarmlet.model.https.options import LOG, STICKY_COOKIE
 from swarmlet.model.https.routes import PROTOCOL
+from swarmlet.model.https.settings import is_trustable_header
 from swarmlet.net.plan.balancing import SLOTS
 
 #: The main file. It names the others relative to their common folder.
@@ -50,7 +51,7 @@ _TRUSTED_HOPS: Final = 3
 _CHALLENGES: Final = "/.well-known/acme-challenge/"
 
 # Many frameworks read "_" in a header's name as "-".
-_ADDRESS_HEADERS: Final = "x.real.ip$|forwarded$|proxy$"
+_FORGED_HEADERS: Final = "x.forwarded.|x.real.ip$|forwarded$|proxy$"
 
 _LOG_FORMAT: Final = (
     "%pid %b %s %Tr %Ta %[date(0,us)] %[var(txn.route)] %ST %ts %B %[var(txn.why)]"
@@ -82,6 +83,8 @@ class ProxyLayout(NamedTuple):
     policies: "access.ProxyAccess | None" = None
     #: The load balancers that begin each connection with the PROXY protocol.
     balancers: tuple[str, ...] = ()
+    #: The further ``X-Forwarded-*`` headers that trusted proxies may pass to tasks.
+    trusted_headers: tuple[str, ...] = ()
 
 
 def config_files(
@@ -254,7 +257,6 @@ def _dispatch(rules: Iterable[str], layout: ProxyLayout) -> Iterator[str]:
 
 def _client_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
     """Rules that find the client's address, and replace the headers that a client could forge."""
-    forged = f"del-header '^(x.forwarded.|{_ADDRESS_HEADERS})' -m reg"
     yield "set-var(txn.client) src"
     if has_trusted := bool(layout.trusted_proxies):
         trusted = "{ src -f trusted.list }"
@@ -269,10 +271,7 @@ def _client_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
             f"set-var(txn.proto) req.hdr(x-forwarded-proto),lower if {trusted}"
             " { req.hdr(x-forwarded-proto) -i http https }"
         )
-        yield f"{forged} unless {trusted}"
-        yield f"del-header '^({_ADDRESS_HEADERS}|x.forwarded.(for|proto)$)' -m reg"
-    else:
-        yield forged
+    yield from _forged_header_rules(layout)
     if has_trusted or layout.balancers:  # else all IPv4 clients of such a proxy would be one /64
         mapped = "{ var(txn.client) -m beg ::ffff: }"
         yield f"set-var(txn.client) var(txn.client),regsub(^::ffff:,) if {mapped}"
@@ -283,6 +282,21 @@ def _client_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:
     yield "add-header x-forwarded-for %[var(txn.client)]"
     yield "add-header x-real-ip %[var(txn.client)]"
     yield f"add-header x-forwarded-proto {'%[var(txn.proto)]' if has_trusted else scheme}"
+
+
+def _forged_header_rules(layout: ProxyLayout) -> Iterator[str]:
+    """Remove what a client may have written. A CDN passes on the headers that it does not set."""
+    remove = f"del-header '^({_FORGED_HEADERS})' -m reg"
+    # Routing ignores what follows the port, where "," or "@" could bring in another name.
+    add_host = "add-header x-forwarded-host %[req.hdr(host,1),field(1,@)]"
+    kept = "|".join(filter(is_trustable_header, layout.trusted_headers))
+    if kept:
+        yield f"{remove} unless {{ src -f trusted.list }}"
+        yield f"del-header '^(?!({kept})$)({_FORGED_HEADERS})' -m reg"
+        yield f"{add_host} unless {{ req.fhdr(x-forwarded-host) -m found }}"
+    else:
+        yield remove
+        yield add_host
 
 
 def _routing_rules(scheme: str, layout: ProxyLayout) -> Iterator[str]:

@@ -94,12 +94,13 @@ async def test_client_cannot_forge_its_address_or_scheme(rig):
         reply = await rig.get("shop.test", tls=tls, source="127.0.0.9", headers=forged)
         assert dict(reply.seen["headers"]) == {
             "host": "shop.test",
+            "x-forwarded-host": "shop.test",
             "x-realm": "6.6.6.6",
             "x-forwarded-for": "127.0.0.9",
             "x-real-ip": "127.0.0.9",
             "x-forwarded-proto": "https" if tls else "http",
         }
-        assert len(reply.seen["headers"]) == 5
+        assert len(reply.seen["headers"]) == 6
 
 
 @pytest.mark.parametrize(
@@ -149,6 +150,22 @@ async def test_only_trusted_proxies_may_name_the_client_and_its_scheme(rig):
             assert values(reply, "x-forwarded-proto") == ["https"]
         assert (await client.send("shop.test")).status == 308
     assert await rig.served_by("shop.test", source="127.0.0.20", headers=chain) == 308
+
+
+@pytest.mark.parametrize("named", [(), ("x-forwarded-host", "x-forwarded-user")])
+async def test_further_headers_pass_only_from_a_trusted_proxy_and_only_if_named(rig, named):
+    rig.set_peer(trusted_proxies=("127.0.0.9",), trusted_headers=named)
+    await rig.add_service("web", rig.route("shop.test"))
+    await rig.settle()
+    names = ("X-Forwarded-Host", "X-Forwarded-User", "X_Forwarded_User", "X-Forwarded-Username")
+    sent = [(name, "chosen") for name in (*names, "X-Forwarded-Prefix", "Forwarded", "X-Real-IP")]
+    for source, passed in (("127.0.0.9", named), ("127.0.0.20", ())):
+        reply = await rig.get("shop.test:81", source=source, headers=sent)
+        assert tuple(name for name, value in reply.seen["headers"] if value == "chosen") == passed
+        assert values(reply, "x-forwarded-host") == ["chosen" if passed else "shop.test:81"]
+    for host in ("shop.test:81", "shop.test:81,chosen.test", "shop.test:81@chosen.test"):
+        reply = await rig.get(host, source="127.0.0.9")
+        assert reply.status == 400 or values(reply, "x-forwarded-host") == ["shop.test:81"]
 
 
 async def test_challenges_are_answered_only_for_names_with_an_order(rig):
