@@ -290,7 +290,12 @@ class ProxyController:
             if self._wanted == ProxyLayout():  # the saved records, as the last daemon loaded them
                 self._enforced = policies
             self._wanted = ProxyLayout(
-                routes, own.trusted_proxies, self._certificates.usable, policies, own.balancers
+                routes,
+                own.trusted_proxies,
+                self._certificates.usable,
+                policies,
+                own.balancers,
+                trusted_headers=own.trusted_headers,
             )
             # Until the next reload, removed routes keep their tasks.
             both = (*routes, *(self.loaded.layout.routes if self.loaded else ()))
