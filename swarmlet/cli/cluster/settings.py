@@ -15,11 +15,12 @@ from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
+from swarmlet.cli.https.trusted_headers import removed_headers_note
 from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.cluster_name import parse_name
 from swarmlet.model.https.acme_settings import DNS
-from swarmlet.model.https.settings import NOTICE, PROXY_PROTOCOL
+from swarmlet.model.https.settings import NOTICE, PROXY_PROTOCOL, TRUSTED_PROXIES
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
 from swarmlet.model.service_labels import SETTINGS
@@ -126,6 +127,9 @@ def _update_spec(app: App, sections: Json, labels: dict[str, str], new_name: str
         _warn_of_times(app, spec["Labels"])
     app.update_cluster(swarm)
     app.note("The cluster's settings were changed.")
+    if labels.get(TRUSTED_PROXIES.name):
+        for line in removed_headers_note(app):
+            app.note(line)
 
 
 _LABEL_OPTIONS: Final = {

@@ -19,6 +19,7 @@ from swarmlet.cli.common.options import FILE, NODE
 from swarmlet.cli.common.output import count_of, write_private_file
 from swarmlet.cli.common.volume_default import risk_note
 from swarmlet.cli.errors import CliError, DidNotConverge
+from swarmlet.cli.https.trusted_headers import removed_headers_note
 from swarmlet.cli.machines import bundle, saved_context
 from swarmlet.cli.machines.core import plan
 from swarmlet.cli.machines.core.plan import ClusterNode
@@ -119,6 +120,8 @@ def upgrade(
     already = "" if is_changed else " Nothing was changed."
     verb = "runs" if len(wanted) == 1 else "run"
     app.note(f"{count_of(len(wanted), 'node')} {verb} swarmlet {__version__}.{others}{already}")
+    for line in removed_headers_note(app):
+        app.warn(line)
     for line in risk_note(app):
         app.note(line)
 

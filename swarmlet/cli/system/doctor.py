@@ -30,6 +30,7 @@ from swarmlet.cli.diagnostics import (
 )
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
+from swarmlet.cli.https.trusted_headers import removed_headers_note
 from swarmlet.cli.notifications import STATUS_PATH, describe_silence, receiver_fault
 from swarmlet.client.api import (
     DaemonUnreachable,
@@ -313,6 +314,8 @@ def _manager_findings(
         yield from _volume_findings(app)
     if PROXY_CHECK in wanted or ROUTES_CHECK in wanted:
         yield from route_findings(app, listed, cluster=cluster)
+        for line in removed_headers_note(app):
+            yield CheckResult("cluster", PROXY_CHECK, NOTE, line)
     if _NOTIFICATIONS in wanted:
         yield from _notification_findings(app)
     if _RISKS in wanted:
