@@ -385,8 +385,6 @@ def route_problems(
     for number, route in routes.items():
         for label, reason in _problems_of_route(number, route):
             yield label_name(label, number), reason
-        if reason := _redirect_problem(route, tuple(routes.values())):
-            yield label_name(options.REDIRECT_PATHS, number), reason
     yield from _problems_between_routes(routes)
 
 
@@ -440,20 +438,11 @@ def _problems_of_route(number: int, route: RouteRecord) -> Iterator[tuple[Label[
             f"or set {label_name(TLS, number)} to secret:NAME, internal or off"
         )
         yield HOSTS if name in route.hosts else REDIRECT_FROM, reason
-
-
-def _redirect_problem(route: RouteRecord, of_service: tuple[RouteRecord, ...]) -> str:
     targets = options.REDIRECT_PATHS.get(route.labels, {})
-    for path in targets:
-        if not any(_route_for(of_service, host, path) == route for host in route.hosts):
-            return (
-                f"requests for {path} do not reach this route; write the whole path, in the route "
-                "that covers it"
-            )
     for host in route.hosts:
         if path := circular_path(targets, route.url(host).removesuffix(route.path)):
-            return f"{host}{path} would be redirected endlessly; give it another target"
-    return ""
+            reason = f"{host}{path} would be redirected endlessly; give it another target"
+            yield options.REDIRECT_PATHS, reason
 
 
 def public_wildcards(spec: "ServiceSpec") -> list[str]:
@@ -499,8 +488,21 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
                     'it, write the headers as {"Name": "value"}'
                 )
                 yield label_name(headers, number), reason
+    yield from _unreached_redirects(numbered_routes(spec))
     if CANARY_HEADER.name in spec.labels and not routes:
         yield CANARY_HEADER.name, "has no effect: the service has no route"
+
+
+def _unreached_redirects(routes: Mapping[int, RouteRecord]) -> Iterator[tuple[str, str]]:
+    """This is no error, or it could block a rollback that keeps the route of a new guard."""
+    for number, route in routes.items():
+        for path in options.REDIRECT_PATHS.get(route.labels, {}):
+            if all(_route_for(routes.values(), host, path) != route for host in route.hosts):
+                reason = (
+                    f"has no effect for {path}; write whole paths, in the route that covers them"
+                )
+                yield label_name(options.REDIRECT_PATHS, number), reason
+                break
 
 
 GROUP: Final = LabelGroup(

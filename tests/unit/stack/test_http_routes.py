@@ -1,5 +1,7 @@
 """Routes in stack files: one or a list, their secrets, and errors at their lines."""
 
+import json
+
 import pytest
 from swarmlet.model.https.options import RESPONSE_HEADERS
 from swarmlet.stack.problems import StackError
@@ -130,3 +132,20 @@ def test_headers_are_a_mapping_or_a_list_and_keep_their_commas(headers):
 )
 def test_a_malformed_or_reserved_header_is_an_error(headers):
     assert errors_of(service("web", f"{{hosts: a.test, port: 1, request-headers: {headers}}}"))
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["noindex, max-snippet: 20", "a,B: c", "a,-B", '"维护中" 100% $1 \\', '{"a": 1}', "off"],
+)
+def test_a_header_in_a_mapping_or_a_list_keeps_any_value(value):
+    for headers in ({"A": value}, {"A": value + "\n"}, [f"A: {value}"]):
+        route = json.dumps({"hosts": "a.test", "port": 1, "response-headers": headers})
+        stack = stack_of("services:\n" + service("web", route.replace("$", "$$")))
+        assert RESPONSE_HEADERS.parse(http_labels(stack)["response-headers"]) == {"a": value}
+
+
+def test_mappings_become_labels_with_commas():
+    route = "{hosts: a.test, port: 1, request-headers: {A: 'b, c', D: }, redirect-paths: %s}"
+    labels = http_labels(stack_of("services:\n" + service("web", route % "{/.a: /b, /c: /d}")))
+    assert (labels["request-headers"], labels["redirect-paths"]) == ("A: b, c,-D", "/.a=/b,/c=/d")
