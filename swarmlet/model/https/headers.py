@@ -112,7 +112,7 @@ def _means(text: str, headers: list[Header]) -> bool:
 def join_headers(texts: Sequence[str]) -> str:
     """The label for the values of a repeated option, each of which may have several headers."""
     headers: list[Header] = []
-    for text in texts:
+    for text in filter(None, texts):  # an empty one must not remove the others
         try:
             headers += _typed_headers(text.strip())
         except ValueError:

@@ -73,3 +73,7 @@ def test_a_malformed_or_circular_redirect_is_refused(text, reason):
 def test_a_label_that_may_not_do_what_was_meant_is_warned_of(options, reason):
     ((_, warning),) = GROUP.warnings(routed("web", "a.test", **options).spec)
     assert reason in warning
+
+
+def test_an_empty_option_removes_the_headers_only_if_it_stands_alone():
+    assert [RESPONSE_HEADERS.join(texts) for texts in ([""], ["A: b", ""])] == ["", "A: b"]
