@@ -70,7 +70,7 @@ def readable_by_0_4(route: RouteRecord) -> RouteRecord:
 
 def _readable_headers(label: Label[dict[str, str]], labels: Mapping[str, str]) -> Iterator[str]:
     for name, value in label.get(labels, {}).items():
-        entry = headers.header_entry(name, value)
+        entry = headers.header_entry(name, value).strip()
         if not _is_unreadable(label.name, entry):
             yield entry
         elif label is options.REQUEST_HEADERS:
