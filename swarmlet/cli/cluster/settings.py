@@ -9,13 +9,12 @@ import click
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
-from swarmlet.cli.common.older_managers import require_0_4, require_0_5
+from swarmlet.cli.common.older_managers import removed_headers_note, require_0_4, require_0_5
 from swarmlet.cli.common.options import AUTOLOCK
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
-from swarmlet.cli.https.trusted_headers import removed_headers_note
 from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.cluster_name import parse_name

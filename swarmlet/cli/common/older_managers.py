@@ -1,12 +1,13 @@
 """Detects managers of older releases, which store labels that they do not act on."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import decode
 from swarmlet.client.api import RemoteError, is_unknown_route, quote_segment
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, SwarmletError
 from swarmlet.model.https.routes import is_option
+from swarmlet.model.https.settings import TRUSTED_HEADERS, TRUSTED_PROXIES
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import SIDECAR_LABEL, STACK_LABEL
 from swarmlet.model.publish_addresses import names_single_ports
@@ -101,4 +102,18 @@ def require_support(app: App, spec: Json, old_labels: Mapping[str, str]) -> None
             f"{spec.get('Name') or 'the service'} outside the network namespace of "
             f"{labels[SIDECAR_LABEL]}",
             advice="upgrade swarmlet on all nodes, then try again",
+        )
+
+
+def removed_headers_note(app: App) -> Iterator[str]:
+    """Say how to keep the headers of trusted proxies that 0.4 passed on, until one chooses."""
+    try:
+        labels = app.client.get("/swarm")["Spec"].get("Labels") or {}
+    except SwarmletError:
+        return  # a worker cannot tell, and a note must not fail its command
+    if TRUSTED_PROXIES.read(labels) and TRUSTED_HEADERS.name not in labels:
+        yield (
+            "only the client's address and scheme are taken from trusted proxies; if yours set "
+            "further X-Forwarded-… headers that tasks need, run swarmlet update "
+            f"{TRUSTED_HEADERS.flag} X-Forwarded-Host,… (or none, to end this note)"
         )

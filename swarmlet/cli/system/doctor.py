@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from swarmlet import __version__
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.common.older_managers import removed_headers_note
 from swarmlet.cli.common.options import FORMAT
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.problems import ProblemReport, fetch_problems, fetch_problems_or_doubt
@@ -30,7 +31,6 @@ from swarmlet.cli.diagnostics import (
 )
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.https.route import PROXY_CHECK, ROUTES_CHECK, route_findings
-from swarmlet.cli.https.trusted_headers import removed_headers_note
 from swarmlet.cli.notifications import STATUS_PATH, describe_silence, receiver_fault
 from swarmlet.client.api import (
     DaemonUnreachable,
