@@ -27,7 +27,6 @@ from swarmlet.engine.core.volumes import confined_volume_problem, unchecked_volu
 from swarmlet.errors import NotAllowed, OutOfSequence
 from swarmlet.model.access import stack_patterns
 from swarmlet.model.access.grants import IMAGE, VOLUME
-from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NetworkSpec
@@ -249,7 +248,7 @@ def own_repositories(call: ApiCall, repositories: Iterable[str]) -> set[str]:
 
 def require_image(call: ApiCall, image: str) -> None:
     """Refuse a deployer's look-up of an image that another stack has pushed."""
-    scopes = _scopes(call, ImageReference.parse(image).name)
+    scopes = _scopes(call, pushes.repository_name(image))
     denials = [list(references.image_denials(scope, "Image", image)) for scope in scopes]
     refuse(call, "use this image", denials[0] if denials and all(denials) else ())
 

@@ -13,6 +13,11 @@ def has_repository(scope: StackScope, name: str) -> bool:
     return scope.owns(IMAGE, name) or not any(references.range_denials(scope, IMAGE, name, "", ""))
 
 
+def repository_name(image: str) -> str:
+    """The name by which grants and owners know an image: without its tag or digest."""
+    return ImageReference.parse(image).name
+
+
 def push_denials(scope: StackScope, repository: str) -> Denials:
     """A push must go to one of the stack's repositories, or to a granted one.
 

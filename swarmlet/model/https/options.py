@@ -183,16 +183,8 @@ REDIRECT_PATHS: Final = route_label(
 
 OPTIONS: Final = (
     *(ALLOW, PASSWORD, LOGIN, LOGIN_HEADERS, LOG, REQUEST_HEADERS, RESPONSE_HEADERS, HSTS),
-    *(
-        COMPRESS,
-        STICKY_COOKIE,
-        HTTP2,
-        MAX_BODY,
-        RATE_LIMIT,
-        MAINTENANCE,
-        ERROR_PAGE,
-        REDIRECT_PATHS,
-    ),
+    *(COMPRESS, STICKY_COOKIE, HTTP2, MAX_BODY, RATE_LIMIT, MAINTENANCE),
+    *(ERROR_PAGE, REDIRECT_PATHS),
 )
 
 #: The options that decide who may enter. A node that does not know them must not serve the route.
