@@ -12,6 +12,7 @@ import msgspec
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.field_errors import api_name
+from swarmlet.model.https.certificates import IssuedCertificate
 from swarmlet.model.https.routes import RouteRecord
 from swarmlet.model.objects import (
     ApiClient,
@@ -73,6 +74,7 @@ V0_4: Final = 8
 #: An attached container may be a one-off of a service.
 #: Routes can redirect paths and have an error page. Their headers and pages may be in any script.
 #: A published port may have addresses of its own.
+#: A name's certificate may be a copy of a wildcard's.
 #: A restored cluster may be a rehearsal.
 #: A cluster can back up its state, and gives volumes a place for their backups.
 #: A restore may delete the data that it replaces.
@@ -91,6 +93,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Cluster: {"volume_policy": V0_5, "is_rehearsal": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     Deployment: {"failed_service": V0_5, "plain_message": V0_5},
+    IssuedCertificate: {"is_copy": V0_5},
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2}
     | dict.fromkeys(("cause", "failed_task", "plain_reason", "by_hand"), V0_5),

@@ -81,5 +81,6 @@ def renew(app: App, names: tuple[str, ...]) -> None:
 
 
 def _ask_leader(app: App, action: str, outcome: str, name: str) -> None:
-    app.client.post(f"{_PATH}/{quote_segment(name)}/{action}")
-    app.note(f"{name}: {outcome}; swarmlet certificate ls shows the result")
+    reply = app.client.post(f"{_PATH}/{quote_segment(name)}/{action}") or {}
+    ordered = reply.get("Host", name)  # the wildcard, for a name that uses its certificate
+    app.note(f"{ordered}: {outcome}; swarmlet certificate ls shows the result")

@@ -4,7 +4,7 @@ import enum
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from swarmlet.control.https import certificate_orders
+from swarmlet.control.https import certificate_orders, wildcards
 from swarmlet.model.https.acme_settings import DNS, AcmeSettings
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate, is_acme
 from swarmlet.model.https.names import is_wildcard_host
@@ -28,7 +28,7 @@ class CertificateState(enum.StrEnum):
 
 
 class CertificateStatus(NamedTuple):
-    """The state of a name's certificate. ``message`` explains a state other than ``ready``.
+    """The state of a name's certificate. ``message`` explains it, or names a wildcard in use.
 
     ``source`` is the one that the routes ask for. The last fields describe the served certificate.
     """
@@ -68,11 +68,14 @@ def _state(view: StoreView, host: str, row: HostCertificate) -> tuple[Certificat
     if row.is_expired:
         return CertificateState.FAILED, problem
     if row.served is not None and row.served.source == row.source:
-        return (CertificateState.WARNING if problem else CertificateState.READY), problem
+        if problem:
+            return CertificateState.WARNING, problem
+        origin = f"uses the certificate of {wildcards.wildcard_above(host)}"
+        return CertificateState.READY, origin if row.served.is_copy else ""
     meanwhile = f"; meanwhile a certificate from {row.served.issuer} serves" if row.served else ""
     if problem:
         return CertificateState.FAILED, problem + meanwhile
-    return CertificateState.PENDING, _describe_progress(view, row) + meanwhile
+    return CertificateState.PENDING, _describe_progress(view, host, row) + meanwhile
 
 
 def _describe_failure(view: StoreView, row: HostCertificate) -> str:
@@ -98,7 +101,7 @@ def _next_attempt(view: StoreView, row: HostCertificate) -> Instant:
     return Instant(max(failure.retry_at, limit))
 
 
-def _describe_progress(view: StoreView, row: HostCertificate) -> str:
+def _describe_progress(view: StoreView, host: str, row: HostCertificate) -> str:
     issuers = view.certificate_issuers.get(THE_ISSUERS)
     if not is_acme(row.source):
         return "the leader has not made it yet"
@@ -106,6 +109,8 @@ def _describe_progress(view: StoreView, row: HostCertificate) -> str:
         return "a rehearsal orders no certificates"
     if issuers is not None and issuers.directory == row.source and issuers.pause_reason:
         return f"all orders wait until {format_time(issuers.paused_until)}: {issuers.pause_reason}"
+    if wildcards.covering(view, host, row):
+        return f"waits for the certificate of {wildcards.wildcard_above(host)}"
     if row.order is not None:
         return f"ordered from {row.source}"
     return f"waits for the proxies, or for its turn to be ordered from {row.source}"

@@ -50,6 +50,8 @@ class IssuedCertificate(Confidential, frozen=True, kw_only=True, gc=False):
     #: When to request the ACME CA's renewal window (ARI) again.
     check_at: Instant = Instant(0)
     secret_id: str = ""
+    #: Whether it was ordered for the wildcard above the name that has it.
+    is_copy: bool = False
 
 
 class AcmeOrder(Confidential, frozen=True, kw_only=True, gc=False):

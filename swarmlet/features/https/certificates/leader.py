@@ -41,10 +41,10 @@ NODES_BEHIND: Final = Metric(
 class CertificateLeader(LeaderTask):
     def __init__(self, leader: LeaderContext, node: FeatureContext) -> None:
         self._rows = rows = CertificateRows(leader, node.acme_directory)
-        self._signer = CertificateSigner(rows, leader.now)
         self.courier = CertificateCourier(rows, node.nodes, leader.format_of)
         ca_file = node.directory / "acme-ca.pem"
         self._orderer = CertificateOrderer(rows, leader.now, self.courier.is_answered, ca_file)
+        self._signer = CertificateSigner(rows, leader.now, self._orderer.now)
         self.courier.on_progress = self._orderer.changed.set
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:

@@ -21,6 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https import wildcards
 from swarmlet.control.https.certificate_orders import AcmeAction, AcmeProblem, AcmeStep
 from swarmlet.errors import RestartNeeded, SwarmletError, first_of
 from swarmlet.features import http_client
@@ -36,6 +37,7 @@ from swarmlet.model.https.certificates import (
     OrderFailure,
     is_acme,
 )
+from swarmlet.model.https.names import is_wildcard_host
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime import durable
 from swarmlet.runtime.backoff import Backoff
@@ -156,7 +158,7 @@ class CertificateOrderer:
         seconds = CLOCK_CHECK
         due: list[tuple[AcmeAction, int, str]] = []
         for host, row in rows.items():
-            if host in self._working:
+            if host in self._working or wildcards.relied_on(self._rows.view, host, row, now):
                 continue
             step = orders.next_step(row, self._rows.issuers, digest, now)
             if step.at > now:
@@ -166,7 +168,9 @@ class CertificateOrderer:
                 failed_at = row.failure.at if row.failure else 0
                 due.append((step.action, failed_at, host))
 
-        for action, _, host in sorted(due):
+        # Wildcards go first, because they may save the orders of the names below them.
+        due.sort(key=lambda entry: (not is_wildcard_host(entry[2]), entry))
+        for action, _, host in due:
             if len(self._working) >= PARALLEL_ORDERS:
                 break
             # An order whose challenge nobody answers would fail, and count against the CA's limits.
@@ -197,6 +201,8 @@ class CertificateOrderer:
         row = self._rows.view.certificates.get(host)
         now = self.now()
         if row is None or row.source != directory:
+            return None
+        if wildcards.relied_on(self._rows.view, host, row, now):
             return None
         step = orders.next_step(row, self._rows.issuers, self._settings_digest(), now)
         return step if step.at <= now else None

@@ -7,6 +7,7 @@ from swarmlet.api.core import json_stream
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.control.https import certificate_orders as orders
+from swarmlet.control.https import wildcards
 from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
@@ -83,9 +84,11 @@ async def _change(
 ) -> ApiResponse:
     """Store an edit that makes a host's next order due. Refused during a CA's rate limit."""
     try:
-        host = parse_host(call.params["host"])
+        name = parse_host(call.params["host"])
     except ValueError as error:
         raise InvalidInput(str(error)) from None
+
+    host = _ordered_name(await fresh_view(call), name)
 
     async def attempt() -> None:
         view = await fresh_view(call)
@@ -102,4 +105,12 @@ async def _change(
         await call.backend.propose(put_command(view, host, new))
 
     await retry_on_conflict(attempt)
-    return ApiResponse()
+    return ApiResponse({"Host": host})
+
+
+def _ordered_name(view: StoreView, host: str) -> str:
+    """The name whose order gives this one its certificate: itself, or the wildcard above it."""
+    row = view.certificates.get(host)
+    if row and not wildcards.own_certificate(row) and wildcards.covering(view, host, row):
+        return wildcards.wildcard_above(host)
+    return host

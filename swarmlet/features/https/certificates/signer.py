@@ -1,4 +1,4 @@
-"""Gives each name of a route a certificate that needs no order: the own CA's, or a secret's."""
+"""Gives each name a certificate that needs no order: the own CA's, a secret's or a wildcard's."""
 
 import math
 from functools import partial
@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control.https import certificate_upkeep as upkeep
+from swarmlet.control.https import wildcards
 from swarmlet.errors import SwarmletError
 from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
@@ -29,10 +30,12 @@ CLOCK_CHECK: Final = 60.0
 
 
 class CertificateSigner:
-    def __init__(self, rows: CertificateRows, now: WallClock) -> None:
+    def __init__(self, rows: CertificateRows, now: WallClock, ca_now: WallClock) -> None:
         self.changed = Wakeup()
         self._rows = rows
         self._now = now
+        #: The orderer's clock. By two clocks, each could leave a due renewal to the other.
+        self._ca_now = ca_now
         #: The content of each secret that was read, or why it is no certificate, by its ID.
         self._bundles: dict[str, PemBundle | str] = {}
 
@@ -77,6 +80,7 @@ class CertificateSigner:
             return row != old or now >= upkeep.delete_at(row)
         if self._unread_secret(row):
             return True
+        row = wildcards.with_wildcard(self._rows.view, host, row, self._ca_now())
         row = self._with_secret(host, row, now)
         return row != old or upkeep.needs_signing(row, now)
 
@@ -92,6 +96,7 @@ class CertificateSigner:
         row = upkeep.with_source(view.certificates.get(host) or HostCertificate(), source, now)
         if not source and now >= upkeep.delete_at(row):
             return upkeep.put_command(view, host, None)
+        row = wildcards.with_wildcard(view, host, row, self._ca_now())
         if unread := self._unread_secret(row):
             self._bundles[unread[0]] = await trio.to_thread.run_sync(_read, unread[1])
         row = self._with_secret(host, row, now)
