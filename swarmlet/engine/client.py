@@ -58,12 +58,12 @@ async def run_attached(
     """
     async with engine.start_attached(exec_id) as chunks:
         with trio.move_on_after(seconds):
-            output = await _read_output(chunks, kept)
+            output = await read_output(chunks, kept)
             return await engine.wait_exit_code(exec_id, seconds), output
     return None, ""
 
 
-async def _read_output(chunks: AsyncIterator[bytes], kept: slice) -> str:
+async def read_output(chunks: AsyncIterator[bytes | bytearray], kept: slice) -> str:
     """Read a multiplexed stream to its end, and return the ``kept`` bytes of its text."""
     frames, output, head = b"", b"", FRAME_HEADER.size
     async for chunk in chunks:

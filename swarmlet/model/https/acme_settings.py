@@ -6,8 +6,11 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
+import msgspec
+
 from swarmlet.model.https.names import WILDCARD, is_local_host, is_wildcard_host, parse_host
 from swarmlet.model.https.routes import TLS_AUTO, TLS_INTERNAL, TLS_OFF
+from swarmlet.model.images.store import ImageReference
 from swarmlet.model.labels import Label, LabelGroup, Place
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import Secret
@@ -33,9 +36,16 @@ _CERTIFICATE: Final = re.compile(
 _SECRET_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,254}"  # noqa: S105 - no password
 
 INSTALL_LEGO: Final = "sudo apt-get install lego, or put its own release into /usr/local/bin"
+#: The image that managers run if their installed lego cannot serve a setting.
+OFFICIAL_LEGO: Final = "docker.io/goacme/lego:v5.3.1"
 LEGO_RESOLVERS: Final = "LEGO_DNS_RESOLVERS"
 LEGO_SKIP_CHECK: Final = "LEGO_DNS_PROPAGATION_DISABLE_ANS"
-_LEGO_SETTINGS: Final = (LEGO_RESOLVERS, LEGO_SKIP_CHECK, "LEGO_DISABLE_CNAME_SUPPORT")
+_LEGO_SETTINGS: Final = (
+    LEGO_RESOLVERS,
+    LEGO_SKIP_CHECK,
+    "LEGO_DISABLE_CNAME_SUPPORT",
+    "LEGO_DNS_PROPAGATION_DISABLE_RNS",
+)
 #: Variables that load or run programs, change lego's job, or put credentials outside the cluster.
 _REFUSED_VARIABLE: Final = re.compile(r"(LD|LEGO|GCONV)_.*|.*_(FILE|EXECUTABLES)|PATH|HOME")
 
@@ -46,6 +56,31 @@ class DnsDomain(NamedTuple):
     domain: str
     provider: str
     secret: str
+
+
+def lego_name(image: str) -> str:
+    """What messages call the lego in an image, or the installed one for ""."""
+    return f"the image {image}" if image else "the installed lego"
+
+
+class LegoVerdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, rename="pascal"):
+    """Whether a manager's lego can serve the provider and the secret of a domain."""
+
+    #: The image that serves them, or "" for the installed program; and why that one does not.
+    image: str = ""
+    passed_over: str = ""
+    #: Why each order would fail.
+    problem: str = ""
+    advice: str = "correct the secret of --acme-dns, or --acme-lego-image (docs/https.md)"
+    #: Why nothing is known.
+    unchecked: str = ""
+
+    @property
+    def summary(self) -> str:
+        if self.unchecked:
+            return f"not checked: {self.unchecked}"
+        reason = f" ({self.passed_over})" if self.passed_over else ""
+        return self.problem or f"orders use {lego_name(self.image)}{reason}"
 
 
 def parse_directory(text: str) -> str:
@@ -85,6 +120,12 @@ def _parse_ca_bundle(text: str) -> str:
 def _parse_secret_name(text: str) -> str:
     if not re.fullmatch(_SECRET_NAME, text):
         raise ValueError("the name of a secret is wanted, which holds KEY_ID:HMAC_KEY")
+    return text
+
+
+def _parse_image(text: str) -> str:
+    if not ImageReference.parse(text).is_valid:
+        raise ValueError(f"an image such as {OFFICIAL_LEGO} is wanted, not {quote_input(text)}")
     return text
 
 
@@ -169,8 +210,16 @@ DNS: Final = Label(
     places=(Place.CLUSTER,),
     is_list=True,
 )
+LEGO_IMAGE: Final = Label(
+    "swarmlet.acme.lego-image",
+    _parse_image,
+    "--acme-lego-image",
+    "IMAGE",
+    "Image of lego for the DNS challenge, in place of the installed or the official one.",
+    places=(Place.CLUSTER,),
+)
 
-GROUP: Final = LabelGroup((DIRECTORY, EMAIL, CA_BUNDLE, EAB_SECRET, DNS))
+GROUP: Final = LabelGroup((DIRECTORY, EMAIL, CA_BUNDLE, EAB_SECRET, DNS, LEGO_IMAGE))
 
 
 class AcmeSettings(NamedTuple):
@@ -181,6 +230,7 @@ class AcmeSettings(NamedTuple):
     ca_bundle: str = ""
     eab_secret: str = ""
     dns: tuple[DnsDomain, ...] = ()
+    lego_image: str = ""
 
     @classmethod
     def of(cls, cluster_labels: Mapping[str, str], default_directory: str) -> "AcmeSettings":
@@ -191,6 +241,7 @@ class AcmeSettings(NamedTuple):
             CA_BUNDLE.get(cluster_labels, ""),
             EAB_SECRET.get(cluster_labels, ""),
             DNS.get(cluster_labels, ()),
+            LEGO_IMAGE.get(cluster_labels, ""),
         )
 
     def dns_of(self, host: str) -> DnsDomain | None:
