@@ -7,7 +7,13 @@ import trio
 from swarmlet.api.handler import ApiCall
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.field_errors import FieldProblem
-from swarmlet.model.https.acme_settings import DNS, EAB_SECRET, AcmeSettings, dns_variables
+from swarmlet.model.https.acme_settings import (
+    DNS,
+    EAB_SECRET,
+    LEGO_IMAGE,
+    AcmeSettings,
+    dns_variables,
+)
 from swarmlet.model.https.options import PASSWORD, password_digests
 from swarmlet.model.https.routes import (
     PREFIX,
@@ -97,6 +103,9 @@ def require_usable_settings(view: StoreView, old: ClusterSpec, new: ClusterSpec)
     for label in (DNS, PROXY_PROTOCOL) if view.format < formats.V0_4 else ():
         if new.labels.get(label.name) not in {None, "", old.labels.get(label.name)}:
             raise formats.older_manager("would ignore it", subject=label.flag)
+    is_new_image = LEGO_IMAGE.read(new.labels) not in {None, LEGO_IMAGE.read(old.labels)}
+    if is_new_image and view.format < formats.V0_5:
+        raise formats.older_manager("would ignore it", subject=LEGO_IMAGE.flag)
     for entry in sorted(set(DNS.get(new.labels, ())) - set(DNS.get(old.labels, ()))):
         try:
             dns_variables(entry.secret, view.secrets.by_name(entry.secret))

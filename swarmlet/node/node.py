@@ -23,6 +23,7 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, OutcomeUnknown, Unavailable
+from swarmlet.features.https.certificates.lego_check import LegoChecker
 from swarmlet.host import probe
 from swarmlet.host.core.facts import HostFacts, MembershipFacts
 from swarmlet.manager.event_log import EventLog
@@ -289,6 +290,7 @@ async def _gather_facts(
             facts,
             past_firewall=await probe.services_past_firewall(plan.tables),
             blocks_transit=plan.host.blocks_transit,
+            lego=await membership.features.part(LegoChecker).own_verdicts(),
         )
     manager = membership.role_manager.manager if membership else None
     cluster = manager.replica.view.cluster if manager else None

@@ -22,7 +22,10 @@ SHARING = (
     ("events", "logs", "exec", "usage", "access/access"),
     ("schedules", "sleep", "autoscaling", "web", "autolock"),
     ("audit", "networks", "releases", "placement", "one_offs", "encrypted", "daemon_ports"),
-    ("access/viewer_socket", "traefik", "compose_starts", "https/routes", "volumes/volumes"),
+    (
+        *("access/viewer_socket", "traefik", "compose_starts", "https/routes"),
+        *("https/lego_image", "volumes/volumes"),
+    ),
 )
 
 

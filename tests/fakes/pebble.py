@@ -49,12 +49,12 @@ def free_port():
 
 
 @contextmanager
-def run_knot(folder, zone, key):
-    """Run a name server on loopback, and yield its address. It takes updates signed by ``key``."""
+def run_knot(folder, zone, key, address="127.0.0.1"):
+    """Run a name server, and yield its address. It takes updates signed by ``key``."""
     port, records = free_port(), "@ 1 SOA ns admin 1 60 60 60 1\n@ 1 NS ns\nns 1 A 127.0.0.1\n"
     (folder / f"{zone}.zone").write_text(records)
     (folder / "knot.conf").write_text(
-        f"server:\n rundir: {folder}\n listen: 127.0.0.1@{port}\n"
+        f"server:\n rundir: {folder}\n listen: {address}@{port}\n"
         f"database:\n storage: {folder}\n"
         f"key:\n - id: acme\n   algorithm: hmac-sha256\n   secret: {key}\n"
         "acl:\n - id: acme\n   key: acme\n   action: update\n"
@@ -62,7 +62,7 @@ def run_knot(folder, zone, key):
     )
     with subprocess.Popen((KNOT, "-c", folder / "knot.conf")) as process:
         try:
-            yield f"127.0.0.1:{port}"
+            yield f"{address}:{port}"
         finally:
             process.kill()
 

@@ -15,6 +15,7 @@ from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
 from swarmlet.cli.errors import UsageError, parse_option
+from swarmlet.cli.https.dns_check import check_dns_settings
 from swarmlet.model import daemon_ports, encryption, quantities
 from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.cluster_name import parse_name
@@ -102,6 +103,7 @@ def update(
         require_0_5(app, [NOTICE.flag])
     if labels.get(default_policy.SETTING.name):
         require_default_policy(app)
+    check_dns_settings(app, labels)
     if encrypt is not None:
         set_encryption(app, enabled=encrypt)
     if sections or labels or new_name:

@@ -222,7 +222,7 @@ install_optional() {
     fi
     case $program in
       haproxy) $say "haproxy is not installed; only routes need it (docs/routes.md)" ;;
-      lego) $say "lego is not installed; only the DNS challenge needs it (docs/https.md)" ;;
+      lego) $say "lego is not installed; the DNS challenge would use its image (docs/https.md)" ;;
       *) $say "$program is not installed; only volumes need it (docs/volumes.md)" ;;
     esac
   done

@@ -230,6 +230,13 @@ def _volume_programs(context: CheckContext) -> CheckOutcome:
 def _lego(context: CheckContext) -> CheckOutcome:
     if not context.facts.member.needs_lego:
         return None
+    if verdicts := context.facts.lego:
+        detail = "; ".join(f"{domain}: {verdict.summary}" for domain, verdict in verdicts.items())
+        if failed := [verdict for verdict in verdicts.values() if verdict.problem]:
+            return PROBLEM, f"while this manager leads, orders fail; {detail}", failed[0].advice
+        if any(verdict.unchecked for verdict in verdicts.values()):
+            return WARNING, detail, "try an order: swarmlet certificate renew NAME"
+        return OK, detail, ""
     if "lego" not in context.facts.missing:
         return OK, "it is installed, for the DNS challenge", ""
     detail = "it is not installed; while this manager leads, the names of --acme-dns get no renewal"

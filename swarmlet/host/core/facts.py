@@ -7,6 +7,7 @@ import msgspec
 
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
+from swarmlet.model.https.acme_settings import LegoVerdict
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.runtime.clock import Instant
 
@@ -156,6 +157,8 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     ip_forward: bool | None = None
     forwards_at_boot: bool = True
     blocks_transit: bool = False
+    #: Whether this manager can order by the DNS challenge, by domain. Daemons before 0.5 omit it.
+    lego: dict[str, LegoVerdict] = {}
     clock_synchronized: bool | None = None
     disks: tuple[DiskFacts, ...] = ()
     memory: int = 0

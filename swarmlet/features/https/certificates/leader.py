@@ -1,6 +1,7 @@
 """The leader's task for certificates."""
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final
 
 import trio
@@ -8,6 +9,7 @@ import trio
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.https.certificates.delivery import CertificateCourier
+from swarmlet.features.https.certificates.lego_programs import lego_programs
 from swarmlet.features.https.certificates.orderer import CertificateOrderer
 from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.features.https.certificates.signer import CertificateSigner
@@ -43,7 +45,9 @@ class CertificateLeader(LeaderTask):
         self._rows = rows = CertificateRows(leader, node.acme_directory)
         self.courier = CertificateCourier(rows, node.nodes, leader.format_of)
         ca_file = node.directory / "acme-ca.pem"
-        self._orderer = CertificateOrderer(rows, leader.now, self.courier.is_answered, ca_file)
+        self._orderer = CertificateOrderer(
+            rows, leader.now, self.courier.is_answered, ca_file, partial(lego_programs, node)
+        )
         self._signer = CertificateSigner(rows, leader.now, self._orderer.now)
         self.courier.on_progress = self._orderer.changed.set
 

@@ -1,17 +1,12 @@
 """Orders a certificate by the DNS challenge, through the program lego, which knows the providers.
 
-lego gets the cluster's account and a signing request, in a folder in memory that lasts for one run.
-The provider's credentials are only in its environment.
+lego gets the cluster's account and a signing request. The provider's credentials are only in its
+environment.
 """
 
-import os
 import re
-import shutil
-import subprocess
-import tempfile
-from collections.abc import Mapping
-from pathlib import Path
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 from urllib.parse import quote, quote_plus, urlsplit
 
 import trio
@@ -19,102 +14,180 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from swarmlet.control.https.certificate_orders import AcmeProblem
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed
-from swarmlet.model.https.acme_settings import INSTALL_LEGO, LEGO_RESOLVERS, LEGO_SKIP_CHECK
-from swarmlet.runtime import protection
+from swarmlet.features.https.certificates.lego_programs import LegoCall, LegoProgram, UnfitLego
+from swarmlet.model.https.acme_settings import (
+    LEGO_IMAGE,
+    LEGO_RESOLVERS,
+    LEGO_SKIP_CHECK,
+    lego_name,
+)
+from swarmlet.model.https.certificates import Confidential
 from swarmlet.security import ca
 from swarmlet.security.https.host_certificates import acme_request
 
 #: Seconds for one run. Some providers take a quarter of an hour to publish a record.
 TIMEOUT: Final = 1800.0
 
-_MEMORY: Final = "/dev/shm"  # noqa: S108 - the folder in it is new and private
+HETZNER_OLD_KEY: Final = "HETZNER_API_KEY"
+HETZNER_TOKEN: Final = "HETZNER_API_TOKEN"  # noqa: S105 - no password
+
+_CA_BUNDLE: Final = "ca.pem"
 #: lego names an account's files by its address. The CA is not told this one.
 _ACCOUNT: Final = "swarmlet"
-#: The daemon's own variables that lego needs to reach servers.
-_INHERITED: Final = re.compile(r"(?i)(https?|no)_proxy|SSL_CERT_(FILE|DIR)")
 #: Variables whose values may appear in messages. A TSIG_KEY is only the name of a key.
 _PUBLIC: Final = re.compile(r"LEGO_.*|.*_(TIMEOUT|INTERVAL|TTL|NAMESERVER|TSIG_KEY)")
 #: The start of an entry in the log of lego 4, and of lego 5.
 _LOG_ENTRY: Final = re.compile(r"^(?:\d{4}/\d\d/\d\d \S+|time=\S+) ", re.MULTILINE)
+#: How lego 5 wraps the error with which it ends.
+_LAST_ERROR: Final = re.compile(
+    r'level=ERROR msg=Error error="(?:.*DNS challenge provider: )?(.*)"'
+)
+
+_OTHER_IMAGE: Final = (
+    f"give {LEGO_IMAGE.flag} an image of a current lego that the managers can pull (docs/https.md)"
+)
+
+
+class DnsProvider(Confidential, frozen=True):
+    """lego's code of a provider, and the variables of its secret."""
+
+    code: str
+    variables: dict[str, str]
+
+    @property
+    def environ(self) -> dict[str, str]:
+        environ = dict(self.variables)
+        # Given both, lego before 4.27 would call the retired API instead of yielding to the image.
+        if environ.get(HETZNER_TOKEN):
+            environ.pop(HETZNER_OLD_KEY, None)
+        return environ
+
+
+class LegoResult(NamedTuple):
+    """A run's outcome. ``passed_over`` says why the program before ``image`` was unfit."""
+
+    chain: str
+    last_words: str
+    image: str
+    passed_over: str = ""
+
+
+class NoFitLego(Exception):
+    """No program can serve a setting."""
+
+    def __init__(self, reasons: str, advice: str) -> None:
+        super().__init__(f"{reasons}; {advice}")
+        self.reasons = reasons
+        self.advice = advice
 
 
 async def order(
-    account: AcmeAccount, host: str, key: str, provider: str, variables: Mapping[str, str]
+    programs: Sequence[LegoProgram],
+    account: AcmeAccount,
+    host: str,
+    key: str,
+    provider: DnsProvider,
 ) -> str:
     """Return the chain of a new certificate for a name and its key. Raises AcmeFailed."""
-    if (program := shutil.which("lego")) is None:
-        raise AcmeFailed(AcmeProblem(f"the leader lacks lego; on each manager: {INSTALL_LEGO}"))
     try:
-        with tempfile.TemporaryDirectory(prefix="swarmlet-lego-", dir=_MEMORY) as name:
-            folder = Path(name)
-            _write_files(folder, account, host, key)
-            environ = {k: v for k, v in os.environ.items() if _INHERITED.fullmatch(k)}
-            environ |= {**variables, "HOME": name, "LEGO_LOG_FORMAT": "text"}
-            if account.ca_file:
-                environ["LEGO_CA_CERTIFICATES"] = account.ca_file
-            with trio.fail_after(TIMEOUT):
-                usage = await _run(folder, environ, program, "--help")
-                arguments = _arguments(usage, account, provider, variables)
-                output = await _run(folder, environ, program, *arguments)
-            if chain := _read_chain(folder):
-                return chain
-        reason = _last_words(output, variables)
+        bundle = await trio.Path(account.ca_file).read_text() if account.ca_file else ""
+        files = request_files(host, key, bundle) | _account_files(account)
+        with trio.fail_after(TIMEOUT):
+            result = await run(programs, account.directory, provider, files)
+        if result.chain:
+            return result.chain
+        reason = result.last_words or "it gave no reason"
     except trio.TooSlowError:
         reason = f"it did not finish within {TIMEOUT / 60:.0f} min"
-    except OSError as error:
-        raise AcmeFailed(AcmeProblem(f"the leader cannot run lego: {error}")) from error
-    if "unrecognized DNS provider" in reason:
-        reason += "; check the name, or install lego's own release, which has all providers"
+    except (NoFitLego, OSError) as error:
+        raise AcmeFailed(AcmeProblem(f"the leader cannot use lego: {error}")) from error
     # Each run may have cost a validation, so each failure gets the pauses of a refusal.
     raise AcmeFailed(AcmeProblem(f"lego failed: {reason}", is_refusal=True))
 
 
-def _write_files(folder: Path, account: AcmeAccount, host: str, key: str) -> None:
-    """Write the request, and an account without its URL, which lego then looks up by the key."""
-    (folder / "request.pem").write_bytes(acme_request(key, host).public_bytes(Encoding.PEM))
-    home = folder / "accounts" / urlsplit(account.directory).netloc.replace(":", "_") / _ACCOUNT
-    (home / "keys").mkdir(parents=True)
-    (home / "account.json").write_text(f'{{"email": "{_ACCOUNT}"}}')
+async def run(
+    programs: Sequence[LegoProgram], directory: str, provider: DnsProvider, files: Mapping[str, str]
+) -> LegoResult:
+    """Run the first program that can serve the provider. Raises NoFitLego."""
+    environ = provider.environ | {"LEGO_LOG_FORMAT": "text"}
+    if _CA_BUNDLE in files:
+        environ["LEGO_CA_CERTIFICATES"] = _CA_BUNDLE
+    has_account = any(path.startswith("accounts/") for path in files)
+    reasons = []
+    advice = ""
+    for program in programs:
+        try:
+            usage = (await program.run(LegoCall(["--help"]))).log
+            arguments = _arguments(usage, directory, provider, has_account=has_account)
+            output = await program.run(LegoCall(arguments, environ, files))
+            last_words = _last_words(output.log, provider.variables)
+            _require_fit(output.log, last_words, provider.code)
+        except UnfitLego as error:
+            reasons.append(f"{lego_name(program.image)}: {error}")
+            advice = error.advice or _OTHER_IMAGE
+        else:
+            chain = max(output.chains, key=len, default="")  # the other file has only the issuer
+            return LegoResult(chain, last_words, program.image, "; ".join(reasons))
+    raise NoFitLego("; ".join(reasons), advice)
+
+
+def _require_fit(log: str, last_words: str, code: str) -> None:
+    """Raise UnfitLego if lego has ended before an order, where another version might go on."""
+    if "flag provided but not defined" in log:
+        raise UnfitLego("this version lacks an option that swarmlet needs")
+    if "unrecognized DNS provider" in log:
+        advice = (
+            f"check the provider's code at https://go-acme.github.io/lego/dns/, or {_OTHER_IMAGE}"
+        )
+        raise UnfitLego(f"it lacks the provider {code}", advice)
+    # Versions differ in the variables that they know.
+    if "some credentials information are missing" in log:
+        advice = f"use a secret with the variables of https://go-acme.github.io/lego/dns/{code}/"
+        is_outdated = code == "hetzner" and HETZNER_OLD_KEY in log
+        if is_outdated:  # its words would ask the user for a key that no longer works
+            raise UnfitLego("it knows only the DNS API that Hetzner has retired")
+        raise UnfitLego(last_words, advice)
+
+
+def request_files(host: str, key: str, ca_bundle: str) -> dict[str, str]:
+    """The signing request, and the certificates that verify a private CA's server."""
+    files = {"request.pem": acme_request(key, host).public_bytes(Encoding.PEM).decode()}
+    if ca_bundle:
+        files[_CA_BUNDLE] = ca_bundle
+    return files
+
+
+def _account_files(account: AcmeAccount) -> dict[str, str]:
+    """An account without its URL, which lego then looks up by the key."""
+    home = f"accounts/{urlsplit(account.directory).netloc.replace(':', '_')}/{_ACCOUNT}"
     pem = ca.load_key(account.key.encode()).private_bytes(
         Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()
     )
-    for place in (home / "keys", home):  # of lego 4, and of lego 5
-        (place / f"{_ACCOUNT}.key").write_bytes(pem)
+    return {
+        f"{home}/account.json": f'{{"email": "{_ACCOUNT}"}}',
+        f"{home}/keys/{_ACCOUNT}.key": pem.decode(),  # for lego 4
+        f"{home}/{_ACCOUNT}.key": pem.decode(),  # for lego 5
+    }
 
 
 def _arguments(
-    usage: str, account: AcmeAccount, provider: str, variables: Mapping[str, str]
+    usage: str, directory: str, provider: DnsProvider, *, has_account: bool
 ) -> list[str]:
     """The command line for the version of lego that has this ``usage``."""
-    options = [f"--server={account.directory}", f"--email={_ACCOUNT}", f"--dns={provider}"]
-    options += ["--path=.", "--csr=request.pem"]
+    options = [f"--server={directory}", f"--email={_ACCOUNT}", f"--dns={provider.code}"]
+    options += ["--path=.", "--csr=request.pem", "--accept-tos"]
     # Without a kept authorization, each order shows whether the credentials still work.
-    run = ["run", "--always-deactivate-authorizations=true"]
+    command = ["run", "--always-deactivate-authorizations=true"]
     if "--csr" not in usage:  # lego 5, which reads the variables below itself
-        return run + options
-    resolvers = variables.get(LEGO_RESOLVERS, "").replace(",", " ").split()
+        # It would wait in vain for a resolver that has cached the absence of the record.
+        return [*command, *options, "--dns.propagation.disable-rns"]
+    resolvers = provider.variables.get(LEGO_RESOLVERS, "").replace(",", " ").split()
     options += [f"--dns.resolvers={resolver}" for resolver in resolvers]
-    if variables.get(LEGO_SKIP_CHECK) == "true":
+    if provider.variables.get(LEGO_SKIP_CHECK) == "true":
         options.append("--dns.disable-cp")
-    return [*options, "--eab", *run]  # some CAs require the flag; the account is bound already
-
-
-async def _run(folder: Path, environ: Mapping[str, str], *command: str) -> str:
-    process = await trio.run_process(
-        protection.unprotected(*command),
-        cwd=folder,
-        env=environ,
-        capture_stdout=True,
-        stderr=subprocess.STDOUT,
-        check=False,
-    )
-    return process.stdout.decode(errors="replace")
-
-
-def _read_chain(folder: Path) -> str:
-    """Read the chain that lego wrote: the longest file, since the other has only the issuer."""
-    texts = (path.read_text(errors="replace") for path in folder.glob("certificates/*.crt"))
-    return max(texts, key=len, default="")
+    if has_account:  # some CAs require the flag; the account is bound already
+        options.append("--eab")
+    return [*options, *command]
 
 
 def _last_words(output: str, variables: Mapping[str, str]) -> str:
@@ -131,4 +204,4 @@ def _last_words(output: str, variables: Mapping[str, str]) -> str:
     }
     pattern = "|".join(map(re.escape, sorted(names, key=len, reverse=True)))
     entry = re.sub(pattern, lambda match: names.get(match[0], ""), _LOG_ENTRY.split(output)[-1])
-    return " ".join(entry.split()) or "it gave no reason"
+    return _LAST_ERROR.sub(r"\1", " ".join(entry.split()))

@@ -10,7 +10,7 @@ import hashlib
 import ipaddress
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -27,6 +27,7 @@ from swarmlet.errors import RestartNeeded, SwarmletError, first_of
 from swarmlet.features import http_client
 from swarmlet.features.https.certificates import lego
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed
+from swarmlet.features.https.certificates.lego_programs import LegoProgram
 from swarmlet.features.https.certificates.rows import CertificateRows
 from swarmlet.features.https.status.node import resolve_all
 from swarmlet.model.https.acme_settings import DNS, AcmeSettings, DnsDomain, dns_variables
@@ -98,12 +99,14 @@ class CertificateOrderer:
         now: WallClock,
         is_answered: Callable[[str], bool],
         ca_file: Path,
+        lego_programs: Callable[[str], Sequence[LegoProgram]],
     ) -> None:
         self.changed = Wakeup()
         self._rows = rows
         self._local_now = now
         self._is_answered = is_answered
         self._ca_file = ca_file
+        self._lego_programs = lego_programs
         self._ca_bundle = ""
         self._working: set[str] = set()
         self._checking: set[str] = set()
@@ -258,7 +261,9 @@ class CertificateOrderer:
         with trio.CancelScope() as scope:
             self._dns_run = settings, order, scope
             log.info("certificate-ordered", host=host, provider=dns.provider)
-            chain = await lego.order(account, host, order.key, dns.provider, variables)
+            programs = self._lego_programs(settings.lego_image)
+            provider = lego.DnsProvider(dns.provider, variables)
+            chain = await lego.order(programs, account, host, order.key, provider)
         if not scope.cancelled_caught:
             await self._store(host, order, chain)
 
@@ -515,6 +520,11 @@ async def _request_challenge(address: str, host: str, thumbprint: str) -> str:
                 return ""  # this node has no IPv6, so it cannot judge the address
     if reply is None:
         return "where port 80 does not answer the leader"
+    if reply.headers.get("location", "").startswith((f"https://{host}/", f"https://{host}:443/")):
+        return (
+            "which redirects the CA to HTTPS; a CDN that verifies the cluster's certificate lets "
+            f'no first order through, so use {DNS.flag} ("Behind a CDN" in docs/https.md)'
+        )
     return "" if f"{_TOKEN}.{thumbprint}".encode() in reply.body else "where another server answers"
 
 

@@ -11,6 +11,8 @@ from swarmlet.control.https import wildcards
 from swarmlet.control.https.certificate_status import certificate_status
 from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
+from swarmlet.features.https.certificates.lego_check import LegoChecker, check_request
+from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
 from swarmlet.model.https.names import parse_host
 from swarmlet.model.https.routes import TLS_SECRET
@@ -50,6 +52,23 @@ async def root_certificate(call: ApiCall) -> ApiResponse:
             advice="it is made with the first route: swarmlet service update --http-hosts NAME",
         )
     return ApiResponse({"Certificate": issuers.root.cert})
+
+
+async def check_dns(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/certificates/check-dns``: whether each manager's lego can serve a domain.
+
+    ``dns`` is one DOMAIN=PROVIDER:SECRET, and ``image`` is optional. No setting is changed.
+    """
+    view = await fresh_view(call)
+    image = call.query.get("image", "")
+    try:
+        entry, *others = DNS.parse(call.query.get("dns", ""))
+        request = check_request(view, entry, image and LEGO_IMAGE.parse(image))
+    except ValueError as error:
+        raise InvalidInput(f"{DNS.flag}: {error}") from None
+    if others:
+        raise InvalidInput("dns: one domain is wanted; send a request for each")
+    return ApiResponse(await call.backend.part(LegoChecker).ask_managers(view, request))
 
 
 async def retry_order(call: ApiCall) -> ApiResponse:

@@ -40,3 +40,25 @@ def test_domains_of_a_repeated_option_are_all_kept(cli, api):
     assert cli("update", "--acme-dns", "a.de=ovh:s", "--acme-dns", "b.de=desec:t").status == 0
     [sent] = api.sent("POST /swarm/update")
     assert sent.body["Labels"] == {"swarmlet.acme.dns": "a.de=ovh:s,b.de=desec:t"}
+
+
+@pytest.mark.parametrize(
+    ("stored", "verdict", "status", "words"),
+    [
+        ("", {"Problem": "no provider"}, 1, "a.de, on m2: no provider"),
+        ("a.de=ovh:s", {"Problem": "no provider"}, 0, "a.de, on m2: no provider"),
+        ("", {"Unchecked": "does not answer"}, 0, "on m2: not checked"),
+        ("", {"Image": "lego:5"}, 0, "on m2: orders use the image lego:5"),
+    ],
+)
+def test_only_a_changed_domain_that_a_manager_cannot_serve_is_refused(
+    cli, api, stored, verdict, status, words
+):
+    api.on("GET /version", {})
+    spec = {"Labels": {"swarmlet.acme.dns": stored}}
+    api.on("GET /swarm", {"Version": {"Index": 1}, "Spec": spec})
+    api.on("POST /swarm/update", {})
+    api.on("POST /swarmlet/certificates/check-dns", {"m1": {}, "m2": verdict})
+    result = cli("update", "--acme-dns", "a.de=ovh:s")
+    assert (result.status, words in result.err) == (status, True)
+    assert bool(api.sent("POST /swarm/update")) is (status == 0)

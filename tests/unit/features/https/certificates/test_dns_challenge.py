@@ -12,6 +12,7 @@ from swarmlet.control.https.certificate_orders import AcmeProblem
 from swarmlet.control.https.certificate_upkeep import put_command
 from swarmlet.features.https.certificates import lego
 from swarmlet.features.https.certificates.acme_types import AcmeAccount, AcmeFailed
+from swarmlet.features.https.certificates.lego_programs import InstalledLego
 from swarmlet.security import ca
 
 from tests.fakes.acme import DIRECTORY, MemorySession
@@ -25,7 +26,7 @@ async def dns(rig, monkeypatch):
     """A cluster whose lego needs ``seconds`` for a run, and accepts only its ``token``."""
     program = rig.lego = SimpleNamespace(seconds=60, token=TOKEN, runs=[], running=0, most=0)
 
-    async def order(account, host, key, _provider, variables):
+    async def order(_programs, account, host, key, provider):
         program.runs.append(host)
         program.running += 1
         program.most = max(program.most, program.running)
@@ -33,7 +34,7 @@ async def dns(rig, monkeypatch):
             await trio.sleep(program.seconds)
         finally:
             program.running -= 1
-        if variables["TOKEN"] != program.token:
+        if provider.variables["TOKEN"] != program.token:
             raise AcmeFailed(AcmeProblem("lego failed: forbidden", is_refusal=True))
         return MemorySession(rig.ca, account.directory)._sign(host, key)
 
@@ -46,7 +47,7 @@ async def dns(rig, monkeypatch):
 async def test_dns_challenges_run_one_at_a_time_and_do_not_delay_http_challenges(
     dns, autojump_clock
 ):
-    hosts = [WILDCARD, "example.com", *(f"{name}.example.com" for name in "abc")]
+    hosts = [WILDCARD, "example.com", *(f"{name}.eu.example.com" for name in "abc")]
     await dns.route(",".join([*hosts, "zexample.com"]))
     await trio.sleep(30)
     assert dns.ca.issued() == {"zexample.com": 1}
@@ -138,14 +139,15 @@ def install(tmp_path, monkeypatch):
 
 async def failure(**variables):
     account = AcmeAccount(DIRECTORY, ca.new_key().decode(), binding=("kid", "hmac-key"))
+    provider = lego.DnsProvider("desec", variables)
     with pytest.raises(AcmeFailed) as raised:
-        await lego.order(account, WILDCARD, ca.new_key().decode(), "desec", variables)
+        await lego.order([InstalledLego()], account, WILDCARD, ca.new_key().decode(), provider)
     return raised.value.problem
 
 
-async def test_missing_lego_is_reported_with_its_install_command(install):
+async def test_missing_lego_is_reported_with_the_way_out(install):
     problem = await failure()
-    assert ("apt-get install lego" in problem.message, problem.is_refusal) == (True, False)
+    assert ("--acme-lego-image" in problem.message, problem.is_refusal) == (True, False)
 
 
 @pytest.mark.parametrize(("usage", "is_run_first"), [("--csr FILE", False), ("run", True)])
@@ -158,6 +160,7 @@ async def test_credentials_are_only_in_the_environment_and_no_file_stays(
     await failure(TOKEN=TOKEN)
     arguments, environ, folder, _ = json.loads((tmp_path / "given").read_text())
     assert (arguments[0] == "run") is is_run_first
+    assert ("--dns.propagation.disable-rns" in arguments) is is_run_first
     assert not [word for word in arguments if TOKEN in word or "hmac-key" in word]
     assert environ["TOKEN"] == TOKEN
     assert ("AWS_PROFILE" in environ, "https_proxy" in environ) == (False, True)
@@ -185,7 +188,7 @@ async def test_a_failure_shows_the_last_entry_of_legos_log_without_credentials(
 
 async def test_provider_that_the_distribution_left_out_is_explained(install):
     install("sys.exit('unrecognized DNS provider: desec')")
-    assert "lego's own release" in (await failure()).message
+    assert "lacks the provider desec" in (await failure()).message
 
 
 async def test_program_that_hangs_is_ended(install, tmp_path, mock_clock):

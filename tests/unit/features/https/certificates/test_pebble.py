@@ -172,7 +172,7 @@ async def test_wildcard_gets_its_certificate_by_dns_once_the_key_is_right(cluste
             await rig.secret("eab", f"k1:{HMAC_KEY}".encode())
             await rig.configure(dns="example.com=rfc2136:wrong", eab_secret="eab")
             await rig.route(wildcard)
-            assert "rfc2136: failed to insert" in (await rig.wait_state(wildcard, "failed")).message
+            assert "failed to insert" in (await rig.wait_state(wildcard, "failed")).message
             await rig.configure(dns="example.com=rfc2136:right")
             assert "Pebble" in (await rig.wait_state(wildcard)).issuer
             await eventually(lambda: rig.is_delivered(wildcard))

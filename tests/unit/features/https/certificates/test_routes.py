@@ -152,6 +152,20 @@ async def test_secret_of_the_account_binding_must_exist(api, backend):
     assert (await set_binding()).status == 200
 
 
+async def test_renewing_a_name_that_uses_a_wildcard_renews_the_wildcard(api, backend):
+    wildcard = "*.example.com"
+    await ask(api, "POST", "/secrets/create", {"Name": "dns", "Data": "QT1i"})
+    await set_dns(api)
+    signed = host_certificates.sign_host(ISSUERS.root, wildcard, backend.now())
+    served = replace(signed, source=DIRECTORY, renew_at=signed.not_after)
+    await backend.propose(PutCertificateIssuers(issuers=ISSUERS, expect=0))
+    for host in (wildcard, HOST):
+        row = HostCertificate(source=DIRECTORY, served=replace(served, is_copy=host == HOST))
+        await backend.propose(PutCertificate(host=host, certificate=row, expect=0))
+    assert (await ask(api, "POST", f"{PATH}/{HOST}/renew")).json == {"Host": wildcard}
+    assert backend.store.certificates[wildcard].served.renew_at < backend.now()
+
+
 async def set_dns(api, text="example.com=desec:dns"):
     version = (await ask(api, "GET", "/swarm")).json["Version"]["Index"]
     labels = {"swarmlet.acme.dns": text}
@@ -173,7 +187,12 @@ async def test_a_public_wildcard_needs_acme_dns_whose_secret_cannot_be_removed(a
 
 
 @pytest.mark.parametrize(
-    "labels", [{"swarmlet.acme.dns": "a.de=desec:dns"}, {"swarmlet.http.proxy-protocol": "::1"}]
+    "labels",
+    [
+        {"swarmlet.acme.dns": "a.de=desec:dns"},
+        {"swarmlet.http.proxy-protocol": "::1"},
+        {"swarmlet.acme.lego-image": "lego:5"},
+    ],
 )
 def test_an_older_manager_prevents_adding_a_new_setting_but_not_keeping_it(labels):
     view, spec = SimpleNamespace(format=formats.V0_3), ClusterSpec(labels=labels)

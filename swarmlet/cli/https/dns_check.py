@@ -1,0 +1,52 @@
+"""Before ``update`` changes the DNS challenge, the managers try whether their lego can serve it."""
+
+from collections import defaultdict
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, DnsDomain, LegoVerdict
+
+#: In seconds; longer than the managers take to give up.
+_TIMEOUT: Final = 300.0
+
+
+def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
+    """Raise FailedPrecondition if a manager could not order with these labels of the cluster."""
+    if not changes.get(DNS.name) and LEGO_IMAGE.name not in changes:
+        return
+    if changes.get(LEGO_IMAGE.name) and is_before_0_5(app):
+        raise FailedPrecondition(
+            f"the manager runs an older release of swarmlet, which would ignore {LEGO_IMAGE.flag}",
+            advice="upgrade swarmlet on all managers, then try again",
+        )
+    old = app.client.get("/swarm")["Spec"].get("Labels") or {}
+    new = {**old, **changes}
+    image = LEGO_IMAGE.get(new, "")
+    # A domain that was broken before must not keep an admin from mending another one.
+    unchanged = DNS.get(old, ()) if image == LEGO_IMAGE.get(old, "") else ()
+    for entry in DNS.get(new, ()):
+        managers = defaultdict[LegoVerdict, list[str]](list)
+        for name, verdict in sorted(_ask_managers(app, entry, image).items()):
+            managers[verdict].append(name)
+        for verdict, names in managers.items():
+            text = f"{DNS.flag} {entry.domain}, on {', '.join(names)}: {verdict.summary}"
+            if verdict.problem and entry not in unchanged:
+                raise FailedPrecondition(text, advice=verdict.advice)
+            if verdict.problem or verdict.unchecked:
+                app.warn(text)
+            else:
+                app.note(f"{text}. Only an order shows whether the credentials are right.")
+
+
+def _ask_managers(app: App, entry: DnsDomain, image: str) -> dict[str, LegoVerdict]:
+    if is_before_0_5(app):
+        return {"the manager": LegoVerdict(unchecked="runs an older version")}
+    query = {"dns": f"{entry.domain}={entry.provider}:{entry.secret}", "image": image}
+    client = app.client_with_timeout(timeout=_TIMEOUT)
+    reply = client.post("/swarmlet/certificates/check-dns", query=query)
+    return msgspec.convert(reply, dict[str, LegoVerdict])
