@@ -25,7 +25,7 @@ from swarmlet.engine.own_events import OwnEventFilter
 from swarmlet.errors import NoQuorum, NotASwarmManager, OutcomeUnknown, Unavailable
 from swarmlet.features.https.certificates.lego_check import LegoChecker
 from swarmlet.host import probe
-from swarmlet.host.core.facts import HostFacts, MembershipFacts
+from swarmlet.host.core.facts import HostFacts, LegoFacts, MembershipFacts
 from swarmlet.manager.event_log import EventLog
 from swarmlet.model import ids
 from swarmlet.model.dashboard import RaftStatus
@@ -290,7 +290,7 @@ async def _gather_facts(
             facts,
             past_firewall=await probe.services_past_firewall(plan.tables),
             blocks_transit=plan.host.blocks_transit,
-            lego=await membership.features.part(LegoChecker).own_verdicts(),
+            lego=await _lego_facts(membership),
         )
     manager = membership.role_manager.manager if membership else None
     cluster = manager.replica.view.cluster if manager else None
@@ -302,6 +302,19 @@ async def _gather_facts(
         reach=await membership.reachability.facts() if membership else facts.reach,
         member=replace(_membership(membership_state, local), set_aside=tuple(map(str, set_aside))),
     )
+
+
+async def _lego_facts(membership: Membership) -> dict[str, LegoFacts]:
+    verdicts = await membership.features.part(LegoChecker).own_verdicts()
+    return {
+        domain: LegoFacts(
+            summary=verdict.summary,
+            is_checked=not verdict.unchecked,
+            fails=bool(verdict.problem),
+            advice=verdict.advice,
+        )
+        for domain, verdict in verdicts.items()
+    }
 
 
 def _membership(membership_state: MembershipState, local: LocalState) -> MembershipFacts:

@@ -232,9 +232,9 @@ def _lego(context: CheckContext) -> CheckOutcome:
         return None
     if verdicts := context.facts.lego:
         detail = "; ".join(f"{domain}: {verdict.summary}" for domain, verdict in verdicts.items())
-        if failed := [verdict for verdict in verdicts.values() if verdict.problem]:
+        if failed := [verdict for verdict in verdicts.values() if verdict.fails]:
             return PROBLEM, f"while this manager leads, orders fail; {detail}", failed[0].advice
-        if any(verdict.unchecked for verdict in verdicts.values()):
+        if not all(verdict.is_checked for verdict in verdicts.values()):
             return WARNING, detail, "try an order: swarmlet certificate renew NAME"
         return OK, detail, ""
     if "lego" not in context.facts.missing:

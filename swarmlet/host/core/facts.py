@@ -7,7 +7,6 @@ import msgspec
 
 from swarmlet.model.diagnostics import FirewallBlock
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.https.acme_settings import LegoVerdict
 from swarmlet.model.networks import DEFAULT_CONTROL_PORT, DEFAULT_DATA_PORT
 from swarmlet.runtime.clock import Instant
 
@@ -98,6 +97,15 @@ class MembershipFacts(_Facts, frozen=True, kw_only=True):
         return self.state != "inactive"
 
 
+class LegoFacts(_Facts, frozen=True, kw_only=True):
+    """The result of trying one domain of the DNS challenge with this manager's lego."""
+
+    summary: str = ""
+    is_checked: bool = True
+    fails: bool = False
+    advice: str = ""
+
+
 class ReachFacts(_Facts, frozen=True, kw_only=True):
     """The results of connectivity tests between this node and the other nodes (``peers``).
 
@@ -158,7 +166,7 @@ class HostFacts(_Facts, frozen=True, kw_only=True):
     forwards_at_boot: bool = True
     blocks_transit: bool = False
     #: Whether this manager can order by the DNS challenge, by domain. Daemons before 0.5 omit it.
-    lego: dict[str, LegoVerdict] = {}
+    lego: dict[str, LegoFacts] = {}
     clock_synchronized: bool | None = None
     disks: tuple[DiskFacts, ...] = ()
     memory: int = 0

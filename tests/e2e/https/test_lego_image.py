@@ -107,6 +107,7 @@ def test_legos_image_gets_a_wildcard_for_a_site_behind_a_cdn_and_ends_with_the_d
         assert "cannot be pulled" in cluster.swarmlet("m1", *update, check=False).stderr
         push_lego(cluster, tmp_path, image)
         assert f"orders use the image {image}" in cluster.swarmlet("m1", *update).stderr
+        assert image in cluster.swarmlet("m1", "doctor", "--only=lego").stdout
 
         create = ("service", "create", "--detach", "--no-resolve-image", "--init", "--name=web")
         route = (f"--http-hosts=*.shop.test,{WIKI}", "--http-port=8080")

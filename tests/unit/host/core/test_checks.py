@@ -19,6 +19,7 @@ from swarmlet.host.core.facts import (
     DiskFacts,
     EngineFacts,
     HostFacts,
+    LegoFacts,
     MembershipFacts,
     PortFacts,
     ReachFacts,
@@ -26,7 +27,6 @@ from swarmlet.host.core.facts import (
 from swarmlet.host.repair import FIXES
 from swarmlet.model.diagnostics import FirewallBlock, TrafficKind
 from swarmlet.model.encryption import Encryption
-from swarmlet.model.https.acme_settings import LegoVerdict
 from swarmlet.model.paths import ObstacleKind
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -83,9 +83,9 @@ def test_only_a_manager_of_a_cluster_with_the_dns_challenge_needs_lego():
 
 def test_lego_is_judged_by_its_trial_and_not_by_being_installed():
     facts = replace(WELL, member=replace(MANAGER, needs_lego=True))
-    by_image = {"a.test": LegoVerdict(image="lego:5")}
+    by_image = {"a.test": LegoFacts(summary="orders use an image")}
     assert failures_of(replace(facts, missing=("lego",), lego=by_image)) == {}
-    one_fails = by_image | {"b.test": LegoVerdict(problem="it lacks the provider")}
+    one_fails = by_image | {"b.test": LegoFacts(fails=True)}
     assert failures_of(replace(facts, lego=one_fails)) == {"lego": PROBLEM}
 
 
