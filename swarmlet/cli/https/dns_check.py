@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.older_managers import is_before_0_5
+from swarmlet.cli.common.older_managers import is_before_0_5, require_0_5
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE, DnsDomain, LegoVerdict
 
@@ -19,11 +19,8 @@ def check_dns_settings(app: App, changes: Mapping[str, str]) -> None:
     """Raise FailedPrecondition if a manager could not order with these labels of the cluster."""
     if not changes.get(DNS.name) and LEGO_IMAGE.name not in changes:
         return
-    if changes.get(LEGO_IMAGE.name) and is_before_0_5(app):
-        raise FailedPrecondition(
-            f"the manager runs an older release of swarmlet, which would ignore {LEGO_IMAGE.flag}",
-            advice="upgrade swarmlet on all managers, then try again",
-        )
+    if changes.get(LEGO_IMAGE.name):
+        require_0_5(app, [LEGO_IMAGE.flag])
     old = app.client.get("/swarm")["Spec"].get("Labels") or {}
     new = {**old, **changes}
     image = LEGO_IMAGE.get(new, "")
