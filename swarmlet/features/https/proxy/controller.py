@@ -74,9 +74,6 @@ FIRST_PROBES: Final = 0.3
 #: Timeout in seconds for new certificates to take effect.
 CERTIFICATES_TIMEOUT: Final = 30.0
 
-#: Seconds that visitors' open connections get to end, before the host shuts down.
-LAST_REQUESTS: Final = 15.0
-
 #: Read at the start, because an upgrade may replace the file.
 _LOGIN_SCRIPT: Final = Path(__file__).with_name(LOGIN_SCRIPT).read_bytes()
 
@@ -136,7 +133,6 @@ class ProxyController:
         self._deaths = Setbacks()
         self._health = health.HealthHistory()
         self._is_shutting_down = False
-        self._must_reload = False
 
     def mark_changed(self) -> None:
         self._version += 1
@@ -158,23 +154,16 @@ class ProxyController:
 
     async def send_visitors_away(self, notice: float) -> None:
         """Fail the health path. If it is watched, serve until it has failed for ``notice`` s."""
+        await self.count_health_checks()
         self._is_shutting_down = True
         self.mark_changed()
         await self.wait_applied()
-        await self.count_health_checks()
         status = self.status().health
         if status is None or not status.is_watched:
             return
         seconds = max(notice - status.age, 0.0)
         log.info("waiting-for-load-balancers", seconds=round(seconds))
         await trio.sleep(seconds)
-        # Load balancers and DNS move only new connections. A replaced process closes each of the
-        # others after its next answer, so that the shutdown cuts no request.
-        if replaced := self.haproxy.running:
-            self._must_reload = True
-            self._changed.set()
-            with trio.move_on_after(LAST_REQUESTS):
-                await wait_ended(replaced.pid)
 
     async def count_health_checks(self) -> None:
         """Find out whether the health path was checked since the last call."""
@@ -186,6 +175,10 @@ class ProxyController:
     def _should_fail_health(self) -> bool:
         own = self._last_records[1].own_peer
         return self._is_shutting_down or (own is not None and own.drained)
+
+    def _should_close_connections(self) -> bool:
+        # Without a watcher, visitors would come straight back: a drained node may serve for years.
+        return self._should_fail_health() and self._health.is_watched(trio.current_time())
 
     async def set_certificates(self, certificates: ProxyCertificates) -> None:
         """Store certificates, and wait until any running proxy has them. Raises SwarmletError."""
@@ -296,6 +289,7 @@ class ProxyController:
                 policies,
                 own.balancers,
                 trusted_headers=own.trusted_headers,
+                closes_connections=self._should_close_connections(),
             )
             # Until the next reload, removed routes keep their tasks.
             both = (*routes, *(self.loaded.layout.routes if self.loaded else ()))
@@ -417,8 +411,6 @@ class ProxyController:
         wanted = self._wanted
         if loaded is None:
             return not wanted.routes and self._is_retired
-        if self._must_reload:
-            return False
         # The backend of a finished release does no harm.
         spare = {route.name for route in loaded.layout.routes if route.has_canaries}
         routes = tuple(
@@ -460,7 +452,6 @@ class ProxyController:
                 for task in self._targets[route.service_id].tasks
             } | {(address, 0) for address, name in self._clients.items() if name in services}
         self.loaded = LoadedProxy(layout, states)
-        self._must_reload = False
         self._health.set_answer(trio.current_time(), fails=health_fails)
         self._enforced = layout.policies
         self._loaded_clients = self._clients

@@ -9,7 +9,7 @@ import trio
 
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.https.proxy import haproxy
-from swarmlet.features.https.proxy.controller import LAST_REQUESTS, ProxyController
+from swarmlet.features.https.proxy.controller import ProxyController
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
 from swarmlet.features.https.proxy.core.request_meter import RequestMeter
 from swarmlet.features.logs.node import LogServer
@@ -93,7 +93,7 @@ class ProxyNode(NodePart):
             return
         notice = (DEFAULT_NOTICE if own.notice is None else own.notice) / SECOND
         # A proxy that hangs must not use up the time in which the tasks can stop.
-        with trio.move_on_after(APPLY_TIMEOUT + notice + LAST_REQUESTS):
+        with trio.move_on_after(APPLY_TIMEOUT + notice):
             await self.controller.send_visitors_away(notice)
 
     async def stop(self) -> None:

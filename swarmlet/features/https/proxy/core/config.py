@@ -85,6 +85,9 @@ class ProxyLayout(NamedTuple):
     balancers: tuple[str, ...] = ()
     #: The further ``X-Forwarded-*`` headers that trusted proxies may pass to tasks.
     trusted_headers: tuple[str, ...] = ()
+    #: Whether each connection ends after one request. Load balancers and DNS move only new
+    #: connections, so a kept one would lose a request when the node goes away.
+    closes_connections: bool = False
 
 
 def config_files(
@@ -115,7 +118,9 @@ def config_files(
         files |= access.access_files(layout.policies, clients or {})
     pems: dict[str, bytes] = {}
     files["certificates.list"] = []
-    records = (route.record for route in layout.routes)
+    records = [route.record for route in layout.routes]
+    if layout.closes_connections:  # HTTP/2 would keep its connection, but gRPC cannot do without
+        records = [record for record in records if record.h2c]
     http2 = {host for r in records if asks_for_http2(r) for host in r.hosts}
     for name, pem in sorted(layout.certificates.pems.items()):
         file = f"{hashlib.sha256(pem).hexdigest()[:32]}.pem"
@@ -215,8 +220,11 @@ defaults
 def _frontend(scheme: str, layout: ProxyLayout, port: int, host: ProxyHost) -> Iterator[str]:
     tls = ""
     if scheme == "https":
-        tls = ' ssl crt-list certificates.list strict-sni alpn "$PROTOCOLS"'
+        protocols = "http/1.1" if layout.closes_connections else "$PROTOCOLS"
+        tls = f' ssl crt-list certificates.list strict-sni alpn "{protocols}"'
     yield f"frontend {scheme}"
+    if layout.closes_connections:
+        yield "  option httpclose"
     # With one socket for both families, IPv4 clients would have addresses such as ::ffff:192.0.2.1.
     ipv6 = f",:::{port} v6only" if host.has_ipv6 else ""
     yield f"  bind 0.0.0.0:{port}{ipv6}{tls}"

@@ -55,8 +55,10 @@ class HealthHistory:
             self._checked_at = now
         self._last_count = (pid, count)
 
+    def is_watched(self, now: float) -> bool:
+        return now - self._checked_at < WATCHED_FOR
+
     def status(self, now: float) -> HealthStatus | None:
         if self.fails is None:
             return None
-        is_watched = now - self._checked_at < WATCHED_FOR
-        return HealthStatus(self.fails, now - self._changed_at, is_watched)
+        return HealthStatus(self.fails, now - self._changed_at, self.is_watched(now))

@@ -26,6 +26,11 @@ async def health(rig, host="192.0.2.1", **options):
     return (await rig.get(host, HEALTH_PATH, **options)).status
 
 
+async def protocol(rig, host):
+    command = rig.curl(host, "/", "-o", "/dev/null", "-w", "%{http_version}")
+    return (await trio.run_process(command, capture_stdout=True)).stdout.decode()
+
+
 async def test_the_proxy_answers_the_health_path_itself_under_any_name(site):
     assert [await health(site, host) for host in ("192.0.2.1", "a.test", "tls.test")] == [200] * 3
     assert await health(site, "tls.test", tls=True) == 200
@@ -67,14 +72,27 @@ async def test_a_shutdown_waits_for_a_load_balancer_that_checked_before_a_reload
         nursery.cancel_scope.cancel()
 
 
-async def test_a_shutdown_closes_a_busy_connection_between_two_requests(site):
-    await health(site)
-    with trio.fail_after(PATIENCE):
-        async with trio.open_nursery() as nursery, site.connect() as client:
-            await client.send("a.test")
-            nursery.start_soon(site.controller.send_visitors_away, 0.0)
-            while client.is_open:
-                assert (await client.send("a.test")).status == 200
+@pytest.mark.parametrize("is_watched", [True, False])
+async def test_a_drained_node_keeps_connections_only_without_a_load_balancer(site, is_watched):
+    await site.add_service("streams", site.route("h2.test", plain=False, http2="true"))
+    await site.certify("h2.test")
+    if is_watched:
+        await health(site)
+    await site.controller.count_health_checks()
+    await site.settle()
+    async with site.connect() as earlier:
+        await earlier.send("a.test")
+        site.set_peer(drained=True)
+        await site.settle()
+        async with site.connect() as later:
+            assert (await later.send("a.test")).status == 200
+            assert later.is_open != is_watched
+        with trio.fail_after(PATIENCE):
+            while is_watched and earlier.is_open:
+                assert (await earlier.send("a.test")).status == 200
+    assert await protocol(site, "h2.test") == ("1.1" if is_watched else "2")
+    async with site.tunnel("a.test") as websocket:
+        assert await websocket.echoes()
 
 
 def test_the_health_path_counts_as_unwatched_some_minutes_after_the_last_check():
@@ -86,6 +104,5 @@ def test_the_health_path_counts_as_unwatched_some_minutes_after_the_last_check()
 
 
 async def test_the_reported_protocol_is_the_one_that_a_client_gets(site):
-    command = site.curl("tls.test", "/", "-o", "/dev/null", "-w", "%{http_version}")
-    got = (await trio.run_process(command, capture_stdout=True)).stdout
-    assert got == (b"2" if offers_http2(site.controller.status().version) else b"1.1")
+    is_offered = offers_http2(site.controller.status().version)
+    assert await protocol(site, "tls.test") == ("2" if is_offered else "1.1")
