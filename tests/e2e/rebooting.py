@@ -19,12 +19,14 @@ set -e
 for name in reboot shutdown halt poweroff telinit; do
   rm -f /usr/sbin/$name; printf '#!/bin/sh\nexit 1\n' >/usr/sbin/$name; chmod +x /usr/sbin/$name
 done
-printf '#!/bin/sh\ntouch /run/reboot-asked\n' >/usr/sbin/reboot
+printf '#!/bin/sh\ntouch /run/rebooting /run/reboot-asked\n' >/usr/sbin/reboot
 systemctl mask --quiet reboot.target poweroff.target halt.target kexec.target
 mv /usr/bin/systemctl /usr/bin/systemctl.real
 cat >/usr/bin/systemctl <<'END'
 #!/bin/sh
 for word; do case $word in *reboot|poweroff|halt|kexec) exit 1;; esac; done
+# The daemon tells a shutdown from its own restart by this job.
+if [ "$1" = list-jobs ] && [ -e /run/rebooting ]; then echo 1 reboot.target start waiting; fi
 exec /usr/bin/systemctl.real "$@"
 END
 chmod +x /usr/bin/systemctl
