@@ -74,6 +74,7 @@ BY_SSH = (
     "tests/e2e/test_traffic_check.py",
     "tests/e2e/test_upgrade_by_ssh.py",
     "tests/e2e/test_reboots.py",
+    "tests/e2e/way_in/test_way_in.py",
 )
 
 

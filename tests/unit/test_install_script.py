@@ -426,7 +426,7 @@ def test_the_package_manager_is_not_called_when_nothing_is_missing(tmp_path, kin
     programs = (
         "dockerd docker nft iptables ip conntrack nsenter wg wireguard-go apparmor_parser busybox "
         "rsync restic docker-registry htpasswd nginx pebble haproxy prometheus mkfs.xfs "
-        "update-ca-certificates "
+        "update-ca-certificates hcloud knsupdate "
         "lego knotd mkfs.btrfs fish zsh groff git sudo chromium sshd ssh curl openssl"
     )
     for program in programs.split():
