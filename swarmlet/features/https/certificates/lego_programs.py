@@ -180,10 +180,11 @@ class ContainerLego:
                 await stream.send_all(script.encode())
                 return await read_output(stream, _KEPT_OUTPUT)
         finally:
-            await self._remove(name)
+            with trio.CancelScope(shield=True):
+                await self._remove(name)
 
     async def _remove(self, container: str) -> None:
-        with trio.move_on_after(CLEANUP_TIMEOUT, shield=True), suppress(SwarmletError):
+        with trio.move_on_after(CLEANUP_TIMEOUT), suppress(SwarmletError):
             await self._engine.remove(container)
 
 
