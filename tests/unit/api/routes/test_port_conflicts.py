@@ -94,8 +94,9 @@ async def test_a_port_is_checked_again_when_it_is_published_on_more_addresses(ap
     await create(api, spec(port(22), port(80, 80), **local))
     reply = await send_update(api, spec(port(22), port(80, 80)))
     assert (reply.status, "ssh port of node h2" in reply.message) == (400, True)
-    (warning,) = await update(api, spec(port(80, 80)))
-    assert "in use by nginx" in warning
+    opened, conflict = sorted(await update(api, spec(port(80, 80))), key=lambda w: "nginx" in w)
+    assert "is published at every address" in opened
+    assert "in use by nginx" in conflict
     assert await update(api, spec(port(80, 80), **local)) == []
 
 
