@@ -37,8 +37,11 @@ def holds_slot(view: StoreView, service: Service, task: Task) -> bool:
 def _may_have_process(view: StoreView, task: Task) -> bool:
     """Whether a task may have a process on its silent node, also one that is not reported yet."""
     status = task.status
-    if status.state < TaskState.ASSIGNED or status.state.ended or status.halted:
+    if status.state < TaskState.ASSIGNED or status.state.ended:
         return False
+    if status.halted:
+        # Its node starts it again unasked, as after a boot, and may fall silent before it says so.
+        return task.is_active
     if status.state >= TaskState.STARTING:
         return True
     if task.is_active:

@@ -70,10 +70,14 @@ def test_other_tasks_of_an_awaited_node_get_their_successor_at_once(service):
     assert len(started_in_slot(world, first)) == 1
 
 
-def test_a_task_without_a_process_is_not_waited_for():
+def test_a_task_that_its_node_may_have_started_again_is_waited_for():
     world, first = start()
     world.report(first.id, TaskState.RUNNING, halted=True)
     stall(world, first.node_id)
+    assert not started_in_slot(world, first)
+
+    world.node_state(first.node_id, NodeState.DOWN)
+    world.run()
     assert len(started_in_slot(world, first)) == 1
 
 
