@@ -288,7 +288,8 @@ class Enrolment:
         warnings: dict[str, list[str]] = {}
         for machine in self.machines:
             for check in machine.node.checks:
-                if check.result == WARNING and check.check not in _TRANSIENT_CHECKS:
+                is_lasting = check.result == WARNING and check.check not in _TRANSIENT_CHECKS
+                if is_lasting or check in machine.node.setting_problems:
                     warnings.setdefault(f"{check.detail}; {check.fix}", []).append(machine.name)
             if not machine.node.is_current:
                 text = (

@@ -355,6 +355,8 @@ class RollingUpgrade:
             machine.request("prune", previous=before.program)
         previous = "another build" if before.version == __version__ else before.version
         machine.report(f"upgraded from {previous} to {__version__}")
+        for problem in machine.node.setting_problems:
+            self._app.warn(f"{machine.name}: {problem.detail}; {problem.fix}")
 
     def _wait_until_well(self, node: ClusterNode, earlier: set[str]) -> None:
         machine = self._machines[node.id]

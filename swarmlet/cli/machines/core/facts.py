@@ -16,6 +16,10 @@ _LOCAL_DEVICES: Final = (
     *("swl", "sl-"),
 )
 
+#: Checks that a setting of the cluster can fail on a sound machine. As the machine's problems,
+#: they would stop an upgrade halfway, and fail the replacement of a lost manager.
+_SETTING_CHECKS: Final = frozenset({"lego"})
+
 
 class DeviceAddress(NamedTuple):
     device: str
@@ -181,4 +185,8 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def problems(self) -> list[HostCheckResult]:
-        return [check for check in self.checks if check.result == PROBLEM]
+        return [c for c in self.checks if c.result == PROBLEM and c.check not in _SETTING_CHECKS]
+
+    @property
+    def setting_problems(self) -> list[HostCheckResult]:
+        return [c for c in self.checks if c.result == PROBLEM and c.check in _SETTING_CHECKS]

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from swarmlet import __version__
 from swarmlet.cli import contexts
@@ -23,6 +24,7 @@ from swarmlet.cli.machines.core.facts import (
 )
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.discovery import NodeFinder
+from swarmlet.cli.machines.enrolment import Enrolment
 from swarmlet.cli.machines.machine import Machine, _script
 from swarmlet.cli.machines.remote import node as remote_node
 from swarmlet.cli.machines.remote.node import find_start_error
@@ -310,6 +312,28 @@ def test_upgrade_warns_of_a_problem_that_is_older_than_the_upgrade(cli):
     app.warn = Mock()
     rolling_upgrade._check(app, {"1": _machine(cli, "a", NodeFacts(node_id="1", checks=checks))})
     app.warn.assert_called_once_with("a has a problem already: no peer; open the port")
+
+
+@pytest.mark.parametrize("command", ["upgrade", "node add"])
+def test_a_dns_setting_that_lego_cannot_serve_is_only_a_warning(cli, api, command):
+    manager = swarm.node("mgr-1", leader=True)
+    api.on("GET /nodes", [manager])
+    api.on(f"GET /nodes/{manager['ID']}", manager)
+    api.on("GET /swarm/unlockkey", {"UnlockKey": ""})
+    checks = (HostCheckResult("lego", PROBLEM, "orders fail", "use a token"),)
+    facts = NodeFacts(node_id=manager["ID"], is_current=True, checks=checks)
+    app = cli.app()
+    app.warn = Mock()
+    if command == "upgrade":
+        machine = _machine(cli, "mgr-1", NodeFacts())
+        machine.request = lambda *_, **__: setattr(machine, "node", facts)
+        upgrade = rolling_upgrade.RollingUpgrade(app, {manager["ID"]: machine})
+        upgrade.run([ClusterNode(manager["ID"], "mgr-1")])
+    else:
+        machine = _machine(cli, "mgr-1", facts)
+        machine.request.return_value = msgspec.to_builtins(facts)
+        Enrolment(app, [machine]).verify(app.client.get)
+    app.warn.assert_called_once_with("mgr-1: orders fail; use a token")
 
 
 @pytest.mark.parametrize("pending", [["wrk-2"], []])
