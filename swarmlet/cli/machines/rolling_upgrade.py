@@ -91,6 +91,9 @@ def upgrade(
     within = _WELL_WITHIN if was_repaired else _UP_WITHIN
     nodes = wait_until_up(app, app.client.get, lambda node: node.id not in skipped, within)
     wanted = [node for node in nodes if node.id not in skipped]
+    # Now, because the first upgraded node removes the headers, even if the upgrade stops there.
+    for line in removed_headers_note(app):
+        app.warn(line)
     finder = NodeFinder(app, nodes)
     with closing_all(finder.opened):
         try:
@@ -120,8 +123,6 @@ def upgrade(
     already = "" if is_changed else " Nothing was changed."
     verb = "runs" if len(wanted) == 1 else "run"
     app.note(f"{count_of(len(wanted), 'node')} {verb} swarmlet {__version__}.{others}{already}")
-    for line in removed_headers_note(app):
-        app.warn(line)
     for line in risk_note(app):
         app.note(line)
 

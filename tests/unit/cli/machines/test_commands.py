@@ -79,6 +79,13 @@ def test_upgrade_refuses_a_cluster_with_a_node_that_is_down(cli, api, monkeypatc
     assert "--skip wrk-1" in result.err
 
 
+def test_upgrade_says_how_to_keep_a_proxys_headers_before_it_reaches_a_node(cli, api, monkeypatch):
+    api.on("GET /nodes", [swarm.node("mgr-1", leader=True)])
+    api.on("GET /swarm", {"Spec": {"Labels": {"swarmlet.http.trusted-proxies": "192.0.2.1"}}})
+    monkeypatch.setattr(NodeFinder, "find", Mock(side_effect=KeyboardInterrupt))
+    assert "--http-trusted-headers" in cli("upgrade").err
+
+
 def _machine(cli, name: str, facts: NodeFacts) -> Machine:
     """A machine whose requests are recorded, and whose checks find these facts."""
     machine = Machine(cli.app(), SshAddress(name))
