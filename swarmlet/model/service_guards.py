@@ -3,11 +3,15 @@
 This is the list of the features that guard a service. Each compares its own labels.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from swarmlet.model.https.loosening import host_names, loosened_routes, matching_names
+from swarmlet.model.https.options import ALLOW, RATE_LIMIT
+from swarmlet.model.https.proxy_trust import AddressGuard, trust_warnings
 from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.loosening import Loosening
+from swarmlet.model.network_policies.decision import address_ranges
+from swarmlet.model.network_policies.labels import FROM
 from swarmlet.model.network_policies.loosening import loosened_policy, loosened_ports
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
@@ -36,6 +40,21 @@ def loosened_guards(
     for each in found:
         unique.setdefault((each.subject, each.guard), each)
     return list(unique.values())
+
+
+def loosened_by_settings(
+    old: Mapping[str, str], new: Mapping[str, str], cluster: Iterable[ServiceSpec]
+) -> Iterator[str]:
+    """Warnings for a change of the cluster's labels."""
+    return trust_warnings(old, new, [guard for spec in cluster for guard in _address_guards(spec)])
+
+
+def _address_guards(spec: ServiceSpec) -> Iterator[AddressGuard]:
+    by_policy = [str(each) for rule in FROM.get(spec.labels, ()) for each in address_ranges(rule)]
+    for route in declared_routes(spec):
+        allowed = ALLOW.read(route.labels) or by_policy
+        if route.hosts and (allowed or RATE_LIMIT.read(route.labels)):
+            yield AddressGuard(route.hosts[0] + route.path, allowed)
 
 
 def names_at_stake(specs: Iterable[ServiceSpec]) -> set[str]:

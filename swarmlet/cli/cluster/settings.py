@@ -11,6 +11,7 @@ from swarmlet.cli.cluster.autolock import print_unlock_key
 from swarmlet.cli.cluster.encryption import set_encryption
 from swarmlet.cli.common.older_managers import removed_headers_note, require_0_4, require_0_5
 from swarmlet.cli.common.options import AUTOLOCK
+from swarmlet.cli.common.services import list_services
 from swarmlet.cli.common.times import parse_duration_option
 from swarmlet.cli.common.volume_default import require_default_policy
 from swarmlet.cli.daemon_ports import set_ports, with_switches
@@ -23,6 +24,7 @@ from swarmlet.model.https.acme_settings import DNS
 from swarmlet.model.https.settings import NOTICE, PROXY_PROTOCOL, TRUSTED_PROXIES
 from swarmlet.model.json_types import Json
 from swarmlet.model.labels import Label, Place
+from swarmlet.model.service_guards import loosened_by_settings
 from swarmlet.model.service_labels import SETTINGS
 from swarmlet.model.volumes import default_policy
 
@@ -121,11 +123,16 @@ def _update_spec(app: App, sections: Json, labels: dict[str, str], new_name: str
         spec["Name"] = new_name
     for name, fields in sections.items():
         spec[name] = (spec.get(name) or {}) | fields
+    old_labels = spec.get("Labels") or {}
     if labels:
-        merged = (spec.get("Labels") or {}) | labels
+        merged = old_labels | labels
         spec["Labels"] = {name: text for name, text in merged.items() if text or name not in labels}
     if labels.keys() & {SUSPECT_AFTER.name, DOWN_AFTER.name}:
         _warn_of_times(app, spec["Labels"])
+    if labels.keys() & {TRUSTED_PROXIES.name, PROXY_PROTOCOL.name}:
+        services = (service.spec for service in list_services(app))
+        for text in loosened_by_settings(old_labels, spec["Labels"], services):
+            app.warn(text)
     app.update_cluster(swarm)
     app.note("The cluster's settings were changed.")
     if labels.get(TRUSTED_PROXIES.name):

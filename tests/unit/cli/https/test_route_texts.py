@@ -33,5 +33,6 @@ def test_an_admin_who_trusts_proxies_is_told_how_to_keep_their_headers(api, cli,
     labels = {"swarmlet.http.trusted-proxies": "192.0.2.1", **chosen}
     api.on("GET /swarm", {"Version": {"Index": 1}, "Spec": {"Labels": labels}})
     api.on("POST /swarm/update", None)
+    api.on("GET /services", [])
     result = cli("update", "--http-trusted-proxies", "192.0.2.0/24")
     assert (result.status, "--http-trusted-headers" in result.err) == (0, not chosen)

@@ -115,3 +115,18 @@ async def test_an_atomic_rollback_names_the_policy_that_it_takes_back(shop):
 async def test_a_failed_update_names_the_policy_that_its_rollback_takes_back(shop):
     update = "service update --no-resolve-image --update-failure-action rollback --image bad"
     assert NO_POLICY in await run(shop, f"{update} --policy-to none shop_web", fails=True)
+
+
+@pytest.mark.parametrize("flag", ["--http-trusted-proxies", "--http-proxy-protocol"])
+async def test_a_change_of_the_proxies_in_front_names_the_routes_that_it_opens(shop, flag):
+    assert "limits of a.test/admin\n" in await run(shop, f"update {flag}=192.0.2.7,2001:db8::/32")
+    assert "warning" not in await run(shop, f"update {flag}=192.0.2.7")
+    assert "may enter a.test/admin\n" in await run(shop, f"update {flag}=")
+
+
+@pytest.mark.parametrize("guard", ["--policy-from=192.0.2.7", "--http-rate-limit=3/m"])
+async def test_trusting_a_proxy_warns_only_if_a_route_goes_by_addresses(shop, guard):
+    await run(shop, "service rm shop_admin")
+    assert "warning" not in await run(shop, "update --http-trusted-proxies=192.0.2.1")
+    await run(shop, f"service update -d {guard} shop_web")
+    assert "limits of a.test\n" in await run(shop, "update --http-trusted-proxies=0.0.0.0/0")
