@@ -10,7 +10,7 @@ from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
-from swarmlet.model.notices import notices_from_json, texts_of
+from swarmlet.model.notices import NoticeCause, notices_from_json, texts_of
 from swarmlet.runtime import durable
 
 
@@ -62,7 +62,7 @@ def _write_error(path: Path, reason: str) -> BadValue:
     return BadValue(f"cannot write {path}", why=reason)
 
 
-def print_warnings(app: App, answer: Json) -> None:
+def print_warnings(app: App, answer: Json, *, but: NoticeCause | None = None) -> None:
     """Print the warnings in the response to a create or update, unless already printed."""
     answer = answer or {}
     notices = notices_from_json(answer)
@@ -71,6 +71,7 @@ def print_warnings(app: App, answer: Json) -> None:
         texts = answer.get("Warnings") or ()
         new = [text for text in texts if not older_texts.repeats_warning(text, shown)]
     else:
-        new = [notice.text for notice in notices if not any(map(notice.repeats, app.explained))]
+        wanted = (notice for notice in notices if notice.cause != but)
+        new = [notice.text for notice in wanted if not any(map(notice.repeats, app.explained))]
     for text in new:
         app.warn(text)

@@ -19,6 +19,7 @@ from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.deployment import RecordedDeployment
 from swarmlet.cli.stacks.effects import find_effects
 from swarmlet.cli.stacks.reruns import has_final_exit
+from swarmlet.model.notices import NoticeCause
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.volumes.default_policy import follows_one_of
 from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
@@ -199,7 +200,9 @@ class Rollout:
         change = self._changes[name]
         existing = change.existing or self._create(name, change)
         if isinstance(existing, idempotent.Created):
-            print_warnings(self._app, existing.answer)
+            # The whole stack was compared before. The daemon compares with the half that is
+            # written, and would warn of guards that a new path never had.
+            print_warnings(self._app, existing.answer, but=NoticeCause.GUARD_LOOSENED)
             self._record.written[name] = change.spec
             self._app.note(f"service {name}  created")
             return existing.id

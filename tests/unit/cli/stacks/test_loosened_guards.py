@@ -130,3 +130,9 @@ async def test_trusting_a_proxy_warns_only_if_a_route_goes_by_addresses(shop, gu
     assert "warning" not in await run(shop, "update --http-trusted-proxies=192.0.2.1")
     await run(shop, f"service update -d {guard} shop_web")
     assert "limits of a.test\n" in await run(shop, "update --http-trusted-proxies=0.0.0.0/0")
+
+
+async def test_the_first_deployment_of_an_open_path_below_a_guarded_site_loosens_nothing(shop):
+    site = {"hosts": "b.test", "port": 80}
+    write_file(shop, app={"http": site | {"allow": "::1"}}, hook={"http": site | {"path": "/hook"}})
+    assert "guarded" not in await run(shop, f"{DEPLOY} blog")
