@@ -12,9 +12,13 @@ from swarmlet.model.https.routes import declared_routes
 from swarmlet.model.loosening import Loosening
 from swarmlet.model.network_policies.decision import address_ranges
 from swarmlet.model.network_policies.labels import FROM
-from swarmlet.model.network_policies.loosening import loosened_policy, loosened_ports
+from swarmlet.model.network_policies.loosening import (
+    is_open_to_all,
+    loosened_policy,
+    loosened_ports,
+)
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import PortConfig, ServiceSpec
 
 
 def loosened_guards(
@@ -40,6 +44,22 @@ def loosened_guards(
     for each in found:
         unique.setdefault((each.subject, each.guard), each)
     return list(unique.values())
+
+
+def bypassed_guards(old: ServiceSpec | None, new: ServiceSpec) -> Iterator[str]:
+    """Warnings for new guards whose pages everybody reaches at a published port."""
+    for port in new.ports:
+        added = _guards_at(new, port) - (_guards_at(old, port) if old else set())
+        if added and is_open_to_all(new, port):
+            yield (
+                f"port {port.target_port} of {new.name} is also published, where clients pass "
+                f"without {', '.join(sorted(added))}; a route needs no published port"
+            )
+
+
+def _guards_at(spec: ServiceSpec, port: PortConfig) -> set[str]:
+    routes = (route for route in declared_routes(spec) if ("tcp", route.port) == port.target_key)
+    return {guard for route in routes for guard in route.guards}
 
 
 def loosened_by_settings(

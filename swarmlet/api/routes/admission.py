@@ -37,6 +37,7 @@ from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.publish_addresses import ADDRESS, names_single_ports
 from swarmlet.model.runtimes import RUNTIME
 from swarmlet.model.secret_files import has_archives
+from swarmlet.model.service_guards import bypassed_guards
 from swarmlet.model.service_labels import set_since_0_5
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec
@@ -130,6 +131,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
         *map(SpecNotice, route_notes.write_warnings(view, spec)),
         *_loosened_guards(call, admitted.spec, before),
+        *map(SpecNotice, bypassed_guards(before, spec)),
         *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),
         *map(
             SpecNotice,

@@ -22,7 +22,7 @@ from swarmlet.model.publish_addresses import (
     PublishAddresses,
     publish_addresses,
 )
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.stacks import stack_of
 
 
@@ -94,6 +94,15 @@ def loosened_ports(old: ServiceSpec, new: ServiceSpec) -> Iterator[Loosening]:
             yield dropped(subject, ALLOW.name)
         elif added := added_ranges(before, after):
             yield widened(subject, ALLOW.name, added)
+
+
+def is_open_to_all(spec: ServiceSpec, port: PortConfig) -> bool:
+    """Whether a published port has no address of its own, no allowed clients and no policy."""
+    return (
+        not _is_bound(publish_addresses(spec.labels, port.key))
+        and allowed_ranges(spec.labels, *port.key) is None
+        and FROM.name not in spec.labels
+    )
 
 
 def _is_bound(addresses: PublishAddresses) -> bool:

@@ -136,3 +136,14 @@ async def test_the_first_deployment_of_an_open_path_below_a_guarded_site_loosens
     site = {"hosts": "b.test", "port": 80}
     write_file(shop, app={"http": site | {"allow": "::1"}}, hook={"http": site | {"path": "/hook"}})
     assert "guarded" not in await run(shop, f"{DEPLOY} blog")
+
+
+@pytest.mark.parametrize(
+    ("port", "count"),
+    [("81:80", 1), ("81:22", 0), ("81:80 --publish-allow=::1", 0), ("81:80 --policy-from=::1", 0)],
+)
+async def test_a_new_guard_names_the_published_port_that_stays_open(shop, port, count):
+    await run(shop, f"service update -d --publish-add {port} shop_web")
+    said = await run(shop, "service update -d --http-allow ::1 shop_web")
+    said += await run(shop, "service update -d --env-add A=1 shop_web")
+    assert said.count("port 80 of shop_web is also published") == count
