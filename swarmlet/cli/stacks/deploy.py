@@ -43,7 +43,7 @@ from swarmlet.cli.stacks.image_volumes import with_image_volumes
 from swarmlet.cli.stacks.images import resolve_images
 from swarmlet.cli.stacks.patience import Patience, warn_of_unfinished
 from swarmlet.cli.stacks.reruns import with_reruns
-from swarmlet.cli.stacks.treatments import Treatment, treated_services
+from swarmlet.cli.stacks.treatments import Treatment, treated_services, unsent_route_secrets
 from swarmlet.client.api import quote_segment
 from swarmlet.display.ports import port_ranges
 from swarmlet.errors import FailedPrecondition, SwarmletError
@@ -174,6 +174,8 @@ def deploy_stack(
     specs = access.with_confined_fields(specs, confined)
     asked = changes.desired_services(specs, existing, built, images.answers, images.logins)
     desired = with_reruns(app, treated_services(asked, options.treatments), stack.after)
+    for text in unsent_route_secrets(asked, options.treatments):
+        app.warn(text)
     changes.require_platforms(app, desired, detach=options.detach)
     obsolete = {
         service_name: existing[service_name]

@@ -1,10 +1,11 @@
 """What a deployment can do to a service at its caller's wish."""
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from enum import Enum, auto
 
 from swarmlet.cli.stacks.changes import DesiredService
+from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.secret_files import UNPACK
@@ -37,6 +38,18 @@ def treated_services(
     services: Mapping[str, DesiredService], treatments: Mapping[str, Treatment]
 ) -> dict[str, DesiredService]:
     return {name: _treated(service, treatments.get(name)) for name, service in services.items()}
+
+
+def unsent_route_secrets(
+    services: Mapping[str, DesiredService], treatments: Mapping[str, Treatment]
+) -> Iterator[str]:
+    """Warnings for a restart after a change of a route's secret: a removed user still gets in."""
+    for name, service in services.items():
+        if service.existing and treatments.get(name) in {Treatment.RELOAD, Treatment.RESTART}:
+            stored = route_secrets(service.existing.details.spec.labels)
+            for label, secret in route_secrets(service.spec.labels).items():
+                if stored.get(label, secret) != secret:
+                    yield f"{name} keeps its earlier {label}; swarmlet compose up changes it"
 
 
 def _treated(service: DesiredService, treatment: Treatment | None) -> DesiredService:

@@ -147,3 +147,13 @@ async def test_a_new_guard_names_the_published_port_that_stays_open(shop, port, 
     said = await run(shop, "service update -d --http-allow ::1 shop_web")
     said += await run(shop, "service update -d --env-add A=1 shop_web")
     assert said.count("port 80 of shop_web is also published") == count
+
+
+async def test_a_restart_says_that_a_route_keeps_its_earlier_passwords(shop):
+    write_file(shop, app={"http": {"hosts": "b.test", "port": 80, "password": "secret:staff"}})
+    (shop.folder / "compose.override.yml").write_text("secrets: {staff: {file: staff.txt}}")
+    (shop.folder / "staff.txt").write_text("ann:one\nbob:two\n")
+    await run(shop, "compose -p blog up -d --pull never")
+    assert "earlier" not in await run(shop, "compose -p blog restart")
+    (shop.folder / "staff.txt").write_text("ann:one\n")
+    assert "its earlier swarmlet.http.password" in await run(shop, "compose -p blog restart")
