@@ -130,6 +130,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *map(SpecNotice, network_policies.warnings(view, spec)),
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
         *map(SpecNotice, route_notes.write_warnings(view, spec)),
+        *map(SpecNotice, route_notes.unreached_proxies(view, spec, before)),
         *_loosened_guards(call, admitted.spec, before),
         *map(SpecNotice, bypassed_guards(before, spec)),
         *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),

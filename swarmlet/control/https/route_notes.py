@@ -7,7 +7,7 @@ from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.https.options import GUARDS, LOGIN, PASSWORD, password_digests
 from swarmlet.model.https.routes import declared_routes, has_routes, route_problems
 from swarmlet.model.https.settings import runs_proxy
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import NodeState, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state import formats
@@ -89,3 +89,24 @@ def write_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
         yield "no node serves routes: none matches swarmlet update --http-nodes"
     if older := [node.display_name for node in nodes if node.is_older]:
         yield f"routes are not served on {name_some(older)}: upgrade swarmlet there"
+
+
+def unreached_proxies(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> Iterator[str]:
+    """A warning for a changed guard while a node is down: its proxy may outlive its daemon."""
+    if not _guards_of(spec) - (_guards_of(old) if old else set()):
+        return
+    nodes = (node for node in view.nodes() if runs_proxy(view.cluster_labels, node))
+    if down := [node.display_name for node in nodes if node.status.state is NodeState.DOWN]:
+        yield (
+            f"the new guards of {spec.name} do not reach the nodes that are down: "
+            f"{name_some(down)}; a proxy that still runs there admits visitors as before"
+        )
+
+
+def _guards_of(spec: ServiceSpec) -> set[tuple[str, str, str]]:
+    return {
+        (host + route.path, guard, value)
+        for route in declared_routes(spec)
+        for host in route.hosts
+        for guard, value in route.guards.items()
+    }

@@ -5,6 +5,8 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
+from swarmlet.model.objects import NodeState
 
 from tests.fakes.deployers import upgrade_nodes
 from tests.unit.cli.stacks.test_versions import served_cluster
@@ -157,3 +159,12 @@ async def test_a_restart_says_that_a_route_keeps_its_earlier_passwords(shop):
     assert "earlier" not in await run(shop, "compose -p blog restart")
     (shop.folder / "staff.txt").write_text("ann:one\n")
     assert "its earlier swarmlet.http.password" in await run(shop, "compose -p blog restart")
+
+
+async def test_a_new_guard_names_the_nodes_that_cannot_learn_of_it(shop):
+    assert "are down" not in await run(shop, "service update -d --http-allow ::1 shop_web")
+    *_, node = shop.store.nodes()
+    shop.store.put_node(replace(node, status=replace(node.status, state=NodeState.DOWN)))
+    assert "are down" not in await run(shop, "service update -d --http-hsts shop_web")
+    said = await run(shop, "service update -d --http-maintenance true shop_web")
+    assert f"are down: {node.display_name};" in said
