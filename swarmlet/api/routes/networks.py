@@ -99,7 +99,7 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     engine_networks: list[JsonObject] = []
     copies: list[JsonObject] = []
     try:
-        engine_networks = await engine.list_networks(call.query.get("filters", ""))
+        engine_networks = await _local_networks(engine, criteria)
         copies = [] if view else await engine.list_overlays()
     except EngineUnavailable as exc:
         if view is None:
@@ -111,6 +111,14 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
     visible = engine_networks if call.caller.sees_all_stacks else ()
     local = (network for network in visible if not shapes.is_local_overlay(network))
     return await streaming.respond_json(call, json_stream.json_array(chain(overlays, local)))
+
+
+async def _local_networks(engine: EngineNetworks, criteria: filters.Filters) -> list[JsonObject]:
+    """The scope is compared here: Podman refuses that filter, which each deployment uses."""
+    others = {key: values for key, values in criteria.items() if key != "scope"}
+    listed = await engine.list_networks(msgspec.json.encode(others).decode() if others else "")
+    scopes = criteria.get("scope")
+    return [network for network in listed if not scopes or network.get("Scope") in scopes]
 
 
 def _overlays(

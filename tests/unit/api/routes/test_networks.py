@@ -375,6 +375,13 @@ async def test_networks_are_filtered(api, backend, engine):
         assert (await ask(api, "GET", f"/networks?filters={wrong}")).status == 400
 
 
+async def test_the_scope_is_filtered_without_the_engine_since_podman_cannot(api, engine):
+    has(engine, engine_network("bridge"))
+    assert await names(api, scope=["swarm"]) == ["ingress"]
+    assert await names(api, scope=["local"]) == ["bridge"]
+    assert not any("scope" in visit.target for visit in engine.visits)
+
+
 async def test_cluster_networks_are_listed_while_the_engine_is_down(backend, tmp_path):
     api = Api(backend, EngineHttpClient(unix_connector(tmp_path / "nobody.sock")))
     reply = await ask(api, "GET", "/networks")
