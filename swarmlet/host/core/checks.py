@@ -231,9 +231,11 @@ def _lego(context: CheckContext) -> CheckOutcome:
     if not context.facts.member.needs_lego:
         return None
     if verdicts := context.facts.lego:
-        detail = "; ".join(f"{domain}: {verdict.summary}" for domain, verdict in verdicts.items())
-        if failed := [verdict for verdict in verdicts.values() if verdict.fails]:
-            return PROBLEM, f"while this manager leads, orders fail; {detail}", failed[0].advice
+        failed = [domain for domain, verdict in verdicts.items() if verdict.fails]
+        detail = "; ".join(f"{domain}: {verdicts[domain].summary}" for domain in failed or verdicts)
+        if failed:
+            advice = verdicts[failed[0]].advice
+            return PROBLEM, f"while this manager leads, orders fail for {detail}", advice
         if not all(verdict.is_checked for verdict in verdicts.values()):
             return WARNING, detail, "try an order: swarmlet certificate renew NAME"
         return OK, detail, ""

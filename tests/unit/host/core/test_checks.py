@@ -87,6 +87,7 @@ def test_lego_is_judged_by_its_trial_and_not_by_being_installed():
     assert failures_of(replace(facts, missing=("lego",), lego=by_image)) == {}
     one_fails = by_image | {"b.test": LegoFacts(fails=True)}
     assert failures_of(replace(facts, lego=one_fails)) == {"lego": PROBLEM}
+    assert "a.test" not in results_of(replace(facts, lego=one_fails))["lego"].detail
 
 
 def test_on_a_healthy_machine_every_check_is_ok_and_has_a_detail():
