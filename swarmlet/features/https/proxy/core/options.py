@@ -93,8 +93,8 @@ def _page_reply(route: PlannedRoute, label: Label[str]) -> str:
     page = label.read(route.record.labels)
     if not page:
         return ""
-    # As HTML, the lines of a plain text would run together.
-    is_plain = "\n" in page and not _MARKUP.search(page)
+    # As HTML, the lines of a plain text would run together, and <ops@example.com> would vanish.
+    is_plain = ("\n" in page or "<" in page) and not _MARKUP.search(page)
     kind = f"'text/{'plain' if is_plain else 'html'}; charset=utf-8'"
     return f"content-type {kind} file {route.name}.{label.name} hdr cache-control no-store"
 

@@ -4,6 +4,7 @@ import gzip
 import json
 import ssl
 
+import pytest
 import trio
 from swarmlet.features.https.proxy.core import config
 from swarmlet.model.https.headers import header_label
@@ -138,10 +139,10 @@ async def test_size_of_0_is_no_limit_as_in_other_proxies(rig):
     assert await rig.served_by("a.test", method="POST", body=b"x") == "web.1"
 
 
-async def test_header_values_and_plain_pages_arrive_in_any_script(rig):
+@pytest.mark.parametrize("page", ["系统维护中\n1<2", "Write to <ops@example.com>"])
+async def test_header_values_and_plain_pages_arrive_in_any_script(rig, page):
     text = 'noindex, max-snippet: 20,X-B: "维护中"  für\t100% $1 🙂'
     label = header_label([("X-A", text)])
-    page = "系统维护中\n1<2"
     routes = (
         rig.route("a.test", request_headers=label, response_headers=label),
         rig.route("b.test", maintenance=page),
