@@ -149,6 +149,8 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
 
 def _loosened_guards(call: ApiCall, spec: ServiceSpec, old: ServiceSpec | None) -> list[SpecNotice]:
     found = loosened_in(call.backend.view(), [old] if old else [], [spec])
+    if old and call.query.get("rollback", "") not in {"", "none"}:
+        found += route_notes.earlier_passwords(old, spec)
     # A guarded route may be on its way to a service that the deployment has yet to write.
     doubt = (
         ", unless the rest of the deployment changes that" if call.query.get("deployment") else ""

@@ -5,8 +5,9 @@ from typing import Final
 
 from swarmlet.model.autoscaling import is_switched_off
 from swarmlet.model.https.options import GUARDS, LOGIN, PASSWORD, password_digests
-from swarmlet.model.https.routes import declared_routes, has_routes, route_problems
+from swarmlet.model.https.routes import declared_routes, has_routes, route_pairs, route_problems
 from swarmlet.model.https.settings import runs_proxy
+from swarmlet.model.loosening import Loosening
 from swarmlet.model.objects import NodeState, Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.specs import ServiceSpec
@@ -89,6 +90,15 @@ def write_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
         yield "no node serves routes: none matches swarmlet update --http-nodes"
     if older := [node.display_name for node in nodes if node.is_older]:
         yield f"routes are not served on {name_some(older)}: upgrade swarmlet there"
+
+
+def earlier_passwords(present: ServiceSpec, restored: ServiceSpec) -> Iterator[Loosening]:
+    """The routes to which a rollback gives other passwords, such as that of a removed user."""
+    for host, path, route, earlier in route_pairs(present, restored):
+        secret = PASSWORD.read(earlier.labels)
+        if secret and PASSWORD.get(route.labels, secret) != secret:
+            text = f"{host}{path} takes its earlier passwords again, also those of removed users"
+            yield Loosening(host + path, PASSWORD.name, text)
 
 
 def unreached_proxies(view: StoreView, spec: ServiceSpec, old: ServiceSpec | None) -> Iterator[str]:

@@ -13,7 +13,7 @@ from swarmlet.api.core.json_stream import json_array
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, service_history
 from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
-from swarmlet.control.https.route_notes import write_warnings
+from swarmlet.control.https.route_notes import earlier_passwords, write_warnings
 from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback import Step
@@ -342,6 +342,9 @@ def _dropped_guards(view: StoreView, steps: Sequence[Step]) -> tuple[DroppedGuar
     before = [step.service.spec for step in writes if step.service]
     after = [step.restored for step in writes if step.restored]
     found = loosened_in(view, before, after)
+    for step in writes:
+        if step.service and step.restored:
+            found += earlier_passwords(step.service.spec, step.restored)
     return tuple(DroppedGuard(each.subject, each.guard, each.text) for each in found)
 
 

@@ -168,3 +168,13 @@ async def test_a_new_guard_names_the_nodes_that_cannot_learn_of_it(shop):
     assert "are down" not in await run(shop, "service update -d --http-hsts shop_web")
     said = await run(shop, "service update -d --http-maintenance true shop_web")
     assert f"are down: {node.display_name};" in said
+
+
+@pytest.mark.parametrize("line", ["stack rollback shop", "service rollback -d shop_app"])
+async def test_a_rollback_warns_that_a_removed_user_gets_in_again(shop, line):
+    write_file(shop, app={"http": {"hosts": "b.test", "port": 80, "password": "secret:staff"}})
+    (shop.folder / "secrets.yml").write_text("secrets: {staff: {file: staff.txt}}")
+    for users in ("ann:one\nbob:two\n", "ann:one\n"):
+        (shop.folder / "staff.txt").write_text(users)
+        assert "passwords" not in await run(shop, f"{DEPLOY} -c secrets.yml shop")
+    assert (await run(shop, line)).count("b.test takes its earlier passwords again") == 1
