@@ -6,7 +6,7 @@ certificates change by a reload. Whatever fails leads to a reload, which sets th
 
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -98,6 +98,8 @@ class ProxyController:
         host: ProxyHost,
         report: Callable[[RequestReport], None],
         keep: KeepLine,
+        *,
+        cut_off_from: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self.haproxy = HaProxy(directory / "haproxy")
         self.requests = RequestReader(self.haproxy, self._names, report, keep)
@@ -111,6 +113,7 @@ class ProxyController:
         self._clients: dict[str, str] = {}
         self._loaded_clients = self._clients
         self._records = records
+        self._cut_off_from = cut_off_from
         self._last_records: tuple[Topology | None, ForwardingTables] = None, ForwardingTables()
         self._host = host
         self._certificates = CertificateFile(directory / "certificates")
@@ -173,8 +176,11 @@ class ProxyController:
                 self._health.add_reading(running.pid, table, trio.current_time())
 
     def _should_fail_health(self) -> bool:
-        own = self._last_records[1].own_peer
-        return self._is_shutting_down or (own is not None and own.drained)
+        tables = self._last_records[1]
+        own = tables.own_peer
+        if self._is_shutting_down or (own is not None and own.drained):
+            return True
+        return health.is_cut_off(tables, self._cut_off_from())
 
     def _should_close_connections(self) -> bool:
         # Without a watcher, visitors would come straight back: a drained node may serve for years.

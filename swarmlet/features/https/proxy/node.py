@@ -58,9 +58,15 @@ class ProxyNode(NodePart):
                 haproxy.this_host(),
                 self._context.agent.session.report_requests,
                 self._keep_line,
+                cut_off_from=self._cut_off_from,
             )
             self._needed.set()
         return self.controller
+
+    def _cut_off_from(self) -> tuple[str, ...]:
+        """The IDs of the silent nodes, while this node has no leader."""
+        # A leader replaces lost tasks, and requests should wait for that in the proxy.
+        return () if self._context.agent.session.manager else self._networking.unreached()
 
     def _keep_line(self, service_id: str, time: int, text: str) -> None:
         if service := self._networking.tables.services.get(service_id):

@@ -4,9 +4,11 @@ HAProxy answers it, so that a restart of the daemon takes no node out of a load 
 """
 
 import math
+from collections.abc import Collection
 from typing import Final
 
 from swarmlet.features.https.proxy.core.messages import HealthStatus
+from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.https.settings import HEALTH_PATH
 
 MAP: Final = "health.map"
@@ -16,7 +18,7 @@ _ANSWER: Final = "content-type text/plain hdr cache-control no-store string"
 BACKEND: Final = f"""\
 backend health
   acl failing str(failing),map_str_int({MAP}) eq 1
-  http-request return status 503 {_ANSWER} "This node is drained, or shuts down.\\n" if failing
+  http-request return status 503 {_ANSWER} "Drained, cut off or shutting down.\\n" if failing
   http-request return status 200 {_ANSWER} "This node takes visitors.\\n"
 """
 
@@ -30,6 +32,19 @@ WATCHED_FOR: Final = 330.0
 
 def map_entry(*, fails: bool) -> str:
     return f"failing {int(fails)}"
+
+
+def is_cut_off(tables: ForwardingTables, unreached: Collection[str]) -> bool:
+    """Whether all tasks that serve routes are on the nodes with these IDs.
+
+    A node that still serves one site must pass: it may be the last one alive.
+    """
+    if not unreached:
+        return False
+    silent = {peer.number for peer in tables.peers.values() if peer.id in unreached}
+    routed = {service.id for service in tables.services.values() if service.routes}
+    needed = {t.node for t in tables.tasks.values() if t.serving and t.service_id in routed}
+    return bool(needed) and needed <= silent
 
 
 class HealthHistory:

@@ -128,6 +128,8 @@ class Rig:
         self.lines = []
         #: Makes the tasks close the answers to /cut, of which they have sent a part.
         self.cut = trio.Event()
+        #: The IDs of the nodes from which this one is cut off.
+        self.unreached = []
         self._nursery = nursery
         self._addresses = {}
         self._servers = {}
@@ -146,6 +148,7 @@ class Rig:
             self.host,
             self.reports.append,
             lambda *line: self.lines.append(line),
+            cut_off_from=lambda: self.unreached,
         )
 
         async def run():

@@ -52,6 +52,20 @@ async def test_a_drained_node_fails_the_health_path_and_still_serves(site):
     assert await health(site) == 200
 
 
+async def test_a_node_that_is_cut_off_fails_the_health_path_unless_it_can_serve(site):
+    site.set_peer("other", 2)
+    site.set_task("web.2", node=2)
+    site.unreached = ["other"]
+    await site.settle()
+    assert await health(site) == 200
+    site.remove("web.1")
+    await site.settle()
+    assert await health(site) == 503
+    site.unreached = []
+    await site.settle()
+    assert await health(site) == 200
+
+
 async def test_a_shutdown_does_not_wait_if_nothing_checks_the_health_path(site):
     await site.get("a.test")
     with trio.fail_after(PATIENCE):
