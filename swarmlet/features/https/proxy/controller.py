@@ -186,6 +186,12 @@ class ProxyController:
         # Without a watcher, visitors would come straight back: a drained node may serve for years.
         return self._should_fail_health() and self._health.is_watched(trio.current_time())
 
+    def _is_notice_ending(self) -> bool:
+        if not self._should_close_connections():
+            return False
+        notice = health.notice_seconds(self._last_records[1])
+        return self._health.is_notice_ending(trio.current_time(), notice)
+
     async def set_certificates(self, certificates: ProxyCertificates) -> None:
         """Store certificates, and wait until any running proxy has them. Raises SwarmletError."""
         await self._read_certificates()
@@ -296,6 +302,7 @@ class ProxyController:
                 own.balancers,
                 trusted_headers=own.trusted_headers,
                 closes_connections=self._should_close_connections(),
+                is_notice_ending=self._is_notice_ending(),
             )
             # Until the next reload, removed routes keep their tasks.
             both = (*routes, *(self.loaded.layout.routes if self.loaded else ()))

@@ -10,14 +10,13 @@ import trio
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.https.proxy import haproxy
 from swarmlet.features.https.proxy.controller import ProxyController
+from swarmlet.features.https.proxy.core.health import notice_seconds
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates, ProxyStatus
 from swarmlet.features.https.proxy.core.request_meter import RequestMeter
 from swarmlet.features.logs.node import LogServer
 from swarmlet.model.forwarding import ForwardingTables, ServiceRecord
-from swarmlet.model.https.settings import DEFAULT_NOTICE
 from swarmlet.obs.metrics import Metric, MetricSample
 from swarmlet.runtime import fallback
-from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.pacing import run_steps
 
 #: Timeout in seconds for the proxy to stop using withdrawn tasks. The leader waits for ten.
@@ -94,10 +93,9 @@ class ProxyNode(NodePart):
     async def before_shutdown(self) -> None:
         """Give load balancers time to send the visitors to other nodes."""
         tables = self._networking.tables
-        own = tables.own_peer
-        if self.controller is None or own is None:
+        if self.controller is None or tables.own_peer is None:
             return
-        notice = (DEFAULT_NOTICE if own.notice is None else own.notice) / SECOND
+        notice = notice_seconds(tables)
         # A proxy that hangs must not use up the time in which the tasks can stop.
         with trio.move_on_after(APPLY_TIMEOUT + notice):
             await self.controller.send_visitors_away(notice)

@@ -88,6 +88,9 @@ class ProxyLayout(NamedTuple):
     #: Whether each connection ends after one request. Load balancers and DNS move only new
     #: connections, so a kept one would lose a request when the node goes away.
     closes_connections: bool = False
+    #: Changes no file, but causes a reload. gRPC clients come back at once after the first one,
+    #: before a load balancer has turned away, and only a reload ends their connections gently.
+    is_notice_ending: bool = False
 
 
 def config_files(

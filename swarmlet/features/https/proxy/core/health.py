@@ -9,7 +9,8 @@ from typing import Final
 
 from swarmlet.features.https.proxy.core.messages import HealthStatus
 from swarmlet.model.forwarding import ForwardingTables
-from swarmlet.model.https.settings import HEALTH_PATH
+from swarmlet.model.https.settings import DEFAULT_NOTICE, HEALTH_PATH
+from swarmlet.runtime.clock import SECOND
 
 MAP: Final = "health.map"
 IS_CHECK: Final = f"{{ path {HEALTH_PATH} }}"
@@ -28,6 +29,15 @@ _REQUESTS_COLUMN: Final = 7  # "stot" in HAProxy's management guide
 
 #: Seconds after the last check for which a load balancer is taken to watch the path.
 WATCHED_FOR: Final = 330.0
+
+#: The share of the notice after which the remaining connections are asked to end.
+_LAST_CALL: Final = 0.8
+
+
+def notice_seconds(tables: ForwardingTables) -> float:
+    """The time that load balancers get to turn away from this node."""
+    own = tables.own_peer
+    return (DEFAULT_NOTICE if own is None or own.notice is None else own.notice) / SECOND
 
 
 def map_entry(*, fails: bool) -> str:
@@ -69,6 +79,9 @@ class HealthHistory:
         if count and (pid, count) != self._last_count:
             self._checked_at = now
         self._last_count = (pid, count)
+
+    def is_notice_ending(self, now: float, notice: float) -> bool:
+        return bool(self.fails) and now - self._changed_at >= _LAST_CALL * notice
 
     def is_watched(self, now: float) -> bool:
         return now - self._checked_at < WATCHED_FOR

@@ -5,6 +5,7 @@ import trio
 from swarmlet.features.https.proxy.core.health import WATCHED_FOR, HealthHistory
 from swarmlet.model.https.http2 import offers_http2
 from swarmlet.model.https.settings import HEALTH_PATH
+from swarmlet.runtime.clock import SECOND
 
 from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
 from tests.waiting import PATIENCE, eventually
@@ -12,6 +13,11 @@ from tests.waiting import PATIENCE, eventually
 pytestmark = NEEDS_HAPROXY
 
 A_DAY = 86_400.0
+
+#: Frames of RFC 9113: the preface with empty settings, GET http://a.test/, and a GOAWAY's header.
+HTTP2_PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000 04 00 00000000")
+HTTP2_REQUEST = bytes.fromhex("00000b 01 05 00000001 82 86 84 01 06") + b"a.test"
+HTTP2_GOAWAY = bytes.fromhex("000008 07 00 00000000")
 
 
 @pytest.fixture
@@ -107,6 +113,26 @@ async def test_a_drained_node_keeps_connections_only_without_a_load_balancer(sit
     assert await protocol(site, "h2.test") == ("1.1" if is_watched else "2")
     async with site.tunnel("a.test") as websocket:
         assert await websocket.echoes()
+
+
+async def test_an_http2_client_that_came_back_is_sent_away_before_the_notice_ends(site):
+    site.set_peer("other", 2)
+    await health(site)
+    await site.controller.count_health_checks()
+    site.set_peer(drained=True, notice=int(A_DAY) * SECOND)
+    await site.settle()
+    async with site.connect() as client:
+        await client.stream.send_all(HTTP2_PREFACE)
+        received = await client.stream.receive_some()
+        site.set_peer(drained=True, notice=1)
+        await site.settle()
+        await client.stream.send_all(HTTP2_REQUEST)
+        with trio.fail_after(PATIENCE):
+            async for data in client.stream:
+                received += data
+                if HTTP2_GOAWAY in received:
+                    break
+    assert HTTP2_GOAWAY in received
 
 
 def test_the_health_path_counts_as_unwatched_some_minutes_after_the_last_check():
