@@ -36,6 +36,8 @@ _LAST_CALL: Final = 0.8
 
 def notice_seconds(tables: ForwardingTables) -> float:
     """The time that load balancers get to turn away from this node."""
+    if all(peer.no_proxy for peer in tables.peers.values() if peer.number != tables.me):
+        return 0.0  # visitors have nowhere to go, so a wait would only prolong the outage
     own = tables.own_peer
     return (DEFAULT_NOTICE if own is None or own.notice is None else own.notice) / SECOND
 

@@ -58,6 +58,8 @@ def notice_left(view: StoreView, survey: RouteSurvey, node: Node) -> float:
     # Any node's watcher counts: a node that has just booted may not have been checked yet.
     if not survey.is_health_watched or node.display_name in survey.failing:
         return 0.0
+    if all(r.node in survey.failing for r in survey.nodes if r.node != node.display_name):
+        return 0.0  # visitors have nowhere to go, so a wait would only prolong the outage
     notice = NOTICE.get(view.cluster_labels, DEFAULT_NOTICE) / SECOND
     health = survey.health.get(node.id)
     if health is None or health.fails != node.is_drained:  # the change is still on its way

@@ -2,7 +2,8 @@
 
 import pytest
 import trio
-from swarmlet.features.https.proxy.core.health import WATCHED_FOR, HealthHistory
+from swarmlet.features.https.proxy.core.health import WATCHED_FOR, HealthHistory, notice_seconds
+from swarmlet.model.forwarding import ForwardingTables, PeerRecord
 from swarmlet.model.https.http2 import offers_http2
 from swarmlet.model.https.settings import HEALTH_PATH
 from swarmlet.runtime.clock import SECOND
@@ -94,6 +95,7 @@ async def test_a_shutdown_waits_for_a_load_balancer_that_checked_before_a_reload
 
 @pytest.mark.parametrize("is_watched", [True, False])
 async def test_a_drained_node_keeps_connections_only_without_a_load_balancer(site, is_watched):
+    site.set_peer("other", 2)
     await site.add_service("streams", site.route("h2.test", plain=False, http2="true"))
     await site.certify("h2.test")
     if is_watched:
@@ -133,6 +135,15 @@ async def test_an_http2_client_that_came_back_is_sent_away_before_the_notice_end
                 if HTTP2_GOAWAY in received:
                     break
     assert HTTP2_GOAWAY in received
+
+
+@pytest.mark.parametrize(("no_proxy", "seconds"), [(False, 60), (True, 0)])
+def test_a_shutdown_gives_notice_only_if_another_node_serves_routes(no_proxy, seconds):
+    peers = {
+        "a": PeerRecord(id="a", number=1, addr="10.0.0.1"),
+        "b": PeerRecord(id="b", number=2, addr="10.0.0.2", no_proxy=no_proxy),
+    }
+    assert notice_seconds(ForwardingTables(me=1, peers=peers)) == seconds
 
 
 def test_the_health_path_counts_as_unwatched_some_minutes_after_the_last_check():

@@ -95,6 +95,7 @@ def test_the_plan_leaves_out_a_site_that_does_not_need_the_node(world, addresses
         pytest.param(ON_A, checked(ON_B, fails=True), 60, id="has yet to change"),
         pytest.param(checked(ON_A), checked(ON_B, age=1, is_watched=False), 59, id="just booted"),
         pytest.param(checked(ON_A), MISSING, 0, id="no proxy"),
+        pytest.param(MISSING, checked(ON_B, age=20), 0, id="the only proxy"),
     ],
 )
 def test_load_balancers_get_the_whole_notice_after_a_change_of_health(world, a, b, seconds):
