@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterable
+from typing import Final
 
 from swarmlet.features.https.status.core.survey import RouteSurvey
 from swarmlet.model.https.reports import NameState
@@ -12,11 +13,14 @@ from swarmlet.model.paths import name_first
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.store import StoreView
 
+_NO_HEALTHY_NODE: Final = "no other node passes the health path, so even a drain keeps visitors out"
+
 
 def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisitors:
     """The sites that a node's absence interrupts or may interrupt, and the notice that is due."""
     name = node.display_name
     is_only_proxy = survey.running == [name]
+    is_last_healthy = [i for i, health in survey.health.items() if not health.fails] == [node.id]
     interrupted = defaultdict[str, list[str]](list)
     doubted = defaultdict[str, list[str]](list)
     for host in sorted(view.routes.hosts()):
@@ -25,6 +29,8 @@ def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisit
             continue
         if name in report.failing_nodes and report.is_unreachable:
             interrupted[f"DNS leads visitors only to {name}"].append(host)
+        elif is_last_healthy and survey.is_watched(node) and survey.has_foreign_address(host):
+            interrupted[_NO_HEALTHY_NODE].append(host)
         elif is_only_proxy:
             interrupted["no other node serves routes"].append(host)
         elif name in report.failing_nodes and survey.is_health_watched:

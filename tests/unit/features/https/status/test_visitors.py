@@ -71,6 +71,8 @@ def routes(world, *arguments, **checks):
         ((A, B), {"b": checked(ON_B)}, f"may interrupt {SHOP}: DNS leads some visitors to b, "),
         ((CDN,), {}, f"may interrupt {SHOP}: a router, load balancer or CDN"),
         ((CDN,), {"a": MISSING}, f"interrupts {SHOP}: no other node serves routes"),
+        ((CDN,), {"a": checked(ON_A, fails=True), "b": checked(ON_B)}, f"interrupts {SHOP}: no "),
+        ((CDN,), {"b": checked(ON_B)}, f"interrupts {SHOP}: no other node passes"),  # a runs 0.4
         (None, {}, f"may interrupt {SHOP}: the lookup in DNS failed"),
     ],
 )
@@ -83,7 +85,7 @@ def test_the_plan_names_a_site_that_needs_the_node(world, addresses, checks, lin
     ("addresses", "check"), [((A,), ON_B), ((FLOATING,), ON_B), ((CDN,), checked(ON_B)), ((), ON_B)]
 )
 def test_the_plan_leaves_out_a_site_that_does_not_need_the_node(world, addresses, check):
-    assert without_b(world, addresses, b=check).lines() == []
+    assert without_b(world, addresses, a=checked(ON_A), b=check).lines() == []
 
 
 @pytest.mark.parametrize(
