@@ -263,6 +263,7 @@ class RollingReboot:
             self._record(node, turn, "drain")
             wait_until_drained(self._app, plan.unique_name(node, self._nodes), self._limit)
             self._wait_for(node, machine, lambda outlook: _waiting_for(outlook.moving))
+            self._warn_of_visitors(node)
             if self._command:
                 machine.report(f"running {self._command}", done=False)
                 machine.run("the command", _RUN.format(shlex.quote(self._command)), _RUN_WITHIN)
@@ -282,6 +283,12 @@ class RollingReboot:
             self._state = "It has rebooted."
             wait_for_load_balancers(self._app, node.hostname, node.id)
         machine.report("rebooted; all serves again")
+
+    def _warn_of_visitors(self, node: ClusterNode) -> None:
+        """Name the sites that still need a drained node. The plan could only guess at some."""
+        sites = next(polling.poll(self._app, lambda: visitors(self._app, node.id)))
+        for text in sites.interrupted:
+            self._app.warn(one_line(f"the reboot of {node.hostname} interrupts {text}"))
 
     def _wait_for_budgets(self, node: ClusterNode, machine: Machine, turn: Reboot) -> Reboot:
         """Wait until budgets and one-offs allow the drain; return the progress to store with it."""

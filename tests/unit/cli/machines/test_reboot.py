@@ -331,3 +331,9 @@ def test_load_balancers_get_their_notice_before_a_reboot_and_after_it(
     monkeypatch.setattr(cli, "_sleep", log.append)
     assert cli("node", "reboot", "--yes", "--run", "patch", "wrk-1").status == 0
     assert log == ["drain wrk-1", 45, "patch wrk-1", "reboot wrk-1", "active wrk-1", 45]
+
+
+def test_a_site_that_still_needs_the_drained_node_is_named(cli, api, make):
+    _, worker = make("mgr-1", "wrk-1")
+    api.on(f"GET /swarmlet/nodes/{worker.node_id}/visitors", {"Interrupted": ["a.test: why"]})
+    assert "reboot of wrk-1 interrupts a.test: why" in cli("node", "reboot", "--yes", "wrk-1").err

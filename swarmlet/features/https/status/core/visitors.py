@@ -21,6 +21,9 @@ def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisit
     name = node.display_name
     is_only_proxy = survey.running == [name]
     is_last_healthy = [i for i, health in survey.health.items() if not health.fails] == [node.id]
+    seconds = notice_left(view, survey, node)
+    # A name that still points here when the notice is over does not follow the health path.
+    may_follow = survey.is_health_watched and (seconds > 0 or not node.is_drained)
     interrupted = defaultdict[str, list[str]](list)
     doubted = defaultdict[str, list[str]](list)
     for host in sorted(view.routes.hosts()):
@@ -33,7 +36,7 @@ def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisit
             interrupted[_NO_HEALTHY_NODE].append(host)
         elif is_only_proxy:
             interrupted["no other node serves routes"].append(host)
-        elif name in report.failing_nodes and survey.is_health_watched:
+        elif name in report.failing_nodes and may_follow:
             doubt = f"DNS leads some visitors to {name}, unless it follows the health path"
             doubted[doubt].append(host)
         elif name in report.failing_nodes:
@@ -51,7 +54,7 @@ def node_visitors(view: StoreView, survey: RouteSurvey, node: Node) -> NodeVisit
     return NodeVisitors(
         interrupted=_lines(interrupted.items()),
         doubted=_lines(doubted.items()),
-        notice_left=notice_left(view, survey, node),
+        notice_left=seconds,
     )
 
 

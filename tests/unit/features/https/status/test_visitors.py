@@ -12,6 +12,7 @@ from swarmlet.features.https.status.node import RouteChecker
 from swarmlet.model.https.settings import NODES
 from swarmlet.model.objects import ADDRESS_PLUGIN, NodeState, NodeStatus, Plugin
 from swarmlet.model.problems import Severity
+from swarmlet.model.specs import Availability
 from swarmlet.state.commands import ChangeNodes, DeleteNode, NodeChange
 
 from tests.fakes.routes import routed
@@ -120,6 +121,15 @@ def test_a_site_is_as_down_as_the_addresses_of_its_name(world, addresses, severi
     world.ok(ChangeNodes(changes=(NodeChange(id="b", status=down),)))
     problem = route_problem(world.store, world.found(), routes(world, addresses, b="no answer"))
     assert (problem.severity if problem else None) == severity
+
+
+@pytest.mark.parametrize(("age", "verb"), [(20, "may interrupt"), (600, "interrupts")])
+def test_a_name_that_has_not_left_a_drained_node_in_time_is_interrupted(world, age, verb):
+    found = survey(world, (A, B), b=checked(ON_B, fails=True, age=age))
+    b = world.store.node("b")
+    drained = replace(b, spec=replace(b.spec, availability=Availability.DRAIN))
+    (line,) = node_visitors(world.store, found, drained).lines()
+    assert line.startswith(f"{verb} {SHOP}: DNS leads some visitors to b")
 
 
 def test_a_rehearsal_does_not_advise_to_change_dns(world, monkeypatch):
