@@ -31,6 +31,10 @@ class NodeVisitors(_Report, frozen=True):
         certain = [f"interrupts {text}" for text in self.interrupted]
         return certain + [f"may interrupt {text}" for text in self.doubted]
 
+    def drain_warnings(self, node: str) -> list[str]:
+        start = f"a drained node still serves routes, but switching {node} off"
+        return [f"{start} {line}" for line in self.lines()]
+
 
 class ImageLoss(_Report, frozen=True):
     """The pushed images that no other node has."""

@@ -174,8 +174,8 @@ def wait_for_load_balancers(app: App, name: str, node_id: str) -> None:
 
 def _warn_of_drain(app: App, name: str, *, waits: bool = False) -> None:
     node_id = get_node(app, name).id
-    for line in reports.visitors(app, node_id).lines():
-        app.warn(f"a drained node still serves routes, but switching {name} off {line}")
+    for line in reports.visitors(app, node_id).drain_warnings(name):
+        app.warn(line)
     budgets = reports.drain_budgets(app, node_id)
     for line in budgets.warnings:
         app.warn(line)

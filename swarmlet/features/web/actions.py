@@ -13,6 +13,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.web.local_api import ApiRefusal, LocalApi, api_path
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.json_types import Json
+from swarmlet.model.node_reports import NodeVisitors
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
 
@@ -79,7 +80,9 @@ async def _drain_risks(api: LocalApi, request: ActionRequest, row: BoardRow) -> 
     losses = await api.call("GET", api_path("/swarmlet/nodes/{}/volume-losses", row.id))
     budgets = await api.call("GET", api_path("/swarmlet/nodes/{}/budgets", row.id))
     lines = (*(loss["Message"] for loss in losses), *budgets["Warnings"], *budgets["Waiting"])
-    return [f"! {line}" for line in lines]
+    visitors = await api.call("GET", api_path("/swarmlet/nodes/{}/visitors", row.id))
+    sites = msgspec.convert(visitors, NodeVisitors).drain_warnings("it")
+    return [f"! {line}" for line in (*lines, *sites)]
 
 
 async def _plan_stack_rollback(api: LocalApi, request: ActionRequest) -> ActionPlan:

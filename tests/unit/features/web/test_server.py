@@ -19,6 +19,7 @@ from swarmlet.features.web.core.places import parse_place
 from swarmlet.features.web.rendering import PageRenderer
 from swarmlet.model.access.roles import LOCAL_ADMIN
 from swarmlet.model.dashboard import RouteRow, ServiceRow
+from swarmlet.model.node_reports import NodeVisitors
 from swarmlet.model.problems import ClusterProblem, ProblemKind, Severity
 
 from tests.fakes import boards, trouble
@@ -393,6 +394,14 @@ async def test_an_admin_drains_and_activates_a_node(browser, backend):
         assert (await browser.call("plan", action=action, target=node)).status == 200
         assert (await browser.call("act", action=action, target=node)).status == 200
         assert backend.store.node(node).spec.availability == availability
+
+
+async def test_the_plan_of_a_drain_names_the_sites_that_point_to_the_node(browser, backend):
+    await browser.log_in()
+    found = NodeVisitors(interrupted=("a.test: why",))
+    with mock.patch("swarmlet.features.https.status.routes.NodeVisitors", return_value=found):
+        reply = await browser.call("plan", action="drain", target=backend.local_state().node_id)
+    assert b"interrupts a.test: why" in reply.body
 
 
 async def test_a_route_is_not_green_if_all_its_requests_fail_even_without_a_problem():
