@@ -74,6 +74,7 @@ V0_4: Final = 8
 #: An attached container may be a one-off of a service.
 #: Routes can redirect paths and have an error page. Their headers and pages may be in any script.
 #: A published port may have addresses of its own.
+#: The stacks of clients and grants may be patterns.
 #: A name's certificate may be a copy of a wildcard's.
 #: A restored cluster may be a rehearsal.
 #: A cluster can back up its state, and gives volumes a place for their backups.
