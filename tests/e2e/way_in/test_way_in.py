@@ -64,6 +64,7 @@ def test_a_revoked_token_is_reported_and_the_address_is_taken_back_afterwards(si
         eventually(
             lambda: f"{FLOATING}_holder" in site.laptop.shell("a", "swarmlet status; :"),
             "status names the service",
+            within=180,  # the loop, two failed checks and the delay of a problem take up to 55 s
         )
         provider.assign(2 if holder == "a" else 1)
     finally:
