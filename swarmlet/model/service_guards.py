@@ -5,7 +5,8 @@ This is the list of the features that guard a service. Each compares its own lab
 
 from collections.abc import Iterable, Iterator, Mapping
 
-from swarmlet.model.https.loosening import host_names, loosened_routes, matching_names
+from swarmlet.model.https.loosening import host_names, loosened_routes
+from swarmlet.model.https.names import matching_names
 from swarmlet.model.https.options import ALLOW, RATE_LIMIT
 from swarmlet.model.https.proxy_trust import AddressGuard, trust_warnings
 from swarmlet.model.https.routes import declared_routes

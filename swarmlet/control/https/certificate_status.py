@@ -7,7 +7,7 @@ from typing import NamedTuple
 from swarmlet.control.https import certificate_orders, wildcards
 from swarmlet.model.https.acme_settings import DNS, AcmeSettings
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate, is_acme
-from swarmlet.model.https.names import is_wildcard_host
+from swarmlet.model.https.names import is_wildcard_host, wildcard_above
 from swarmlet.model.objects import Service
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.store import StoreView
@@ -70,7 +70,7 @@ def _state(view: StoreView, host: str, row: HostCertificate) -> tuple[Certificat
     if row.served is not None and row.served.source == row.source:
         if problem:
             return CertificateState.WARNING, problem
-        origin = f"uses the certificate of {wildcards.wildcard_above(host)}"
+        origin = f"uses the certificate of {wildcard_above(host)}"
         return CertificateState.READY, origin if row.served.is_copy else ""
     meanwhile = f"; meanwhile a certificate from {row.served.issuer} serves" if row.served else ""
     if problem:
@@ -110,7 +110,7 @@ def _describe_progress(view: StoreView, host: str, row: HostCertificate) -> str:
     if issuers is not None and issuers.directory == row.source and issuers.pause_reason:
         return f"all orders wait until {format_time(issuers.paused_until)}: {issuers.pause_reason}"
     if wildcards.covering(view, host, row):
-        return f"waits for the certificate of {wildcards.wildcard_above(host)}"
+        return f"waits for the certificate of {wildcard_above(host)}"
     if row.order is not None:
         return f"ordered from {row.source}"
     return f"waits for the proxies, or for its turn to be ordered from {row.source}"

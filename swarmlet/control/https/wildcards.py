@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from swarmlet.control.https.certificate_upkeep import serving
 from swarmlet.model.https.acme_settings import AcmeSettings
 from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate, is_acme
-from swarmlet.model.https.names import WILDCARD, is_wildcard_host
+from swarmlet.model.https.names import is_wildcard_host, wildcard_above
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.store import StoreView
@@ -15,11 +15,6 @@ from swarmlet.state.store import StoreView
 #: Refusals of a wildcard after which the names below it stop waiting. With one, a provider's
 #: short outage would use up the CA's weekly limit, and publish each name in its logs.
 MAX_REFUSALS: Final = 2
-
-
-def wildcard_above(host: str) -> str:
-    """The wildcard whose certificate would be valid for a name."""
-    return WILDCARD + host.partition(".")[2]
 
 
 def covering(view: StoreView, host: str, row: HostCertificate) -> HostCertificate | None:

@@ -8,17 +8,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import product
 from typing import Final
 
+from swarmlet.model.https.names import matching_names
 from swarmlet.model.https.options import ALLOW, GUARDS, MAX_BODY, RATE_LIMIT
 from swarmlet.model.https.routes import RouteRecord, declared_routes
 from swarmlet.model.loosening import Loosening, added_ranges, dropped, widened
 from swarmlet.model.specs import ServiceSpec
 
 _SECONDS: Final = {"s": 1, "m": 60, "h": 3600}
-
-
-def matching_names(host: str) -> tuple[str, str]:
-    """The names whose routes may get a host's requests, in the order in which the proxy tries."""
-    return host, f"*.{host.partition('.')[2]}"
 
 
 class _Router:

@@ -103,6 +103,16 @@ def is_wildcard_host(host: str) -> bool:
     return host.startswith(WILDCARD)
 
 
+def wildcard_above(host: str) -> str:
+    """The wildcard that matches a name: ``*.example.com`` for ``shop.example.com``."""
+    return WILDCARD + host.partition(".")[2]
+
+
+def matching_names(host: str) -> tuple[str, str]:
+    """A name and its wildcard, in the order in which the proxy looks for a request's route."""
+    return host, wildcard_above(host)
+
+
 def is_local_host(host: str) -> bool:
     """Whether no public CA serves a name: it has one label, or ends in .localhost, .lan or such."""
     name = host.removeprefix(WILDCARD)

@@ -14,7 +14,13 @@ import msgspec
 
 from swarmlet.model.https import options
 from swarmlet.model.https.headers import doubtful_header
-from swarmlet.model.https.names import is_local_host, is_wildcard_host, parse_host, parse_path
+from swarmlet.model.https.names import (
+    is_local_host,
+    is_wildcard_host,
+    matching_names,
+    parse_host,
+    parse_path,
+)
 from swarmlet.model.https.options import route_label
 from swarmlet.model.https.redirects import circular_path
 from swarmlet.model.labels import Label, LabelGroup, one_of
@@ -206,7 +212,7 @@ class RouteRecord(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defa
 def guarded_names(routes: Iterable[RouteRecord]) -> frozenset[str]:
     """The host names of guarded routes, and the wildcard names that also match them."""
     hosts = {host for route in routes if route.guards for host in route.hosts}
-    return frozenset(hosts | {f"*.{host.partition('.')[2]}" for host in hosts})
+    return frozenset(name for host in hosts for name in matching_names(host))
 
 
 def is_near_guard(
@@ -308,7 +314,7 @@ def route_pairs(
 
 
 def _route_for(routes: Iterable[RouteRecord], host: str, path: str) -> RouteRecord | None:
-    names = {host, f"*.{host.partition('.')[2]}"}
+    names = set(matching_names(host))
     fitting = (r for r in routes if names & set(r.hosts) and f"{path}/".startswith(f"{r.path}/"))
     return max(fitting, key=lambda route: (host in route.hosts, len(route.path)), default=None)
 

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509 import oid
 
+from swarmlet.model.https.names import wildcard_above
 from swarmlet.runtime.plain_text import file_text, one_line
 from swarmlet.security import ca
 
@@ -53,8 +54,7 @@ class PemBundle(NamedTuple):
 
     def require_covers(self, host: str) -> None:
         """Raise BundleError unless the certificate is valid for a route's host name."""
-        wildcard = "*." + host.partition(".")[2]
-        if host not in self.names and wildcard not in self.names:
+        if host not in self.names and wildcard_above(host) not in self.names:
             names = ", ".join(self.names[:5]) + (", …" if len(self.names) > 5 else "")
             raise BundleError(f"its certificate is for {one_line(names)[:400]}, not for {host}")
 

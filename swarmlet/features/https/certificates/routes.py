@@ -14,7 +14,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.https.certificates.lego_check import LegoChecker, check_request
 from swarmlet.model.https.acme_settings import DNS, LEGO_IMAGE
 from swarmlet.model.https.certificates import THE_ISSUERS, HostCertificate
-from swarmlet.model.https.names import parse_host
+from swarmlet.model.https.names import parse_host, wildcard_above
 from swarmlet.model.https.routes import TLS_SECRET
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -131,5 +131,5 @@ def _ordered_name(view: StoreView, host: str) -> str:
     """The name whose order gives this one its certificate: itself, or the wildcard above it."""
     row = view.certificates.get(host)
     if row and not wildcards.own_certificate(row) and wildcards.covering(view, host, row):
-        return wildcards.wildcard_above(host)
+        return wildcard_above(host)
     return host

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.forwarding import ForwardingTables, ServiceRecord, TaskRecord
 from swarmlet.model.https import options
+from swarmlet.model.https.names import wildcard_above
 from swarmlet.model.https.requests import route_name
 from swarmlet.model.https.routes import (
     PREFIX,
@@ -127,18 +128,14 @@ def _mark_near_limits(routes: list[PlannedRoute]) -> Iterator[PlannedRoute]:
     for record in (route.record for route in routes if route.record.has_limit):
         for host in record.hosts:
             limited[host].add(record.path)
-            limited_below[_wildcard_of(host)].add(record.path)
+            limited_below[wildcard_above(host)].add(record.path)
     for route in routes:
         paths = set[str]()
         for host in route.record.hosts:
             paths |= limited[host] | limited_below[host]
             if route.record.path:  # otherwise the name leaves no path to a wildcard's routes
-                paths |= limited[_wildcard_of(host)]
+                paths |= limited[wildcard_above(host)]
         yield route._replace(is_near_limit=bool(paths - {route.record.path}))
-
-
-def _wildcard_of(host: str) -> str:
-    return f"*.{host.partition('.')[2]}"
 
 
 def _login_route(routes: list[PlannedRoute], port: int) -> PlannedRoute:
