@@ -89,5 +89,5 @@ def changes_routes(before: Iterable[ServiceSpec], after: Iterable[ServiceSpec]) 
 
 
 def _policy_holder(spec: ServiceSpec, services: Mapping[str, ServiceSpec]) -> ServiceSpec:
-    """A sidecar has the policy of its main service, and loses it when it leaves."""
+    """The spec whose network policy applies to a service: for a sidecar, its main service's."""
     return services.get(main_name(spec), spec)

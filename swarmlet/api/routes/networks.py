@@ -114,7 +114,10 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
 
 
 async def _local_networks(engine: EngineNetworks, criteria: filters.Filters) -> list[JsonObject]:
-    """The scope is compared here: Podman refuses that filter, which each deployment uses."""
+    """The engine's own networks that match the filters.
+
+    The scope is compared here: Podman refuses that filter, which each deployment uses.
+    """
     others = {key: values for key, values in criteria.items() if key != "scope"}
     listed = await engine.list_networks(msgspec.json.encode(others).decode() if others else "")
     scopes = criteria.get("scope")

@@ -53,7 +53,10 @@ def apply_to_first(labels: dict[str, str], given: GivenOptions) -> None:
 def unreached_routes(
     labels: Mapping[str, str], given: GivenOptions, *, names_first: bool
 ) -> Iterator[str]:
-    """A warning for each option that some routes lack. ``names_first``: with ``--http-hosts``."""
+    """Yield a warning for each ``--http-…`` flag that has not changed all routes of a service.
+
+    ``names_first`` is true if the command has ``--http-hosts``, and so describes the first route.
+    """
     routes = _named_routes(labels).values()
     for label, text in given.items():
         if names_first and label not in OPTIONS:

@@ -306,7 +306,10 @@ def _require_backup_places(
 def _require_closed_groups(
     app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
 ) -> None:
-    """The cluster cannot refuse a sidecar's closed host: it gets the main service afterwards."""
+    """Refuse a new ``policy.host: closed`` on a sidecar whose main service leaves the host open.
+
+    The cluster cannot check this, because a deployment sends the main service after its sidecars.
+    """
     specs = {**current, **desired}
     for name, spec in desired.items():
         main = specs.get(sidecars.main_name(spec))

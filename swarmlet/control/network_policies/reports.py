@@ -252,7 +252,7 @@ def _explain_from_outside(
     target: ConnectionEnd,
     port: tuple[str, int] | None,
 ) -> ConnectionReport:
-    """Such a client reaches a service only by a published port or a route."""
+    """Report whether an outside client reaches a service, by a published port or a route."""
     where = f" at port {port_text(*port)}" if port else ""
     if dead_end := _dead_end(view, client.name, target):
         return _connection_report(client.name, target, where, [dead_end], allowed=False)
@@ -290,7 +290,10 @@ def _explain_from_outside(
 def _entrances_to_service(
     view: StoreView, service: Service, port: tuple[str, int] | None
 ) -> list[Entrance]:
-    """A number may be the tasks' port, as in policies, or the one that clients connect to."""
+    """A service's published ports and routes: all, or those with a port number.
+
+    A number may be the tasks' port, as in policies, or the one that clients connect to.
+    """
     entrances = entrances_of(view, service)
     return [each for each in entrances if port is None or port in (each.target, *each.outer)]
 
@@ -298,7 +301,10 @@ def _entrances_to_service(
 def _entrances_at_nodes(
     view: StoreView, visible: StoreView, port: tuple[str, int] | None
 ) -> list[Entrance]:
-    """Those of the caller's services. Answers for others would show whom they admit."""
+    """The matching published ports and routes of the caller's own services.
+
+    An answer for another service would reveal which clients it admits.
+    """
     services = sorted(view.services(), key=_end_name)
     entrances = (each for service in services for each in entrances_of(view, service))
     found = [each for each in entrances if port is None or port in each.outer]

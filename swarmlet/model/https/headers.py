@@ -122,7 +122,10 @@ def join_headers(texts: Sequence[str]) -> str:
 
 
 def _typed_headers(text: str) -> Iterator[Header]:
-    """Guess better than a stored label may where a value ends."""
+    """Split the value of a flag into headers, although a header's value may contain commas.
+
+    A stored label cannot be split this way, because it must keep its meaning.
+    """
     if not _has_commas_between(text):
         yield from _headers_in(text)
         return

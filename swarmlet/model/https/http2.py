@@ -26,12 +26,12 @@ REMEDY: Final = (
 
 
 def asks_for_http2(route: RouteRecord) -> bool:
-    """Whether a route's names get HTTP/2 from every version."""
+    """Whether a route turns HTTP/2 on, also with a HAProxy for which it is off by default."""
     return route.h2c or bool(HTTP2.read(route.labels))
 
 
 def offers_http2(version: str) -> bool:
-    """Whether routes get HTTP/2 without a setting from a version such as ``2.6.12-1+deb12u1``."""
+    """Whether HTTP/2 is on by default with a version of HAProxy, such as ``2.6.12-1+deb12u1``."""
     for first, is_offered in OFFERED_FROM:
         if _numbers(version) >= _numbers(first):
             return is_offered

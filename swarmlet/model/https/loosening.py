@@ -63,7 +63,10 @@ def host_names(specs: Iterable[ServiceSpec]) -> set[str]:
 def _weaker_options(
     subject: str, old: Mapping[str, str], new: Mapping[str, str]
 ) -> Iterator[Loosening]:
-    """Another password or login service does not count: nothing shows that it admits more."""
+    """The guards and limits that a route's new labels drop or widen.
+
+    Another password or login service does not count: nothing shows that it admits more.
+    """
     for label in (*GUARDS, RATE_LIMIT, MAX_BODY):
         if label.read(old) and not label.read(new):
             yield dropped(subject, label.name)

@@ -24,7 +24,7 @@ class AddressGuard(NamedTuple):
 def trust_warnings(
     old: Mapping[str, str], new: Mapping[str, str], guards: Sequence[AddressGuard]
 ) -> Iterator[str]:
-    """Compare the cluster's labels."""
+    """Warnings for a change of the cluster's trusted proxies that affects routes' guards."""
     before = _believed_ranges(old)
     after = _believed_ranges(new)
     if guards and (added := added_ranges(before, after)):

@@ -500,7 +500,10 @@ def _warnings(spec: "ServiceSpec") -> Iterator[tuple[str, str]]:
 
 
 def _unreached_redirects(routes: Mapping[int, RouteRecord]) -> Iterator[tuple[str, str]]:
-    """This is no error, or it could block a rollback that keeps the route of a new guard."""
+    """Warnings for redirects of paths that their route does not serve, as (label, reason).
+
+    An error could block a rollback that keeps the route of a new guard.
+    """
     for number, route in routes.items():
         for path in options.REDIRECT_PATHS.get(route.labels, {}):
             if all(_route_for(routes.values(), host, path) != route for host in route.hosts):

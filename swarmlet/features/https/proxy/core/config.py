@@ -158,7 +158,10 @@ def _lookup_files(layout: ProxyLayout, states: Iterable[RouteState]) -> dict[str
 
 
 def _http2_conditions() -> str:
-    """HAProxy checks its version itself, since its package may be replaced before any reload."""
+    """The configuration that decides by HAProxy's version whether HTTP/2 is on by default.
+
+    HAProxy checks its version itself, since its package may be replaced before any reload.
+    """
     lines: list[str] = []
     for version, is_offered in OFFERED_FROM:
         keyword = ".elif" if lines else ".if"

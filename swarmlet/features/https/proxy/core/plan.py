@@ -122,7 +122,10 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
 
 
 def _mark_near_limits(routes: list[PlannedRoute]) -> Iterator[PlannedRoute]:
-    """Only these routes check spellings for a limit, so a limit on a whole site refuses no path."""
+    """Mark each route that shares a host name with another path that has a limit.
+
+    Only these routes check spellings for a limit, so a limit on a whole site refuses no path.
+    """
     limited = defaultdict[str, set[str]](set)
     limited_below = defaultdict[str, set[str]](set)
     for record in (route.record for route in routes if route.record.has_limit):
