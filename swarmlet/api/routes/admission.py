@@ -63,6 +63,7 @@ class Admitted(NamedTuple):
     requested: ServiceSpec
     warnings: list[SpecNotice]
     scaling: ScalingStatus | None = None
+    is_restored: bool = False
 
 
 async def admit(
@@ -112,7 +113,7 @@ async def admit(
         spec = await _normalized(call, requested, old)
     texts = await _check_state(call, replace(spec, mode=requested.mode), old, planned or {})
     warnings += map(SpecNotice, texts)
-    admitted = Admitted(spec, requested, conflicts + warnings)
+    admitted = Admitted(spec, requested, conflicts + warnings, is_restored=is_restored)
     return _with_replicas(call, admitted, old) if is_new else admitted
 
 
@@ -131,7 +132,7 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
         *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
         *map(SpecNotice, route_notes.write_warnings(view, spec)),
         *map(SpecNotice, route_notes.unreached_proxies(view, spec, before)),
-        *_loosened_guards(call, admitted.spec, before),
+        *_loosened_guards(call, admitted, before),
         *map(SpecNotice, bypassed_guards(before, spec)),
         *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),
         *map(
@@ -147,10 +148,12 @@ async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> li
     ]
 
 
-def _loosened_guards(call: ApiCall, spec: ServiceSpec, old: ServiceSpec | None) -> list[SpecNotice]:
-    found = loosened_in(call.backend.view(), [old] if old else [], [spec])
-    if old and call.query.get("rollback", "") not in {"", "none"}:
-        found += route_notes.earlier_passwords(old, spec)
+def _loosened_guards(
+    call: ApiCall, admitted: Admitted, old: ServiceSpec | None
+) -> list[SpecNotice]:
+    found = loosened_in(call.backend.view(), [old] if old else [], [admitted.spec])
+    if old and admitted.is_restored:
+        found += route_notes.earlier_passwords(old, admitted.spec)
     # A guarded route may be on its way to a service that the deployment has yet to write.
     doubt = (
         ", unless the rest of the deployment changes that" if call.query.get("deployment") else ""
