@@ -13,6 +13,7 @@ from swarmlet.control import lost_nodes
 from swarmlet.control.task_template import TaskTemplate
 from swarmlet.display.cells import mode_of
 from swarmlet.errors import InvalidInput
+from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.objects import Config, Node, Secret, Service, Task, TaskState
 from swarmlet.model.quantities import parse_duration
 from swarmlet.model.specs import Role
@@ -238,16 +239,22 @@ _NO: Final = frozenset({"0", "false", "f"})
 
 def matches_network(shape: Mapping[str, Any], criteria: Filters, *, in_use: bool) -> bool:
     """Whether an overlay network, in the Engine API's form, matches."""
-    types = _enum_values(criteria, "type", ["custom", "builtin"])
     return (
-        _matches_substring(criteria, "id", str(shape["Id"]))
+        matches_scope_and_type(shape, criteria)
+        and _matches_substring(criteria, "id", str(shape["Id"]))
         and _matches_substring(criteria, "name", str(shape["Name"]))
         and _matches_engine_labels(criteria, shape["Labels"] or {})
         and shape["Driver"] in (criteria.get("driver") or {shape["Driver"]})
-        and shape["Scope"] in (criteria.get("scope") or {shape["Scope"]})
-        and (not types or "custom" in types)
         and parse_flag(criteria, "dangling") in {None, not in_use}
     )
+
+
+def matches_scope_and_type(shape: Mapping[str, Any], criteria: Filters) -> bool:
+    """Whether a network, in the Engine API's form, matches the filters ``scope`` and ``type``."""
+    types = _enum_values(criteria, "type", ["custom", "builtin"])
+    scopes = criteria.get("scope")
+    kind = "builtin" if shape.get("Name") in NODE_LOCAL else "custom"
+    return (not types or kind in types) and (not scopes or shape.get("Scope") in scopes)
 
 
 def _matches_substring(criteria: Filters, key: str, actual: str) -> bool:

@@ -116,12 +116,11 @@ async def list_networks(call: ApiCall) -> ApiResponse | None:
 async def _local_networks(engine: EngineNetworks, criteria: filters.Filters) -> list[JsonObject]:
     """The engine's own networks that match the filters.
 
-    The scope is compared here: Podman refuses that filter, which each deployment uses.
+    Scope and type are compared here, because Podman refuses these filters.
     """
-    others = {key: values for key, values in criteria.items() if key != "scope"}
+    others = {key: values for key, values in criteria.items() if key not in {"scope", "type"}}
     listed = await engine.list_networks(msgspec.json.encode(others).decode() if others else "")
-    scopes = criteria.get("scope")
-    return [network for network in listed if not scopes or network.get("Scope") in scopes]
+    return [network for network in listed if filters.matches_scope_and_type(network, criteria)]
 
 
 def _overlays(

@@ -382,6 +382,13 @@ async def test_the_scope_is_filtered_without_the_engine_since_podman_cannot(api,
     assert not any("scope" in visit.target for visit in engine.visits)
 
 
+async def test_the_type_is_filtered_without_the_engine_since_podman_cannot(api, engine):
+    has(engine, engine_network("bridge"), engine_network("mine"))
+    assert await names(api, type=["builtin"]) == ["bridge"]
+    assert await names(api, type=["custom"]) == ["ingress", "mine"]
+    assert not any("type" in visit.target for visit in engine.visits)
+
+
 async def test_cluster_networks_are_listed_while_the_engine_is_down(backend, tmp_path):
     api = Api(backend, EngineHttpClient(unix_connector(tmp_path / "nobody.sock")))
     reply = await ask(api, "GET", "/networks")
