@@ -49,10 +49,11 @@ def free_port():
 
 
 @contextmanager
-def run_knot(folder, zone, key, address="127.0.0.1"):
-    """Run a name server, and yield its address. It takes updates signed by ``key``."""
-    port, records = free_port(), "@ 1 SOA ns admin 1 60 60 60 1\n@ 1 NS ns\nns 1 A 127.0.0.1\n"
-    (folder / f"{zone}.zone").write_text(records)
+def run_knot(folder, zone, key, address="127.0.0.1", records=()):
+    """Run a name server, and yield its address. It takes updates signed by ``key``, named acme."""
+    port = free_port()
+    lines = ["@ 1 SOA ns admin 1 60 60 60 1", "@ 1 NS ns", "ns 1 A 127.0.0.1", *records]
+    (folder / f"{zone}.zone").write_text("\n".join(lines) + "\n")
     (folder / "knot.conf").write_text(
         f"server:\n rundir: {folder}\n listen: {address}@{port}\n"
         f"database:\n storage: {folder}\n"

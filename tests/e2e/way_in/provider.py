@@ -116,7 +116,7 @@ class Provider(HTTPServer):
             f"option httpchk GET {check['http']['path']}",
             f"http-check expect status {','.join(check['http']['status_codes'])}",
             f"default-server check port {check['port']} inter {check['interval']}s",
-            f"default-server fall {check['retries']} rise 1 {proxy}",
+            f"default-server fall {check['retries']} rise {check['retries']} {proxy}",
         ]
         for host in self._hosts.values():
             lines.append(f"server {host.name} {host.address}:{service['destination_port']}")

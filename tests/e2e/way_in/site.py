@@ -15,7 +15,7 @@ from swarmlet.playground.images import build_archive
 from tests.e2e.cluster import eventually
 from tests.e2e.laptop import Laptop
 from tests.e2e.rebooting import Reboots
-from tests.e2e.way_in.name_server import KEY, ZONE, NameServer
+from tests.e2e.way_in.name_server import KEY, ZONE, run_name_server
 from tests.e2e.way_in.provider import TOKEN, Provider
 from tests.e2e.way_in.visitor import Visitor
 
@@ -43,7 +43,7 @@ class Site:
         self.addresses = [host.address for host in record.hosts]
         self.provider = stack.enter_context(Provider(record, folder))
         fixed = {FLOATING: self.provider.floating_address, BALANCER: self.provider.balancer_address}
-        self.names = stack.enter_context(NameServer(record.gateway, folder, fixed))
+        self.names = stack.enter_context(run_name_server(record.gateway, folder, fixed))
         self.reboots = stack.enter_context(Reboots(laptop.playground))
         self._folder = folder
         self._tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
