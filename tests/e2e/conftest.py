@@ -18,6 +18,7 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
 from tests.e2e.laptop import Laptop
+from tests.e2e.processor_share import raise_processor_share
 from tests.e2e.quick_playground import QuickPlayground
 from tests.e2e.sharing import SharedCluster, sharers_of
 
@@ -77,9 +78,11 @@ def _create(managers: int, workers: int, options: PlaygroundOptions) -> Playgrou
     options = replace(options, engine_args=options.engine_args or NO_SECCOMP)
     if options.daemon == provision.DAEMON and os.environ.get("SWARMLET_TEST_LAG"):
         options = replace(options, daemon=LAGGING_DAEMON)
-    return QuickPlayground.create(
+    playground = QuickPlayground.create(
         unique_name(), managers=managers, workers=workers, options=options
     )
+    raise_processor_share()
+    return playground
 
 
 def _maker(stack: ExitStack) -> MakePlayground:

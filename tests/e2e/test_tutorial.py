@@ -15,6 +15,7 @@ from swarmlet.playground import empty_hosts
 from swarmlet.playground.playground import Playground
 
 from tests.e2e.conftest import unique_name
+from tests.e2e.processor_share import raise_processor_share
 
 CHECKOUT = Path(__file__).parents[2]
 CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -75,11 +76,12 @@ def practice_settings(capable):
     name = unique_name()
     command = [sys.executable, "-m", "scripts.practice_hosts", "--name", name]
     done = subprocess.run(command, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=True)
+    raise_processor_share()
     yield name, done.stdout
     Playground.open(name).down()
 
 
-@pytest.mark.timeout(1800)  # 200 s alone, and five times that beside other tests
+@pytest.mark.timeout(1800)  # 200 s alone, and several times that beside other tests
 def test_tutorial_works_as_written(practice_settings, tmp_path):
     (tmp_path / "examples").symlink_to(CHECKOUT / "examples")
     name, settings = practice_settings
