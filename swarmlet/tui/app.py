@@ -35,6 +35,7 @@ from swarmlet.model.dashboard import Board
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.tui import feed
+from swarmlet.tui.core.actions import combine_results
 from swarmlet.tui.core.keys import InputDecoder, MouseEvent
 from swarmlet.tui.core.navigation import with_notice
 from swarmlet.tui.core.screen import render
@@ -76,6 +77,7 @@ from swarmlet.tui.theme import Theme
 class CommandResult(NamedTuple):
     text: str
     ok: bool = True
+    warned: bool = False
 
 
 class _CapturingApp(App):
@@ -84,6 +86,7 @@ class _CapturingApp(App):
     def __init__(self, path: DaemonAddress) -> None:
         super().__init__(path)
         self.output: list[str] = []
+        self.has_warned = False
 
     def out(self, text: str) -> None:
         self.output.append(text)
@@ -103,6 +106,7 @@ class _CapturingApp(App):
 
     def warn(self, text: str) -> None:
         self.output.append(f"warning: {text}")
+        self.has_warned = True
 
     def is_terminal(self, *, err: bool = False) -> bool:
         return False
@@ -119,7 +123,7 @@ def run_command(path: DaemonAddress, command: Sequence[str]) -> CommandResult:
         return CommandResult(feed.describe_error(from_click(error)), ok=False)
     except Exception as error:  # noqa: BLE001 - a defect of one command must not end the dashboard
         return CommandResult(f"swarmlet itself failed: {type(error).__name__}: {error}", ok=False)
-    return CommandResult("\n".join(app.output))
+    return CommandResult("\n".join(app.output), warned=app.has_warned)
 
 
 def command_argv(path: DaemonAddress, command: Sequence[str]) -> list[str]:
@@ -398,12 +402,14 @@ class Dashboard:
 
     async def _run(self, effect: RunCommands) -> None:
         self._running_actions += 1
+        results: list[ActionFinished] = []
         for command in effect.commands:
             output = await self._run_command(command)
             words = output.text.split()
             if output.ok and len(words) < 2:  # some print only a name, so show the command
                 words = ["done:", *command]
-            await self._send.send(ActionFinished(" ".join(words), output.ok))
+            results.append(ActionFinished(" ".join(words), output.ok, output.warned))
+            await self._send.send(combine_results(results))
         self._running_actions -= 1
 
     async def _run_command(self, command: Sequence[str]) -> CommandResult:

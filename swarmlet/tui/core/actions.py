@@ -1,4 +1,4 @@
-"""The confirmation dialogs of actions on rows. Pure."""
+"""The confirmation dialogs and the results of actions on rows. Pure."""
 
 from collections.abc import Sequence
 
@@ -7,7 +7,7 @@ from swarmlet.display.cluster import ClusterModel
 from swarmlet.display.resources import tasks
 from swarmlet.model.dashboard import BoardRow, TaskRow
 from swarmlet.tui.core.line_editor import TextInput
-from swarmlet.tui.core.state import Dialog
+from swarmlet.tui.core.state import ActionFinished, Dialog
 
 
 def row_name(row: BoardRow) -> str:
@@ -57,6 +57,16 @@ def action_commands(dialog: Dialog) -> tuple[tuple[str, ...], ...]:
     definition = ACTIONS[dialog.action]
     text = dialog.field.text.strip() if dialog.field else ""
     return tuple(definition.command(row, text) for row in dialog.rows)
+
+
+def combine_results(results: Sequence[ActionFinished]) -> ActionFinished:
+    """One result for several rows, in which a later success hides no failure and no warning."""
+    shown = [result for result in results if result.warned or not result.ok] or results[-1:]
+    return ActionFinished(
+        " · ".join(result.text for result in shown),
+        ok=all(result.ok for result in shown),
+        warned=any(result.warned for result in shown),
+    )
 
 
 def input_error(dialog: Dialog) -> str:

@@ -1,5 +1,6 @@
 """The pages of the dashboard, and the navigation between them."""
 
+import math
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -91,6 +92,11 @@ def _close_effects(*closed: Page) -> tuple[Effect, ...]:
 def with_notice(state: DashboardState, text: str, style: str = "") -> DashboardState:
     """The dashboard's state with a temporary notice in the footer."""
     return replace(state, notice=Notice(text, style, state.clock + NOTICE))
+
+
+def with_warning(state: DashboardState, text: str) -> DashboardState:
+    """The state with a notice that stays until a key is pressed, so that it is not missed."""
+    return replace(state, notice=Notice(text, "warn", math.inf))
 
 
 # The pages of the views, and those that open from a row.

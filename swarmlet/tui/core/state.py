@@ -227,6 +227,7 @@ class Rendered(msgspec.Struct, frozen=True):
 class ActionFinished(msgspec.Struct, frozen=True):
     text: str
     ok: bool
+    warned: bool = False
 
 
 class LinesReceived(msgspec.Struct, frozen=True):

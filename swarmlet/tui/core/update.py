@@ -79,6 +79,8 @@ def update(state: DashboardState, message: DashboardMessage) -> UpdateResult:
             return replace(state, lost=message), ()
         case Rendered():
             return _on_drawn(state, message), ()
+        case ActionFinished(text=text, warned=True):
+            return navigation.with_warning(state, text), ()
         case ActionFinished(text=text, ok=ok):
             return navigation.with_notice(state, text, "good" if ok else "bad"), ()
         case LinesReceived():

@@ -181,6 +181,19 @@ def test_a_dashboard_action_calls_the_api_and_shows_the_result(socket, daemon):
         user.sees("no leader")
 
 
+def test_a_drain_of_marked_nodes_names_the_sites_of_each(socket, daemon):
+    for name in ("wrk-1", "wrk-2"):
+        node = swarm.node(name)
+        daemon.on(f"GET /nodes/{name}", node)
+        daemon.on(f"POST /nodes/{node['ID']}/update", None)
+        daemon.on(f"GET /swarmlet/nodes/{node['ID']}/visitors", {"Interrupted": [f"{name}.test"]})
+    with dashboard(socket, "--view", "nodes") as user:
+        user.press("/wrk\rg  D")
+        user.sees("Drain 2 marked rows")
+        user.press("\r")
+        user.sees("wrk-1.test", "wrk-2.test")
+
+
 def test_a_command_gets_the_terminal_and_gives_it_back(socket, daemon):
     daemon.on("GET /services", [swarm.service("web")])
     with dashboard(socket) as user:

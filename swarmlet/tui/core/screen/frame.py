@@ -39,7 +39,7 @@ _HEIGHT_FOR_ALL_TABS: Final = 20
 #: The hints that are never left out of the footer.
 _FIXED_HINTS: Final = frozenset({"filter", "command", "help", "quit"})
 
-#: The most lines of a notice, or of one sentence of a banner or a dialog.
+#: The most lines of one sentence of a banner or a dialog.
 _SENTENCE_LINES: Final = 4
 
 
@@ -155,7 +155,8 @@ def footer(state: DashboardState) -> tuple[list[Line], list[ClickTarget]]:
     if state.prompt:
         return [_prompt_line(state)], []
     if state.notice:
-        texts = wrap_text(state.notice.text, width - 1, _SENTENCE_LINES) or [""]
+        half_screen = state.size[1] // 2
+        texts = wrap_text(state.notice.text, width - 1, half_screen) or [""]
         return [fit_line((Span(f" {text}", state.notice.style),), width) for text in texts], []
     role = ClientRole.VIEWER if state.is_offline else state.role
     binds = [bind for bind in keymap.bindings_for(navigation.key_context(state), role) if bind.hint]

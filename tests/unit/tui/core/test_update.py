@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from rich.cells import cell_len
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.dashboard import Board, BoardRows, RemovedRows
+from swarmlet.tui.core.actions import combine_results
 from swarmlet.tui.core.keys import MouseEvent
 from swarmlet.tui.core.screen import render
 from swarmlet.tui.core.state import (
@@ -375,6 +376,22 @@ def test_a_key_press_dismisses_a_notice_unless_it_is_a_failure(user):
     user.send(ActionFinished("it did not work", ok=False))
     user.press("down")
     assert user.lines[-1] == " it did not work"
+
+
+def test_long_warnings_of_an_action_stay_until_a_key_is_pressed(user):
+    text = "warning: a route is open " * 30 + "end"
+    user.send(ActionFinished(text, ok=True, warned=True))
+    user.send(Ticked(user.state.clock + 3600))
+    assert user.lines[-1].endswith("end")
+    user.press("down")
+    assert "warning" not in user.text
+
+
+def test_the_success_of_a_marked_row_does_not_hide_the_failure_of_another():
+    failure = ActionFinished("no leader", ok=False)
+    success = ActionFinished("web scaled to 2", ok=True)
+    assert combine_results([success, failure, success]) == failure
+    assert combine_results([success, success]) == success
 
 
 def test_a_too_small_window_shows_a_message_and_recovers_when_enlarged(user):
