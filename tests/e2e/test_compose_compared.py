@@ -171,6 +171,7 @@ def image(cluster, tmp_path):
         yield f"{reg.address}/app:1"
 
 
+@pytest.mark.timeout(900)
 def test_containers_see_what_they_see_under_docker_compose(cluster, tmp_path, defer, image):
     m1 = cluster.playground.layout.host("m1")
     real = Side(cluster, tmp_path / "real", image, [COMPOSE, "-H", f"unix://{m1.engine_socket}"])

@@ -131,6 +131,7 @@ def drained(cluster: Cluster) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(900)
 def test_no_request_is_lost_during_updates_scaling_and_drains(cluster):
     """Clients use every node and a task, with both kept-alive and new connections."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "back")
