@@ -290,9 +290,9 @@ def _explain_from_outside(
 def _entrances_to_service(
     view: StoreView, service: Service, port: tuple[str, int] | None
 ) -> list[Entrance]:
-    """A service's published ports and routes: all, or those with a port number.
+    """A service's published ports and routes that use ``port``; all of them if it is None.
 
-    A number may be the tasks' port, as in policies, or the one that clients connect to.
+    ``port`` may be the tasks' port, as in policies, or the one that clients connect to.
     """
     entrances = entrances_of(view, service)
     return [each for each in entrances if port is None or port in (each.target, *each.outer)]
@@ -301,7 +301,7 @@ def _entrances_to_service(
 def _entrances_at_nodes(
     view: StoreView, visible: StoreView, port: tuple[str, int] | None
 ) -> list[Entrance]:
-    """The matching published ports and routes of the caller's own services.
+    """The published ports and routes at the nodes' ``port``, only of the caller's own services.
 
     An answer for another service would reveal which clients it admits.
     """

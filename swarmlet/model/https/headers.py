@@ -122,7 +122,7 @@ def join_headers(texts: Sequence[str]) -> str:
 
 
 def _typed_headers(text: str) -> Iterator[Header]:
-    """Split the value of a flag into headers, although a header's value may contain commas.
+    """Split a flag's text into headers at its commas, except those within a header's value.
 
     A stored label cannot be split this way, because it must keep its meaning.
     """

@@ -122,7 +122,7 @@ def plan_routes(tables: ForwardingTables) -> tuple[PlannedRoute, ...]:
 
 
 def _mark_near_limits(routes: list[PlannedRoute]) -> Iterator[PlannedRoute]:
-    """Mark each route that shares a host name with another path that has a limit.
+    """Set ``is_near_limit`` on a route if another path of its site has a rate or size limit.
 
     Only these routes check spellings for a limit, so a limit on a whole site refuses no path.
     """
