@@ -369,8 +369,13 @@ class Dispatcher:
     def renew_sessions(self) -> None:
         """Make upgraded nodes reconnect, to store their descriptions in the new log format."""
         for session in self.sessions.values():
-            if session.hello.description.network_version:
-                session.scope.cancel()
+            if not session.hello.description.network_version:
+                continue
+            node = self._replica.view.node(session.node_id)
+            if node is not None and node.status.state is NodeState.READY:
+                # All call at once, and a slow one would otherwise go down and lose its tasks.
+                session.goodbye = session.goodbye or GoodbyeReason.RESTART
+            session.scope.cancel()
 
     async def _register(self, session: DispatcherSession, host: str) -> None:
         """Commit a node's description and its READY status, if either has changed."""

@@ -188,6 +188,7 @@ class Rig:
         reads: int = FIRST,
         digests: tuple[tuple[str, bytes], ...] = (),
         position: LeaderPosition | None = None,
+        description: NodeDescription = DESCRIPTION,
     ) -> "Agent":
         """Connect an agent and send its Hello."""
         ours, theirs = memory_stream_pair()
@@ -195,7 +196,7 @@ class Rig:
         agent = Agent(Channel(theirs, ManagerMessage, peer="manager"))
         await agent.send(
             Hello(
-                description=DESCRIPTION,
+                description=description,
                 listen_port=2377,
                 swarmlet_version="0",
                 instance=instance or host,

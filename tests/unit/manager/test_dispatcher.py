@@ -329,6 +329,24 @@ async def test_the_failure_detector_receives_the_reason_of_a_goodbye(reason, rig
         assert rig.liveness.goodbyes == [("w1", reason)]
 
 
+@pytest.mark.parametrize(
+    ("state", "goodbye"),
+    [(NodeState.READY, GoodbyeReason.RESTART), (NodeState.DISCONNECTED, None)],
+)
+async def test_only_a_ready_node_gets_the_time_of_a_restart_to_reconnect(
+    state, goodbye, rig, autojump_clock
+):
+    async with rig.running() as nursery:
+        agent = await rig.agent(nursery, description=replace(DESCRIPTION, network_version=1))
+        await agent.welcomed()
+        await trio.sleep(1)
+        status = replace(rig.the_node("w1").status, state=state)
+        await rig.proposer.propose(ChangeNodes(changes=(NodeChange(id="w1", status=status),)))
+        rig.dispatcher.renew_sessions()
+        await trio.testing.wait_all_tasks_blocked()
+        assert rig.liveness.goodbyes == [("w1", goodbye)]
+
+
 async def test_an_unknown_task_state_does_not_block_the_rest_of_a_report(rig, autojump_clock):
     """The unknown status is skipped and acknowledged, or the agent would resend it forever."""
     for task_id, slot in (("t1", 1), ("t2", 2)):
