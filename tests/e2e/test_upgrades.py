@@ -23,7 +23,7 @@ from tests.e2e.visitor import Visitors
 from tests.fakes.images import image_blobs, oci_archive, tar_of
 from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
+pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(900)]
 
 #: Runs a program with the PYTHONPATH that is stored in a file named after the host.
 LAUNCH = 'PYTHONPATH="$(cat "$0/$(hostname)")" exec "$@"'
@@ -124,6 +124,8 @@ def mixed(make_shared_playground, tmp_path_factory, request):
         backup, words = folder / "all.swarm", folder / "words"
         running = Mixed(cluster, released, folder, backup, words, FORMATS[request.param])
         fill(running)
+        # On a busy machine, a daemon's restart can take more than the 15 s that a leader waits.
+        running.swarmlet("m1", "update", "--down-after=2m")
         yield running
     playground.kill(*(host.name for host in playground.status() if host.daemon_pid))
 
