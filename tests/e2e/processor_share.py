@@ -10,7 +10,7 @@ from swarmlet.playground import cgroups
 from swarmlet.playground.layout import CGROUP_ROOT
 
 #: The default weight, times the number of other programs that usually wait for a processor.
-SHARES = 1024 * 6
+SHARES = 1024 * 4
 
 
 def raise_processor_share() -> None:
