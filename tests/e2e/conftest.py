@@ -17,12 +17,16 @@ from swarmlet.playground import empty_hosts, machine, provision
 from swarmlet.playground.playground import Playground, PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed
+from tests.e2e.failure_report import cluster_events
 from tests.e2e.laptop import Laptop
 from tests.e2e.processor_share import raise_processor_share
 from tests.e2e.quick_playground import QuickPlayground
 from tests.e2e.sharing import SharedCluster, sharers_of
 
 _numbers = itertools.count()
+
+#: All playgrounds that this process has made. Those that are down have no logs.
+_playgrounds = []
 
 #: What hosts of a test may run on.
 ENGINES = ("the machine's engine", "two engines")
@@ -44,6 +48,16 @@ class MakePlayground(Protocol):
     def __call__(
         self, *, managers: int = 3, workers: int = 2, options: PlaygroundOptions | None = None
     ) -> Playground: ...
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.failed:
+        for playground in _playgrounds:
+            if events := cluster_events(playground):
+                report.sections.append((f"events of playground {playground.layout.name}", events))
+    return report
 
 
 def unique_name() -> str:
@@ -82,6 +96,7 @@ def _create(managers: int, workers: int, options: PlaygroundOptions) -> Playgrou
         unique_name(), managers=managers, workers=workers, options=options
     )
     raise_processor_share()
+    _playgrounds.append(playground)
     return playground
 
 
