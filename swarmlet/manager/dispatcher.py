@@ -373,7 +373,7 @@ class Dispatcher:
                 continue
             node = self._replica.view.node(session.node_id)
             if node is not None and node.status.state is NodeState.READY:
-                # All call at once, and a slow one would otherwise go down and lose its tasks.
+                # Without the grace of a restart, a node that reconnects slowly loses its tasks.
                 session.goodbye = session.goodbye or GoodbyeReason.RESTART
             session.scope.cancel()
 

@@ -12,7 +12,10 @@ MAX_LINES = 40
 
 
 def cluster_events(playground):
-    """Return the last such lines of all hosts, by time. Hosts with systemd have no log file."""
+    """Return the newest log lines about restarts, elections, node states and errors, in time order.
+
+    Hosts with systemd are left out, because they log to their journal.
+    """
     lines = []
     for host in playground.record.hosts:
         with suppress(OSError):

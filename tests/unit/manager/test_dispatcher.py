@@ -333,7 +333,7 @@ async def test_the_failure_detector_receives_the_reason_of_a_goodbye(reason, rig
     ("state", "goodbye"),
     [(NodeState.READY, GoodbyeReason.RESTART), (NodeState.DISCONNECTED, None)],
 )
-async def test_only_a_ready_node_gets_the_time_of_a_restart_to_reconnect(
+async def test_a_forced_reconnect_counts_as_a_restart_only_for_ready_nodes(
     state, goodbye, rig, autojump_clock
 ):
     async with rig.running() as nursery:
