@@ -83,8 +83,11 @@ V0_4: Final = 8
 #: lost, and which request it has refused.
 #: A cluster remembers its recovery on new machines.
 V0_5: Final = 9
+#: The format of swarmlet 0.6. A volume group knows how long its last backup has paused its tasks.
+#: Several volume groups may read one backup repository at the same time.
+V0_6: Final = 10
 #: The newest format that this version reads.
-NEWEST: Final = V0_5
+NEWEST: Final = V0_6
 
 #: The format that added each field of a stored object, if that is not the first format.
 SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
@@ -162,7 +165,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(("found_on", "awaited_since", "loss"), V0_4)
     | dict.fromkeys(
         ("by_default", "apart", "refusal", "found", "new_since", "earlier_backup"), V0_5
-    ),
+    )
+    | dict.fromkeys(("backup_pause",), V0_6),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

@@ -158,12 +158,17 @@ def related_groups(view: StoreView, ident: str) -> list[VolumeGroup]:
     return list(filter(None, map(view.volumes.get, sorted(view.volumes.related(ident)))))
 
 
-def repository_user(view: StoreView, repository: str) -> VolumeGroup | None:
-    """The volume group that has a running operation on a backup repository."""
-    groups = related_groups(view, repository)
-    return next(
-        (g for g in groups if any(op.repository == repository for op in g.operations)), None
-    )
+def repository_user(view: StoreView, repository: str, *, to_read: bool) -> VolumeGroup | None:
+    """A volume group whose running operation keeps another one out of a backup repository.
+
+    Readers share a repository. A writer has it alone, since its prune rewrites what others read.
+    """
+    may_share = to_read and view.effective_format >= formats.V0_6
+    for group in related_groups(view, repository):
+        for op in group.operations:
+            if op.repository == repository and not (may_share and op.only_reads):
+                return group
+    return None
 
 
 def must_stop_first(view: StoreView, service: Service, task: Task) -> bool:
@@ -427,9 +432,15 @@ def has_one_off(view: StoreView, group: VolumeGroup) -> bool:
 def _takes_used_repository(
     store: Store, old: list[VolumeGroup], new: tuple[VolumeGroup, ...]
 ) -> bool:
+    if store.effective_format < formats.V0_3:
+        return False
     held = {op.repository for group in old for op in group.operations}
-    taken = {op.repository for group in new for op in group.operations} - held - {""}
-    return store.effective_format >= formats.V0_3 and any(repository_user(store, r) for r in taken)
+    return any(
+        repository_user(store, op.repository, to_read=op.only_reads)
+        for group in new
+        for op in group.operations
+        if op.repository and op.repository not in held
+    )
 
 
 def _is_conflicting(store: Store, old: list[VolumeGroup], command: ReplaceVolumeGroups) -> bool:

@@ -209,7 +209,7 @@ def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> 
         if held := _budget_line(view, group):
             return f"{where}: {held}"
     if op.repository:
-        if user := volumes.repository_user(view, op.repository):
+        if user := volumes.repository_user(view, op.repository, to_read=op.only_reads):
             return f"{where}: waiting for {user.title} to leave the repository"
     return f"{where}: waiting"
 

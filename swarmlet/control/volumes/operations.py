@@ -333,6 +333,7 @@ def _with_new_backup(
         earlier = group.backup_record(repository)
         record = reply.record or earlier or BackupRecord(repository=repository)
         group = with_record(group, replace(record, data_at=op.data_at))
+        group = replace(group, backup_pause=reply.pause)
     results = []
     for result in group.results:
         if result.kind is Kind.VERIFY and result.at > op.data_at:

@@ -558,7 +558,9 @@ class _Planner:
                 repository = repository_key(place)
         if not repository:
             return False
-        if volumes.repository_user(self._view, repository):
+        # A scheduled verification shares it with nobody, or many would start on one node at once.
+        to_read = op.only_reads and not is_scheduled
+        if volumes.repository_user(self._view, repository, to_read=to_read):
             return True  # two groups that both create a repository would ruin it
         if op.kind is Kind.BACKUP and self._may_be_in_creation(op, repository):
             return True

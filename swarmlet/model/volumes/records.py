@@ -127,6 +127,11 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
         return repository_key(backup.repository) if backup and backup.repository else ""
 
     @property
+    def only_reads(self) -> bool:
+        """Whether the operation leaves its repository as it is."""
+        return self.kind in {OperationKind.RESTORE, OperationKind.VERIFY}
+
+    @property
     def blocks_tasks(self) -> bool:
         """Whether no task may start on the volumes."""
         is_last_pass = self.kind is OperationKind.MOVE and self.phase is OperationPhase.SNAPSHOT
@@ -269,6 +274,8 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     new_since: dict[str, Instant] = {}
     #: The last backup of such an earlier volume, in the group's own repository.
     earlier_backup: EarlierBackup | None = None
+    #: For how long the last backup into a repository has paused tasks, in nanoseconds.
+    backup_pause: int = 0
 
     @property
     def id(self) -> str:

@@ -221,3 +221,5 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     earlier: ListedBackup | None = None
     #: The backup was saved, but counts as failed, since a part of its command has.
     has_failed_part: bool = False
+    #: For how long a backup has paused tasks, in nanoseconds.
+    pause: int = 0

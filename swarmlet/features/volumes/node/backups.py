@@ -6,7 +6,7 @@ A backup has a folder ``NAME/_data`` for each volume, as the engine has.
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -16,10 +16,10 @@ from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node.capture import VolumeCapture
 from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutcome
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
-    INCOMPLETE,
     MADE_BY,
     NEW_VOLUME,
     Backup,
@@ -33,19 +33,9 @@ from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.volumes.requests import BackUpVolumes, VolumeReply
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime import durable
-from swarmlet.runtime.clock import SECOND, Instant, format_time
+from swarmlet.runtime.clock import Instant, format_time
 
 TAR: Final = ("tar", "--numeric-owner", "--acls", "--xattrs", "--xattrs-include=*")
-
-#: Attempts at a backup without a pause, during which files may vanish under restic.
-_LIVE_PASSES: Final = 3
-
-
-class _Saved(NamedTuple):
-    """A restic snapshot's ID, and the start and end times of reading its files, if known."""
-
-    id: str
-    read: tuple[int, int] | None = None
 
 
 class VolumeBackups:
@@ -60,7 +50,7 @@ class VolumeBackups:
     ) -> None:
         self._engine = engine
         self._storage = storage
-        self._pauser = pauser
+        self._capture = VolumeCapture(storage, pauser, quiescer)
         self._quiescer = quiescer
         self._commands = BackupCommands(engine, storage, pauser)
 
@@ -142,7 +132,7 @@ class VolumeBackups:
             repository.marks.append(f"{MADE_BY}:{request.cluster_id}")
         command = await self._run_command(request)
         warnings = list(command.warnings)
-        saved = await self._save(request, repository, earlier)
+        saved = await self._capture.save(request, repository, earlier)
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
         if foreign:
@@ -177,66 +167,9 @@ class VolumeBackups:
                 since=since,
             ),
             earlier=foreign,
+            pause=saved.pause,
             has_failed_part=command.has_failed_part,
         )
-
-    async def _save(
-        self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
-    ) -> _Saved:
-        names = request.names
-        seconds = request.max_pause
-        after = earlier[-1].rank if earlier else Instant(0)
-        if request.backup.pause and await self._quiescer.can_clone(names):
-            async with self._quiescer.quiesce(
-                names, seconds, purpose="backup", clone=True
-            ) as quiesced:
-                clones = quiesced.folders.values()
-                return _Saved(await repository.save("unchecked", clones, parent="", after=after))
-        folders = [await self._storage.folder(name) for name in names]
-        parent = await self._trusted_parent(folders, earlier)
-        began_at = files.file_clock()
-        before = {name: await files.scan(f) for name, f in zip(names, folders, strict=True)}
-        await files.flush(folders[0])
-        if not request.backup.pause:
-            ident = await _save_live(repository, folders, parent, after)
-            return _Saved(ident, (began_at, files.file_clock()))
-        # The first pass runs while tasks do, so the pause covers only what changed since.
-        parent = await repository.save(
-            "warm-up", folders, parent=parent, after=after, allowed=[INCOMPLETE]
-        )
-        settled = {name: scan.settled for name, scan in before.items()}
-        async with self._quiescer.quiesce(
-            names, seconds, purpose="backup", clone=False, signatures=settled
-        ) as quiesced:
-            for name, folder in quiesced.folders.items():
-                await files.renew_ctimes(folder, quiesced.scans[name].changed)
-                quiesced.scans[name] = await files.scan(folder)
-            ident = await repository.save(
-                "unchecked",
-                folders,
-                parent=parent,
-                after=after,
-                process_group=quiesced.process_group,
-            )
-        return _Saved(ident, (began_at, files.file_clock()))
-
-    async def _trusted_parent(self, folders: Sequence[Path], earlier: Sequence[Backup]) -> str:
-        """The ID of the backup to pass as restic's ``--parent``, or "" to read all files again.
-
-        restic skips files with an unchanged ctime, but an mmap write to a dirty page sets none. So
-        the files that changed during the parent backup get a new ctime here.
-        """
-        parent = earlier[-1] if earlier else None
-        if parent is None or parent.read is None:
-            return ""
-        began_at, ended_at = parent.read
-        changed = {f: await files.changed_between(f, began_at, ended_at) for f in folders}
-        if any(changed.values()):
-            async with self._pauser.between_pauses():  # else a copy would see it as a write
-                for folder, paths in changed.items():
-                    await files.renew_ctimes(folder, paths)
-            await trio.sleep(files.SETTLE_TIME / SECOND)  # else they are read in the pause
-        return parent.id
 
 
 async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str:
@@ -293,19 +226,6 @@ async def _forget_expired(
         # A prune needs an exclusive lock. The new backup is good all the same.
         warnings.append(f"older ones may stay until the next backup: {exc.message}")
     return warnings
-
-
-async def _save_live(
-    repository: Repository, folders: Sequence[Path], parent: str, after: Instant
-) -> str:
-    """Back up without a pause, retrying until one pass can read every file that it finds."""
-    for _ in range(_LIVE_PASSES - 1):
-        try:
-            return await repository.save("unchecked", folders, parent=parent, after=after)
-        except files.ProgramFailed as exc:
-            if exc.status != INCOMPLETE:
-                raise
-    return await repository.save("unchecked", folders, parent=parent, after=after)
 
 
 def expired(
