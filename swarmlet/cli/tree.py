@@ -169,6 +169,7 @@ ROOT: Final[CommandTree] = {
         {
             "enable": _entry("cluster_backups.commands:enable", "Name a place, and begin"),
             "now": _entry("cluster_backups.commands:now", "Back up everything now"),
+            "check": _entry("cluster_backups.commands:check", "Check that they can be restored"),
             "ls": _entry("cluster_backups.commands:ls", "List the latest backup of each part"),
             "disable": _entry("cluster_backups.commands:disable", "Stop the backups"),
         },

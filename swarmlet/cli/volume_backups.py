@@ -75,7 +75,25 @@ def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> s
             "it is of a new volume that has taken the name of an earlier one, and may be empty; "
             f"for the earlier one's data, use --backup {earlier[-1][:8]}"
         )
+    if _is_bad(chosen):
+        good = [backup["ID"] for backup in fitting if not _is_bad(backup)]
+        way = f"; for the last good one before it, use --backup {good[-1][:8]}" if good else ""
+        app.warn(f"that backup is marked: {backup_note(chosen)}{way}")
     return str(chosen["ID"])
+
+
+def backup_note(backup: Json) -> str:
+    """What speaks against restoring a listed backup."""
+    notes = {
+        "damaged": backup.get("Damaged"),
+        f"its {backup.get('Failure')} has failed": backup.get("Failure"),
+        "of a new volume": backup.get("OfNewVolume"),
+    }
+    return ", ".join(note for note in notes if notes[note])
+
+
+def _is_bad(backup: Json) -> bool:
+    return bool(backup.get("Failure") or backup.get("Damaged"))
 
 
 def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> list[Json]:

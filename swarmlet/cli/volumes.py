@@ -26,7 +26,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import CliError, DidNotConverge, InvalidSpec, UsageError
-from swarmlet.cli.volume_backups import CALL_TIMEOUT, WHICH, backup_id, volume_route
+from swarmlet.cli.volume_backups import CALL_TIMEOUT, WHICH, backup_id, backup_note, volume_route
 from swarmlet.cli.volume_upload import open_upload, uploaded
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
@@ -226,7 +226,7 @@ def backups(app: App, /, volume: str, **options: str) -> None:
             "Volumes": ", ".join(backup["Volumes"]),
             "VerifiedAt": ago.describe_age(backup["VerifiedAt"]),
             "Size": "" if backup.get("Size") is None else format_bytes(backup["Size"]),
-            "Note": "of a new volume" if backup.get("OfNewVolume") else "",
+            "Note": backup_note(backup),
         }
         for backup in entries
     ]

@@ -94,3 +94,8 @@ def next_tick(now: float, period: float) -> float:
     """
     tick = (now // period + 1) * period
     return tick if tick > now else tick + period  # rounding may give now itself
+
+
+def remaining(since: int, period: int, now: int) -> int:
+    """What is left of a period; nothing if it starts in the future, after a jump of the clock."""
+    return 0 if since > now + SECOND else max(since + period - now, 0)

@@ -40,6 +40,7 @@ from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
 from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import Instant
@@ -540,6 +541,23 @@ class PutRecovery(Command, frozen=True, kw_only=True):
     """Write the record of a recovery, if its ``version`` is the stored one. Since format 9."""
 
     recovery: Recovery
+
+
+class RequestVolumeBackups(Command, frozen=True, kw_only=True):
+    """Let each volume that has a place for backups owe one. Since format 10.
+
+    A late or repeated one only causes another backup.
+    """
+
+
+class PutRepositoryCheck(Command, frozen=True, kw_only=True):
+    """Write the checks of a repository, if their ``version`` is the stored one. Since format 10.
+
+    The volume groups in ``heals`` owe a backup, which may mend the damage.
+    """
+
+    check: RepositoryCheck
+    heals: tuple[str, ...] = ()
 
 
 if TYPE_CHECKING:

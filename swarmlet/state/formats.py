@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
 from swarmlet.model.field_errors import api_name
 from swarmlet.model.https.certificates import IssuedCertificate
 from swarmlet.model.https.routes import RouteRecord
@@ -85,6 +86,10 @@ V0_4: Final = 8
 V0_5: Final = 9
 #: The format of swarmlet 0.6. A volume group knows how long its last backup has paused its tasks.
 #: Several volume groups may read one backup repository at the same time.
+#: Repositories are checked, and the cluster remembers their backups and their damage.
+#: A volume group may owe a backup, and knows which one has failed its verification.
+#: The cluster's backups know whether somebody has set ``keep``.
+#: The host names of removed nodes are remembered, for their locks in repositories.
 V0_6: Final = 10
 #: The newest format that this version reads.
 NEWEST: Final = V0_6
@@ -94,6 +99,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     ApiClient: {"role": V0_3, "stacks": V0_3, "deploy_only": V0_4, "earlier": V0_4},
     AttachedContainer: {"one_off": V0_5},
     Author: {"process": V0_3},
+    BackupProgress: {"kept": V0_6},
+    ClusterBackups: {"is_keep_set": V0_6},
     Cluster: {"volume_policy": V0_5, "is_rehearsal": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     Deployment: {"failed_service": V0_5, "plain_message": V0_5},
@@ -151,8 +158,9 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
         "stands_by": V0_5,
     },
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5},
-    volumes.BackupRecord: {"data_at": V0_5},
-    volumes.OperationResult: {"output": V0_4, "data_at": V0_5},
+    volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6},
+    volumes.OperationResult: {"output": V0_4, "data_at": V0_5}
+    | dict.fromkeys(("was_saved", "attempt"), V0_6),
     volumes.VolumeCopy: {"image_error": V0_3, "writer": V0_4},
     volumes.VolumeOperation: {"is_background": V0_3, "warnings": V0_3},
     volumes.VolumeGroup: dict.fromkeys(
@@ -166,7 +174,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(
         ("by_default", "apart", "refusal", "found", "new_since", "earlier_backup"), V0_5
     )
-    | dict.fromkeys(("backup_pause",), V0_6),
+    | dict.fromkeys(("backup_pause", "owed_since", "failed_id"), V0_6),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

@@ -47,6 +47,7 @@ from swarmlet.state import (
     ingress,
     notifications,
     recovery,
+    repositories,
     schedules,
     secrets,
     serving,
@@ -77,6 +78,7 @@ FEATURES: Final = (
     images,
     notifications,
     recovery,
+    repositories,
     schedules,
     stacks,
     volumes,
@@ -184,6 +186,7 @@ def _delete_node(store: Store, command: commands.DeleteNode, now: Instant) -> Ou
     if not _has_version(old, command.expect):
         return STALE
     store.delete_node(command.id)
+    repositories.note_removed_host(store, old, now)
     orphaned = TaskStatus(state=TaskState.ORPHANED, at=now, message="its node was removed")
     for task in _replay_order(store, store.tasks_on_node(command.id)):
         if not task.status.state.ended:  # a task that has ended keeps its reason

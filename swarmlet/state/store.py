@@ -43,6 +43,7 @@ from swarmlet.model.schedules.runs import ScheduleStatus
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Labels, PortConfig, Role
 from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.uses import VolumeUse
 from swarmlet.model.web import WebSession
@@ -182,6 +183,10 @@ class StoreView:
         self.backup_progress = KeyedTable(BackupProgress, since=formats.V0_5)
         #: One row, if this cluster has come back from a backup on new machines.
         self.recoveries = KeyedTable(Recovery, since=formats.V0_5)
+        #: By :func:`.checks.check_key`, for each backup repository that the cluster relies on.
+        self.repository_checks = KeyedTable(RepositoryCheck, since=formats.V0_6)
+        #: When each of the last removed nodes was removed, by its host name.
+        self.removed_hosts = KeyedTable(Instant, since=formats.V0_6, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 from swarmlet.control.volumes import (
+    checks,
     default_policy,
     grouping,
     left_data,
@@ -84,6 +85,10 @@ class VolumeWorld(World):
         self.claims = []  # of the present leader
         self.calls = []  # also those of former leaders
         self._numbers = count()
+        #: What nodes find wrong with a repository, and the backups and checks that they were asked.
+        self.damage = None
+        self.backup_requests = []
+        self.orders = []
 
     def group(self, name="data"):
         return self.store.volumes.get(name)
@@ -170,7 +175,9 @@ class VolumeWorld(World):
     def answer(self, call, reply):
         group = next((g for g in self.store.volumes.ordered() if call.op in g.operations), None)
         if group and call.op in self.claims:
-            self.ok(operations.conclude(self.store, group, call.op, reply, self.now))
+            command = operations.conclude(self.store, group, call.op, reply, self.now)
+            learnt = checks.conclude(self.store, command.groups[0], call.op, reply, self.now)
+            self.ok(command, *learnt)
 
     def rest(self):
         for _ in range(200):
@@ -202,6 +209,9 @@ class VolumeWorld(World):
                     self._clean(disk, request)
                 case rpc.FetchVolumes():
                     reply = self._fetch(disk, request)
+                case rpc.CheckRepository():
+                    self.orders.append(request.order)
+                    reply = rpc.VolumeReply(damage=self.damage)
                 case rpc.TryVolumes():
                     reply = rpc.VolumeReply(message="it passed")
                 case _:
@@ -216,7 +226,8 @@ class VolumeWorld(World):
         reply = disk.stamp(request)
         if isinstance(request, rpc.BackUpVolumes):
             self.backups.append({name: disk.volumes[name] for name in request.names})
-            return replace(reply, record=self._latest_record(request))
+            self.backup_requests.append(request)
+            return replace(reply, record=self._latest_record(request), damage=self.damage)
         if isinstance(request, rpc.SendVolumes) and request.final:
             yield from self._send(disk, request)
         return reply

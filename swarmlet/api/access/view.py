@@ -32,6 +32,7 @@ from swarmlet.model.objects import (
     Task,
 )
 from swarmlet.model.stacks import Deployment
+from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable, NameIndex, RouteTable
@@ -54,7 +55,7 @@ SHARED: Final = (
 #: The attributes of the store that are empty for viewers and deployers.
 HIDDEN: Final = (
     *("_epochs", "_containers", "_containers_by_node", "_nodes_by_key", "_cronjob_tools"),
-    *("receivers", "silences", "outbox", "web_sessions", "claims", "tables"),
+    *("receivers", "silences", "outbox", "web_sessions", "claims", "removed_hosts", "tables"),
 )
 
 
@@ -166,6 +167,7 @@ class ScopedView(StoreView):
             ),
             "backup_progress": lambda _, row: row if self._caller.sees_all_stacks else None,
             "recoveries": lambda _, recovery: recovery,  # only rows of own services are shown
+            "repository_checks": self._repository_check,
             "reported_problems": self._reported_problem,
             "volume_uses": lambda name, uses: (
                 uses if sees_volume(self._owners, self._caller, name) else None
@@ -295,6 +297,18 @@ class ScopedView(StoreView):
 
         objects = _Filtered(vars(table)["_objects"], show)
         return _with(table, _objects=objects, names=_names(table.names, objects))
+
+    def _repository_check(self, _: str, check: RepositoryCheck) -> RepositoryCheck:
+        """The checks of a repository, without the damaged backups of other stacks' volumes."""
+        if check.damage is None or self._caller.sees_all_stacks:
+            return check
+        own = tuple(
+            backup
+            for backup in check.damage.backups
+            if backup.names
+            if all(sees_volume(self._owners, self._caller, name) for name in backup.names)
+        )
+        return replace(check, damage=replace(check.damage, backups=own))
 
     def _volume_group(self, _: str, group: VolumeGroup) -> VolumeGroup | None:
         """Show a volume group if its services are visible; without services, if its volumes are."""

@@ -30,6 +30,7 @@ ROUTINE_ACTIONS: Final = frozenset({"image.connect", "stack.progress"})
 #: The fields of requests and specs whose values an entry shows, by action. None holds a secret.
 _SHOWN: Final = {
     "change.check": "Services Replicas Networks Secrets Configs Volumes Stacks StackVolumes",
+    "cluster-backup.check": "ForgetDamaged",
     "cluster-backup.enable": "Place Schedule Keep",
     "container.exec": "User Privileged",
     "network.connect": "Container",

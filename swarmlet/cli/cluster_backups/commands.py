@@ -1,36 +1,37 @@
-"""``backup enable``, ``now``, ``ls`` and ``disable``."""
+"""``backup enable``, ``now``, ``check``, ``ls`` and ``disable``."""
 
 import base64
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
 
 import click
 
 from swarmlet.cli.app import App, example, pass_app
+from swarmlet.cli.cluster_backups import older_managers
 from swarmlet.cli.cluster_backups.secret import BACKUP_ENV_FILE, read_env_file
+from swarmlet.cli.cluster_backups.watch import PATH, STATE, BackupWatch
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import DETACH, TIMEOUT, YES, list_options
-from swarmlet.cli.common.output import count_of
-from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import BadValue, CliError, DidNotConverge
-from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model import rehearsal
 from swarmlet.model.cluster_backups.layout import parse_place
-from swarmlet.model.cluster_backups.settings import DEFAULT_KEEP, DEFAULT_SCHEDULE, PASSWORD
+from swarmlet.model.cluster_backups.settings import (
+    DEFAULT_KEEP,
+    DEFAULT_SCHEDULE,
+    PASSWORD,
+    UNSET_KEEP,
+)
 from swarmlet.model.cron import parse_cron, step_warning
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.retention import parse_retention
+from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line
-
-_PATH: Final = "/swarmlet/cluster-backups"
-_STATE: Final = "the state"
 
 #: Timeout in seconds for calls that wait for restic, which gives a silent store 90 s each time.
 _CALL_TIMEOUT: Final = 600.0
@@ -43,6 +44,7 @@ COLUMNS: Final = (
     Column("NAME", "Name", 0),
     Column("BACKED UP", "BackedUpAt", 0),
     Column("STATUS", "Status", 1),
+    Column("PAUSE", "Pause", 2),
     Column("REPOSITORY", "Repository", 2),
 )
 STATE_COLUMNS: Final = (
@@ -51,11 +53,12 @@ STATE_COLUMNS: Final = (
     Column("CREATED", "CreatedAt", 2),
     Column("IMAGES", "Images", 2),
     Column("CLUSTER", "Cluster", 1),
+    Column("NOTE", "Note", 1),
 )
 
 
 def _overview(app: App) -> Json:
-    overview = app.client.find(_PATH)
+    overview = app.client.find(PATH)
     if overview is None:
         raise FailedPrecondition(
             "the manager runs an older release of swarmlet, which cannot back up the cluster",
@@ -97,7 +100,8 @@ def _check(name: str, parse: Callable[[str], object], text: str) -> None:
     "--keep",
     default="",
     metavar="RULE",
-    help=f"Keep the last N backups, or one for each day, week and month (default {DEFAULT_KEEP}).",
+    help="Keep only the last N backups, or one for each day, week and month. With "
+    f'"{UNSET_KEEP}", all of 48 hours stay, one by hand for a week, and {DEFAULT_KEEP}.',
 )
 @DETACH
 @TIMEOUT
@@ -113,7 +117,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
     _check("place for backups", parse_place, place)
     if schedule:
         _check("--schedule", parse_cron, schedule)
-    if keep:
+    if keep not in {"", UNSET_KEEP}:
         _check("--keep", parse_retention, keep)
     limit = parse_timeout(options["timeout"])
     # Not from the environment: all nodes would get keys that a user has there for something else.
@@ -126,16 +130,20 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
         "Keep": keep,
     }
     with app.note_if_slow("opening the place, and checking that each node can use it …"):
-        enabled = _call(app, "POST", f"{_PATH}/enable", body)
+        enabled = _call(app, "POST", f"{PATH}/enable", body)
     # Before the first backup, which may fail or be interrupted while the schedule goes on.
     _print_what_to_keep(app, enabled, env_file)
     for warning in (*enabled["Warnings"], step_warning(schedule), _password_warning(secret)):
         if warning:
             app.warn(warning)
-    # Who changes the schedule, or looks up the password, does not expect tasks to be paused.
-    if enabled["IsNew"] or _lacks_backups(before):
+    if enabled.get("Backup"):  # the leader has begun
+        watch = BackupWatch(app, limit)
+        if not detach:
+            watch.await_all(enabled["Backup"])
+        _conclude(app, watch)
+    elif enabled["IsNew"] or _lacks_backups(before):
         _back_up_all(app, limit, detach=detach)
-    else:
+    else:  # who changes the schedule, or looks up the password, expects no pause of tasks
         _note_next(app, _overview(app))
 
 
@@ -192,33 +200,25 @@ def _back_up_all(app: App, limit: float | None, *, detach: bool) -> None:
         )
     if app.is_rehearsal():  # else each volume would be refused on its own
         raise rehearsal.refusal("saves no backups")
-    run = _Run(app, limit)
-    names = [volume["Names"][0] for volume in overview["Volumes"] if volume["HasPlace"]]
-    busy = [] if detach else _busy_volumes(overview)
-    requests = run.request_volumes(name for name in names if name not in busy)
-    if not detach:
-        run.await_volumes(requests)
-    if busy:
-        run.await_idle(busy)
-        run.await_volumes(run.request_volumes(busy))
-    # Last, so that the saved state knows the backups of the volumes.
-    number = app.client.post(f"{_PATH}/now")["Number"]
-    if not detach:
-        run.await_state(number)
+    watch = BackupWatch(app, limit)
+    if overview.get("TakesFullBackups"):
+        request = app.client.post(f"{PATH}/now", query={"volumes": "1"})
+        if not detach:
+            watch.await_all(request)
+    else:
+        older_managers.back_up_all(app, watch, overview, detach=detach)
+    _conclude(app, watch)
+
+
+def _conclude(app: App, watch: BackupWatch) -> None:
     overview = _overview(app)
     # The problems of a state that has just failed would repeat its error.
-    for line in overview["LeftOut"] if _STATE in run.failed else _gaps(overview):
+    for line in overview["LeftOut"] if STATE in watch.failed else _gaps(overview):
         app.warn(line)
-    if run.failed:
-        raise CliError(
-            f"the backup of {name_first(run.failed)} has failed",
-            advice="mend the cause, then run swarmlet backup now",
-        )
+    if watch.failed:
+        advice = "mend the cause; the cluster tries again by itself, or run swarmlet backup now"
+        raise CliError(f"the backup of {name_first(watch.failed)} has failed", advice=advice)
     _note_next(app, overview)
-
-
-def _busy_volumes(overview: Json) -> list[str]:
-    return [v["Names"][0] for v in overview["Volumes"] if v["HasPlace"] and v["IsBusy"]]
 
 
 def _note_next(app: App, overview: Json) -> None:
@@ -226,85 +226,52 @@ def _note_next(app: App, overview: Json) -> None:
         app.note(f"The next scheduled backup is at {next_at[:19].replace('T', ' ')} UTC.")
 
 
-class _Run:
-    """One backup of everything. A part that fails is reported, and the others go on."""
-
-    def __init__(self, app: App, limit: float | None) -> None:
-        self.failed: list[str] = []
-        self._app = app
-        self._deadline = None if limit is None else app.monotonic() + limit
-
-    def _fail(self, part: str, reason: str) -> None:
-        self._app.warn(f"{part}: {reason}")
-        self.failed.append(part)
-
-    def _poll(self, read: Callable[[], Json]) -> Iterator[Json]:
-        app = self._app
-        limit = None if self._deadline is None else self._deadline - app.monotonic()
-        yield from poll(app, read, limit)
-        raise DidNotConverge(
-            "the backup has not finished, and continues", advice="swarmlet backup ls shows it"
-        )
-
-    def request_volumes(self, names: Iterable[str]) -> dict[str, str]:
-        """Request backups, and return the ID of each request that was not refused."""
-        requests = {}
-        for name in names:
-            path = f"/swarmlet/volumes/{quote_segment(name)}/backup"
-            try:
-                requests[name] = str(self._app.client.post(path, {})["ID"])
-            except RemoteError as error:
-                self._fail(f"volume {name}", error.message)
-        return requests
-
-    def await_idle(self, names: Sequence[str]) -> None:
-        """Wait for earlier requests. A backup among them may lack the latest writes."""
-        with self._app.note_if_slow(f"waiting for an earlier request for {name_first(names)} …"):
-            for overview in self._poll(lambda: self._app.client.get(_PATH)):
-                if set(names).isdisjoint(_busy_volumes(overview)):
-                    return
-
-    def await_volumes(self, requests: dict[str, str]) -> None:
-        """Report each backup when it ends. The leader takes them in an order of its own."""
-        waiting = deque(requests)
-        if not waiting:
-            return
-
-        def read() -> Json:
-            name = waiting[0]
-            path = f"/swarmlet/volumes/{quote_segment(name)}/requests/{requests[name]}"
-            return self._app.client.get(path)
-
-        with self._app.note_if_slow(f"backing up {count_of(len(waiting), 'volume')} …"):
-            for status in self._poll(read):
-                name = waiting.popleft()
-                if status["State"] == "running":
-                    waiting.append(name)
-                elif status["State"] == "done":
-                    self._app.note(one_line(f"volume {name}: {status['Message']}"))
-                else:
-                    self._fail(f"volume {name}", status["Message"])
-                if not waiting:
-                    return
-
-    def await_state(self, number: int) -> None:
-        with self._app.note_if_slow("saving the state and the images …"):
-            overviews = self._poll(lambda: self._app.client.get(_PATH))
-            states = (overview.get("State") for overview in overviews)
-            state = next(state for state in states if not state or state["Answered"] >= number)
-        if not state:
-            raise CliError("the cluster's backups were turned off meanwhile")
-        if state["Error"]:
-            self._fail(_STATE, state["Error"])
-        else:
-            images = f"{state['Images']} stored image{'' if state['Images'] == 1 else 's'}"
-            self._app.note(f"state and {images}: backed up to {state['Repository']}")
-
-
 def _gaps(overview: Json) -> Iterator[str]:
     """What the backups lack, although nobody has opted out, and what is wrong with them."""
     yield from overview.get("State", {}).get("Problems", ())
+    for repository in overview.get("Repositories", ()):
+        if repository["Problem"]:
+            yield f"{repository['Problem']}; {repository['Advice']}"
     yield from overview["LeftOut"]
+
+
+# --- check ----------------------------------------------------------------------------------------
+
+
+@click.command(epilog=example("swarmlet backup check", "swarmlet backup check --forget-damaged"))
+@click.option(
+    "--forget-damaged",
+    is_flag=True,
+    help="Remove the backups that the last check has found damaged, if they still are.",
+)
+@YES
+@TIMEOUT
+@pass_app
+def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
+    """Check now that the backups can be restored, as the cluster does once a day.
+
+    A check finds every missing file, and reads the next thirtieth of the data.
+    """
+    watch = BackupWatch(app, parse_timeout(timeout))
+    repositories = _overview(app).get("Repositories")
+    if repositories is None:
+        raise FailedPrecondition(
+            "the manager runs an older release of swarmlet, which cannot check backups",
+            advice="swarmlet upgrade",
+        )
+    if not repositories:
+        raise FailedPrecondition(
+            "the cluster has no backups to check", advice="swarmlet backup enable PLACE makes some"
+        )
+    problems = [repository["Problem"] for repository in repositories if repository["Problem"]]
+    if forget_damaged and problems:
+        for problem in problems:
+            app.note(one_line(problem))
+        app.confirm("Remove the damaged backups, with their files that are whole?", assume_yes=yes)
+    app.client.post(f"{PATH}/check", {"ForgetDamaged": forget_damaged and bool(problems)})
+    watch.await_checks()
+    if watch.failed:
+        raise CliError(f"{name_first(watch.failed)} did not pass the check")
 
 
 # --- ls and disable -------------------------------------------------------------------------------
@@ -329,12 +296,15 @@ def ls(app: App, *, states: bool) -> None:
     for line in _gaps(overview):
         app.warn(line)
     if overview["Place"]:
-        app.note_below_list(f"Schedule: {overview['Schedule']}. Keep: {overview['Keep']}.")
+        recent = "all of 48 hours, a week by hand, and " if overview.get("KeepsRecent") else ""
+        app.note_below_list(f"Schedule: {overview['Schedule']}. Keep: {recent}{overview['Keep']}.")
     else:
         app.note_below_list("The cluster's backups are off: swarmlet backup enable PLACE")
 
 
 def _state_row(state: Json) -> dict[str, str]:
+    if state.get("IsDamaged"):
+        return _row("cluster", "state", state, "damaged")
     return _row("cluster", "state", state, "at risk" if state["Problems"] else "")
 
 
@@ -344,6 +314,7 @@ def _row(kind: str, name: str, part: Json, status: str) -> dict[str, str]:
         "Name": name,
         "BackedUpAt": ago.describe_age(part["BackedUpAt"]) or "never",
         "Status": status,
+        "Pause": f"{part['Pause'] / SECOND:.1f} s" if part.get("Pause") else "",
         "Repository": part["Repository"],
     }
 
@@ -356,8 +327,9 @@ def _list_states(app: App) -> None:
             "CreatedAt": ago.describe_age(state["CreatedAt"]),
             "Images": str(state["Images"]),
             "Cluster": "this" if state["IsOwn"] else "another",
+            "Note": "damaged" if state.get("IsDamaged") else "",
         }
-        for state in _call(app, "GET", f"{_PATH}/states")["States"]
+        for state in _call(app, "GET", f"{PATH}/states")["States"]
     ]
     print_table(app, STATE_COLUMNS, rows, key="ID")
 
@@ -374,5 +346,5 @@ def disable(app: App, *, yes: bool) -> None:
     app.confirm(
         f"Stop backing up the cluster to {place}, and forget its password and keys?", assume_yes=yes
     )
-    app.client.post(f"{_PATH}/disable")
+    app.client.post(f"{PATH}/disable")
     app.note(f"The cluster's backups are off. The earlier ones stay in {place}.")

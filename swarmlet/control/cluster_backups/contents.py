@@ -70,8 +70,7 @@ def digest(view: StoreView) -> str:
 def volumes_with_data(view: StoreView) -> Iterator[VolumeGroup]:
     """The managed volumes that have something to back up."""
     for group in view.volumes.ordered():
-        has_data = bool(group.primary or group.candidates) and not (group.shared or group.empty)
-        if has_data and not all(map(is_anchor, group.names)):
+        if group.has_data and not all(map(is_anchor, group.names)):
             yield group
 
 

@@ -13,7 +13,12 @@ from swarmlet.model.paths import name_first
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.default_policy import SETTING
-from swarmlet.model.volumes.records import OperationKind, OperationPhase, VolumeGroup
+from swarmlet.model.volumes.records import (
+    OperationKind,
+    OperationPhase,
+    OperationResult,
+    VolumeGroup,
+)
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, is_default_on, suits_default
@@ -30,6 +35,11 @@ class VolumeCoverage(NamedTuple):
     status: str
     #: A request is under way that will end by itself, and until then a backup would be refused.
     is_busy: bool
+    #: It owes a backup, and the cluster is about to try that.
+    is_awaited: bool
+    last_backup: OperationResult | None
+    #: For how long its last backup has paused its tasks, in nanoseconds.
+    pause: int
 
 
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
@@ -43,7 +53,22 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             has_place=labels.REPOSITORY.name in group_labels(view, group),
             status=_status(view, group, now),
             is_busy=_is_busy(view, group),
+            is_awaited=awaits_backup(view, group),
+            last_backup=group.result(OperationKind.BACKUP),
+            pause=group.backup_pause,
         )
+
+
+def awaits_backup(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a group owes a backup that has not failed yet, and that can begin."""
+    if not group.owed_since or _lacks_data(view, group):
+        return False
+    last = group.result(OperationKind.BACKUP)
+    return not (last and last.failures and last.attempt >= group.owed_since)
+
+
+def _lacks_data(view: StoreView, group: VolumeGroup) -> bool:
+    return bool(group.candidates) or group.incomplete or is_lost(view, group.primary)
 
 
 def _is_busy(view: StoreView, group: VolumeGroup) -> bool:
@@ -62,13 +87,15 @@ def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:
         if not services_of(view, group):
             return "no service is kept with it"
         return "opted out" if view.cluster_backups else "no place"
-    if _lacks_schedule(settings):
-        return "no schedule"
-    if group.candidates or is_lost(view, group.primary):
+    if _lacks_data(view, group):
         return "its data is not available"
     last = group.result(OperationKind.BACKUP)
     if last and last.failures:
         return "failing"
+    if protection.has_lost_latest(view, group):
+        return "damaged"
+    if _lacks_schedule(settings):
+        return "no schedule"
     schedule = labels.SCHEDULE.read(settings)
     if schedule and protection.missed_backup(schedule, group.scheduled_at, now):
         return "overdue"

@@ -5,12 +5,16 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control.cluster_backups.coverage import awaits_backup
 from swarmlet.control.volumes.protection import is_misdated, missed_backup
-from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
+from swarmlet.model.cluster_backups.layout import SavedState
+from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups, FullBackup
 from swarmlet.model.problems import ClusterProblem, ProblemKind
-from swarmlet.model.volumes.retention import parse_retention
-from swarmlet.runtime.clock import SECOND, Instant, format_time
+from swarmlet.model.volumes.retention import is_recent, parse_retention
+from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
+from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.commands import AnyCommand, RequestClusterBackup, RequestVolumeBackups
 from swarmlet.state.store import StoreView
 
 #: A change waits this long, so that the secrets and services of a deployment are saved together.
@@ -38,22 +42,36 @@ def time_until_backup(view: StoreView, now: Instant, *, has_changed: bool) -> in
     if settings is None or is_paused(view):
         return None
     progress = progress_of(view)
-    if progress.requested > progress.answered:
+    if is_requested(view):
         return 0  # a user must not wait for the backoff of earlier failures
     if progress.failures:
         backoff = min(FIRST_RETRY * 3 ** min(progress.failures - 1, 10), MAX_RETRY)
-        return _remaining(progress.failed_at, backoff, now)
+        return remaining(progress.failed_at, backoff, now)
     if not progress.saved_at or is_scheduled(settings, progress, now):
         return 0
     scheduled = next_scheduled(settings, progress) - now
     if has_changed:
-        return min(scheduled, _remaining(progress.saved_at, MIN_GAP, now))
+        return min(scheduled, remaining(progress.saved_at, MIN_GAP, now))
     return scheduled
 
 
-def _remaining(since: Instant, period: int, now: Instant) -> int:
-    """What is left of a period; nothing if it starts in the future, after a jump of the clock."""
-    return 0 if since > now + SECOND else max(since + period - now, 0)
+def full_backup(view: StoreView) -> FullBackup | None:
+    """The next request to back up everything; None if the cluster cannot take one."""
+    if view.format < formats.V0_6 or is_paused(view):
+        return None
+    return FullBackup(number=progress_of(view).requested + 1, index=view.index + 1)
+
+
+def commands_for(request: FullBackup | None) -> list[AnyCommand]:
+    return [RequestVolumeBackups(), RequestClusterBackup(number=request.number)] if request else []
+
+
+def is_requested(view: StoreView) -> bool:
+    """Whether a user's request is due. It follows the volumes, so that the state knows theirs."""
+    progress = progress_of(view)
+    if progress.requested <= progress.answered:
+        return False
+    return not any(awaits_backup(view, group) for group in view.volumes.ordered())
 
 
 def next_scheduled(settings: ClusterBackups, progress: BackupProgress) -> Instant:
@@ -70,15 +88,23 @@ def after_failure(progress: BackupProgress, error: str, now: Instant) -> BackupP
     return replace(progress, error=error, failed_at=now, failures=progress.failures + 1)
 
 
-def expired(settings: ClusterBackups, times: Sequence[Instant]) -> list[int]:
-    """The indexes of the states that ``keep`` does not keep. ``times`` are the oldest first."""
+def expired(settings: ClusterBackups, states: Sequence[SavedState], now: Instant) -> list[str]:
+    """The IDs of the states that are no longer kept. ``states`` are the oldest first."""
     rule = parse_retention(settings.keep)
     if not any(rule):
         return []
     # Each deployment saves a state. Those of one busy day must not push out all the states that
     # go with the kept backups of volumes.
     rule = rule._replace(last=max(rule.last, LEAST_KEPT), days=max(rule.days, rule.last))
-    return sorted(set(range(len(times))) - rule.kept(times))
+    kept = rule.kept([state.taken_at for state in states])
+    return [
+        state.id
+        for position, state in enumerate(states)
+        if position not in kept
+        if not (
+            settings.keeps_by_default and is_recent(state.taken_at, now, by_hand=state.is_by_hand)
+        )
+    ]
 
 
 def backup_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:

@@ -7,6 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.control import connectivity, lost_nodes
+from swarmlet.control.cluster_backups.health import repository_problems
 from swarmlet.control.cluster_backups.timing import backup_problems
 from swarmlet.control.health import Steps
 from swarmlet.control.https.certificate_status import CertificateState, certificate_status
@@ -72,6 +73,7 @@ def find_problems(
         found += _certificate_problems(view, host)
         yield None
     found += backup_problems(view, now)
+    found += repository_problems(view)
     found += _network_problems(view)
     found += _receiver_problems(view, now)
     found += client_problems(view, now)

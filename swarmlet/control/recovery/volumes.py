@@ -13,7 +13,7 @@ from swarmlet.errors import InvalidInput, SwarmletError
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.recovery import Recovery, VolumeGap
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import earlier_volume, labels
+from swarmlet.model.volumes import choice, earlier_volume, labels
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.requests import ListedBackup
 from swarmlet.runtime.clock import Instant, format_time
@@ -119,7 +119,8 @@ def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[Vol
             reason = f"{place.repository} cannot be read: {listed}"
             gap = VolumeGap(reason, "correct that, and repeat the command")
             return [VolumeOrigin(group.names, gap=gap)]
-        own = [(place, backup) for backup in listed if _may_be_of(group, backup)]
+        marked = choice.with_refuted(listed, [group.failed_id])
+        own = [(place, backup) for backup in marked if _may_be_of(group, backup)]
         found += reversed(own)  # their order counts, since a wrong clock may have dated them
     if len(places) > 1:
         found.sort(key=lambda pair: pair[1].data_at, reverse=True)
@@ -129,7 +130,9 @@ def origins(view: StoreView, group: VolumeGroup, lists: BackupLists) -> list[Vol
     for place, backup in found:
         names = tuple(name for name in remaining if name in backup.names)
         if names:
-            result.append(_origin_in(view, group, names, place, backup))
+            earlier = [b for other, b in reversed(found) if other == place and names[0] in b.names]
+            doubt = _failed_latest(names, backup, choice.last_good(earlier))
+            result.append(doubt or _origin_in(view, group, names, place, backup))
             remaining = [name for name in remaining if name not in names]
     if remaining:
         result.append(VolumeOrigin(tuple(remaining), gap=_without_backup(group, places)))
@@ -142,6 +145,22 @@ def _may_be_of(group: VolumeGroup, backup: ListedBackup) -> bool:
     # After the loss, somebody may have started the service empty, in a cluster with this place.
     is_of_successor = backup.is_of_new_volume and bool(group.backups) and not group.earlier_backup
     return not is_of_successor
+
+
+def _failed_latest(
+    names: tuple[str, ...], latest: ListedBackup, good: ListedBackup | None
+) -> VolumeOrigin | None:
+    """A gap if the latest backup was reported as failed, and only a person can choose another."""
+    if not latest.failure or good is None:
+        return None  # a restore of the only kind that there is warns of it
+    command = f"swarmlet volume restore {names[0]} --node NODE --backup"
+    advice = (
+        f"for the last good one, of {format_time(good.data_at)}: {command} {good.id[:8]}; "
+        f"to take it anyway: {command} {latest.id[:8]}"
+    )
+    return VolumeOrigin(
+        names, gap=VolumeGap(f"its latest {choice.failure_warning(latest)}", advice)
+    )
 
 
 def _origin_in(

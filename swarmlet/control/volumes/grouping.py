@@ -47,7 +47,9 @@ def dirty_volumes(view: StoreView, change: ChangeSet) -> set[str]:
         if volumes.policy_of(view, service):
             tasks += view.active_tasks(service.id)
     # A one-off may have ended, and the cluster's backups give settings to every group.
-    if change.cluster or change.containers or change.of(view.backup_settings):
+    # Any group in a repository may run its check.
+    backups_changed = change.of(view.backup_settings) or change.of(view.repository_checks)
+    if change.cluster or change.containers or backups_changed:
         names.update(group.id for group in view.volumes.ordered())
     for task in tasks + volumes.tasks_of(view, *change.volumes):
         names.update(volumes.unlocated(view, task))
@@ -410,6 +412,7 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
         apart=tuple(sorted({*group.apart, *other.apart})),
         new_since=dict(sorted((group.new_since | other.new_since).items())),
         earlier_backup=major.earlier_backup or minor.earlier_backup,
+        owed_since=max(group.owed_since, other.owed_since),
     )
     for stale in minor.stale:
         merged = operations.with_stale(merged, stale)

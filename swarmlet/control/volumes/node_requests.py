@@ -4,7 +4,9 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
-from swarmlet.control.volumes.settings import services_of
+from swarmlet.control.volumes import checks
+from swarmlet.control.volumes.operations import is_by_hand
+from swarmlet.control.volumes.settings import keeps_by_default, services_of
 from swarmlet.model import rehearsal
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import labels
@@ -18,8 +20,10 @@ from swarmlet.model.volumes.records import (
 )
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.retention import DEFAULT
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
+from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels, tasks_of
 
@@ -99,13 +103,36 @@ def _single_request(view: StoreView, group: VolumeGroup, op: VolumeOperation) ->
         return rpc.ProtectVolumes(names=names, attempt=attempt)
     if op.kind is Kind.BACKUP:
         return _backup_request(view, group, op, op.backup)
+    if op.kind is Kind.CHECK:
+        return _check_request(view, group, op, op.backup)
     if op.phase is Phase.TRIAL:
         command = op.backup.command
         return rpc.TryVolumes(names=names, attempt=attempt, snapshot=op.snapshot, command=command)
     secret = secret_of(view, op.backup)
     installs = op.kind is Kind.RESTORE
+    originals = filter(None, map(view.volumes.get, op.backup.sources.values() or names))
     return rpc.FetchVolumes(
-        names=names, attempt=attempt, backup=op.backup, secret=secret, installs=installs
+        names=names,
+        attempt=attempt,
+        backup=op.backup,
+        secret=secret,
+        installs=installs,
+        refuted=tuple(sorted({original.failed_id for original in originals} - {""})),
+    )
+
+
+def _check_request(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, backup: BackupSpec
+) -> rpc.CheckRepository:
+    record = group.backup_record(backup.repository)
+    check = check_of(view, backup.repository, record.repository_id if record else "")
+    return rpc.CheckRepository(
+        names=op.names,
+        attempt=op.attempt,
+        backup=backup,
+        secret=secret_of(view, backup),
+        order=checks.volumes_order(view, check, op.data_at),
+        lost_hosts=checks.lost_hosts(view, op.data_at),
     )
 
 
@@ -128,6 +155,13 @@ def _backup_request(
         repository_id = view.cluster_backups.volumes_repository_id
         if last and last.repository_id not in {"", repository_id}:
             last = None  # an admin has begun the cluster's backups anew
+    check = check_of(view, backup.repository, last.repository_id if last else repository_id)
+    if last:
+        last = replace(last, kept=checks.still_missed(check, last.kept))
+    # A backup by hand has no retention, and keeps it so.
+    has_default = backup.retention == DEFAULT and keeps_by_default(view, group)
+    if has_default or check.damage:  # what a damaged repository has may be the last that is whole
+        backup = replace(backup, retention=None, keep=0)
     return rpc.BackUpVolumes(
         names=op.names,
         attempt=op.attempt,
@@ -139,10 +173,14 @@ def _backup_request(
         last=last,
         repository_id=repository_id,
         inherits=view.format < formats.V0_3,
-        is_scheduled=not op.request_id,
+        is_scheduled=not is_by_hand(group, op),
         verified_id=group.verified_id,
         new_since=group.new_since,
         cluster_id=view.cluster.id if view.cluster else "",
+        is_by_hand=is_by_hand(group, op),
+        keeps_by_default=has_default and not check.damage,
+        altered=check.altered,
+        lost_hosts=checks.lost_hosts(view, op.data_at),
     )
 
 

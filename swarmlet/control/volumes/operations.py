@@ -14,13 +14,19 @@ from swarmlet.control.volumes.settings import (
     is_backed_up_to,
     is_lost,
     is_pending_since_failover,
+    is_usual_backup,
+    keeps_by_default,
     usual_backup_spec,
 )
+from swarmlet.model.cron import NEVER
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.checks import SHORT_ID
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
     BackupRecord,
+    BackupSpec,
     EarlierBackup,
     OperationResult,
     StaleData,
@@ -32,11 +38,13 @@ from swarmlet.model.volumes.records import (
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.requests import ListedBackup, VolumeReply
+from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import formats
 from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import group_labels
 
 #: A group records its latest backup in this many repositories at most.
 MAX_REPOSITORIES: Final = 8
@@ -167,6 +175,8 @@ def conclude(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> ReplaceVolumeGroups:
     """The command that advances, completes or fails an operation after a node's reply."""
+    if op.kind is Kind.CHECK:
+        return write(without_operation(group, op))  # its result is the repository's: :mod:`.checks`
     if reply.error:
         return _conclude_failure(view, group, op, reply, now)
     if op.phase is Phase.INSTALL:
@@ -187,13 +197,50 @@ def conclude(
         if op.backup.is_new:
             group = as_chosen(group, op.names)
     group = _after_success(group, op, reply, now)
+    if op.kind is Kind.BACKUP and op.backup:
+        if is_by_hand(group, op):
+            message = "; ".join(filter(None, (message, _expiry_note(view, group, op.backup, now))))
+        if _settles_debt(view, group, op):
+            group = replace(group, owed_since=0)
+    if reply.has_failed_part and not _tests_protection(view, group, op):
+        return refuse(view, group, op, message, now)
     if reply.has_failed_part:
         # It has served the schedule: a part that always fails must not cause endless retries.
-        return fail(view, group, op, message, now)
+        return _record_failure(view, group, op, message, now, was_saved=True)
     group = _with_result(group, op, message, now)
     # A cleanup has a message only if it has set data aside, which may hold writes that are missed.
     is_warning = op.kind is Kind.CLEANUP or bool(reply.warnings)
     return write(group, message, warning=is_warning)
+
+
+def is_by_hand(group: VolumeGroup, op: VolumeOperation) -> bool:
+    """Whether a backup is not only the schedule's."""
+    return bool(op.request_id) or 0 < group.owed_since <= op.attempt
+
+
+def _settles_debt(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
+    """Whether a backup is the one that a group owes: late enough, and in the place for restores."""
+    is_late_enough = 0 < group.owed_since <= op.attempt
+    return is_late_enough and op.backup is not None and is_usual_backup(view, group, op.backup)
+
+
+def _expiry_note(view: StoreView, group: VolumeGroup, backup: BackupSpec, now: Instant) -> str:
+    """Says when a ``keep`` that somebody has set removes the backup that was just made."""
+    settings = group_labels(view, group)
+    rule = labels.KEEP.get(settings, Retention())
+    if not any(rule) or keeps_by_default(view, group):
+        return ""
+    if not is_backed_up_to(view, group, backup.repository):
+        return ""
+    schedule = labels.SCHEDULE.read(settings)
+    if schedule is None:
+        later = rule.last if rule == Retention(last=rule.last) else max(rule.last, 2)
+        return f"keep removes it once it is not among the last {later}, at the earliest"
+    expires_at = rule.expires_at(now, schedule)
+    if expires_at == NEVER:
+        return ""
+    note = f"keep removes it with the backup of {schedule.format_time(expires_at)}"
+    return f"{note}, or sooner after more backups by hand" if rule.last else note
 
 
 def _conclude_failure(
@@ -211,6 +258,8 @@ def _conclude_failure(
         # verification would pass the same backup, and clear the alarm.
         if op.request_id and op.backup and group.is_latest(op.backup.backup_id):
             group = replace(group, refuted_id=op.backup.backup_id)
+        if op.backup and group.is_latest(op.backup.backup_id):
+            group = replace(group, failed_id=op.backup.backup_id)  # no restore takes it unasked
     # A command's output may hold data, and the reason reaches notifications. So the output is
     # stored apart, and only for the user who asked.
     if op.request_id:
@@ -258,10 +307,27 @@ def _use_backup(
             f"the backup lacks volume {min(missing)}; restore it on node {primary}, which has that"
         )
         return fail(view, group, op, reason, now)
+    warnings = (*_missing_latest(view, group, op, reply), *reply.warnings)
     group = _with_restored_record(group, op, reply)
     # In the foreground, so that no copy or move reads the volumes while they are replaced.
-    install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=reply.warnings)
+    install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=warnings)
     return write(enter(without_operation(group, op), install))
+
+
+def _missing_latest(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
+) -> list[str]:
+    """A warning if "the latest backup" has turned out to be one before the last that was made."""
+    if op.backup is None or reply.record is None:
+        return []
+    is_of_recovery = view.recovery is not None and view.recovery.request_id == op.request_id
+    record = group.backup_record(op.backup.repository)
+    if record is None or (op.backup.backup_id and not is_of_recovery):
+        return []
+    if reply.record.backup_id[:SHORT_ID] not in record.kept[:-1]:
+        return []
+    latest = f"{record.backup_id[:SHORT_ID]} of {format_time(record.data_at)}"
+    return [f"the latest backup, {latest}, is no longer in the repository"]
 
 
 def _with_restored_record(
@@ -311,6 +377,8 @@ def _after_success(
 def _with_verified(group: VolumeGroup, backup_id: str, now: Instant) -> VolumeGroup:
     if group.refuted_id == backup_id:  # that another backup passes says nothing about this one
         group = replace(group, refuted_id="")
+    if group.failed_id == backup_id:
+        group = replace(group, failed_id="")
     # A tar file has no ID. The last verified one stays, because retention spares that backup.
     return replace(group, verified_id=backup_id or group.verified_id, verified_at=now)
 
@@ -500,9 +568,11 @@ def fail(
     output: str = "",
 ) -> ReplaceVolumeGroups:
     """Record a volume operation's failure. One in the install phase is kept for a retry."""
+    if op.kind is Kind.CHECK:
+        return write(without_operation(group, op))  # its node is down; another group may run it
     if op.phase is Phase.PREPARE and not _tests_protection(view, group, op):
         return refuse(view, group, op, reason, now)
-    return _record_failure(view, group, op, reason, now, output)
+    return _record_failure(view, group, op, reason, now, output=output)
 
 
 def _tests_protection(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
@@ -513,9 +583,7 @@ def _tests_protection(view: StoreView, group: VolumeGroup, op: VolumeOperation) 
         return True
     # With another place, secret or command, a user's typing error may be the only cause.
     usual = usual_backup_spec(view, group)
-    if usual is None or op.backup.secret_id != usual.secret_id:
-        return False
-    if repository_key(op.backup.repository) != repository_key(usual.repository):
+    if usual is None or not is_usual_backup(view, group, op.backup):
         return False
     if op.kind is Kind.VERIFY:
         return not op.backup.backup_id or group.is_latest(op.backup.backup_id)
@@ -541,18 +609,25 @@ def _failure_message(view: StoreView, op: VolumeOperation, reason: str) -> str:
     return f"{op.kind}{node} failed: {reason}"
 
 
-def _record_failure(
+def _record_failure(  # noqa: PLR0913 - options by keyword
     view: StoreView,
     group: VolumeGroup,
     op: VolumeOperation,
     reason: str,
     now: Instant,
+    *,
     output: str = "",
+    was_saved: bool = False,
 ) -> ReplaceVolumeGroups:
     last = group.result(op.kind)
     message = _failure_message(view, op, reason)
     failures = 1 + (last.failures if last else 0)
-    group = _with_result(group, op, message, now, failures=failures, output=output)
+    group = _with_result(
+        group, op, message, now, failures=failures, output=output, was_saved=was_saved
+    )
+    if op.kind is Kind.BACKUP and op.request_id and not was_saved:
+        # Its user may not be watching, and relies on a backup that is spared as one made by hand.
+        group = replace(group, owed_since=group.owed_since or op.attempt or group.version)
     if op.phase is Phase.INSTALL:
         # The target may be half replaced, and only this operation knows the snapshot to finish it.
         group = replace(group, operation=replace(op, attempt=0, failed=True))
@@ -566,7 +641,7 @@ def skip_verification(group: VolumeGroup, op: VolumeOperation, now: Instant) -> 
     return _with_result(group, op, "verify was cancelled", now, failures=VERIFY_TRIES)
 
 
-def _with_result(
+def _with_result(  # noqa: PLR0913 - options by keyword
     group: VolumeGroup,
     op: VolumeOperation,
     message: str,
@@ -574,6 +649,7 @@ def _with_result(
     *,
     failures: int = 0,
     output: str = "",
+    was_saved: bool = False,
 ) -> VolumeGroup:
     """Store an operation's result and end it. A user's failed move stays queued for a retry."""
     result = OperationResult(
@@ -585,6 +661,9 @@ def _with_result(
         failures=failures,
         output=output,
         data_at=op.data_at,
+        was_saved=was_saved,
+        # One that fails before a node is called has the group's version. It answers a call too.
+        attempt=(op.attempt or group.version) if op.kind is Kind.BACKUP else 0,
     )
     requested = group.requested
     is_retried = failures and op.kind is Kind.MOVE

@@ -8,7 +8,14 @@ from msgspec.structs import replace
 from swarmlet.control import fallback, restart
 from swarmlet.control.budgets import RECHECK, Gate
 from swarmlet.control.decision import change_commands, shut_down
-from swarmlet.control.volumes import default_policy, grouping, operations, protection, settings
+from swarmlet.control.volumes import (
+    checks,
+    default_policy,
+    grouping,
+    operations,
+    protection,
+    settings,
+)
 from swarmlet.control.volumes.operations import without_operation, write
 from swarmlet.control.volumes.settings import is_lost, is_ready
 from swarmlet.errors import FailedPrecondition, NotFound, SwarmletError
@@ -42,6 +49,11 @@ MAX_RETRY: Final = 900 * SECOND
 
 #: How long a failure is shown. Its files stay as long, so that the next try can use them.
 KEEP_FAILURE: Final = 2 * MAX_RETRY
+
+#: A backup that has failed although it was saved is tried so often in all, at this interval. Its
+#: command may have a harmless part that always fails.
+SAVED_TRIES: Final = 3
+SAVED_RETRY: Final = 300 * SECOND
 
 #: The interval between searches for a target while no node suits.
 TARGET_RECHECK: Final = 10 * SECOND
@@ -190,8 +202,10 @@ class _Planner:
         last = self._group.result(kind)
         if last is None or not last.failures:
             return True
-        if last.request_id != request_id:
+        if request_id and last.request_id != request_id:
             return True  # a user's new request must not wait for the backoff of earlier failures
+        if last.request_id != request_id and kind is not Kind.BACKUP:
+            return True  # nor the cluster's own work for that of a user's, unless it makes that up
         is_installing = any(op.kind is kind and op.blocks_tasks for op in self._group.operations)
         longest = INSTALL_RETRY if is_installing else MAX_RETRY
         wait = min(FIRST_RETRY * 3 ** min(last.failures - 1, 10), longest)
@@ -248,6 +262,8 @@ class _Planner:
         """Whether a failure's record has expired, or a failed verification no longer matters."""
         if not result.failures:
             return False
+        if result.kind is Kind.BACKUP and labels.REPOSITORY.name in self._labels:
+            return False  # the volume stays without a good backup until one succeeds
         if result.kind is not Kind.VERIFY:
             return self._has_passed(result.at, KEEP_FAILURE)
         # A bad backup does not get better with time, so this failure does not expire.
@@ -275,6 +291,8 @@ class _Planner:
         )
         if group.refusal and self._has_passed(group.refusal.at, KEEP_FAILURE):
             kept = replace(kept, refusal=None)
+        if labels.REPOSITORY.name not in self._labels:
+            kept = replace(kept, owed_since=0)  # else it would come when nobody expects it any more
         if group.requested and self._is_pointless(group.requested):
             kept = replace(kept, requested=None)  # while it is queued, other requests are refused
         kept = self._without_surplus_copy(kept)
@@ -402,6 +420,10 @@ class _Planner:
             return is_lost(self._view, group.primary)  # a primary that is back has more writes
         if op.kind is Kind.VERIFY:
             return bool(labels.VERIFY.read(self._labels)) and not self._holds_up_user(op)
+        if op.kind is Kind.CHECK:
+            # Nobody waits for it, and it can take an hour. It is made up afterwards.
+            is_moving = op.target != group.primary
+            return checks.are_on(self._view) and not (is_moving or self._holds_up_user(op))
         if op.kind is Kind.BACKUP and self._is_requested(Kind.RESTORE):
             # It saves the damaged data. A restore that waited for it would take it for the latest.
             return False
@@ -491,7 +513,7 @@ class _Planner:
         return None
 
     def _suits_background(self, op: VolumeOperation) -> bool:
-        if op.kind is Kind.VERIFY:
+        if op.kind in {Kind.VERIFY, Kind.CHECK}:
             return True
         return op.kind in {Kind.BACKUP, Kind.RESTORE} and self._has_stamps(op.target)
 
@@ -551,9 +573,9 @@ class _Planner:
         return any(is_ready(self._view, n) and not self._inputs.format_of(n) for n in nodes)
 
     def _awaits_repository(self, op: VolumeOperation) -> bool:
-        is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY} and not op.request_id
+        is_scheduled = op.kind in {Kind.BACKUP, Kind.VERIFY, Kind.CHECK} and not op.request_id
         repository = op.repository
-        if is_scheduled:  # it gets its settings only when it begins
+        if is_scheduled and not repository:  # it gets its settings only when it begins
             if place := labels.REPOSITORY.get(self._labels, ""):
                 repository = repository_key(place)
         if not repository:
@@ -593,7 +615,10 @@ class _Planner:
     def _with_settings(self, op: VolumeOperation) -> VolumeOperation:
         """Fill in the spec and target of a backup or verification. Raises SwarmletError."""
         if op.kind is Kind.BACKUP and op.backup is None:
-            return replace(op, backup=settings.backup_spec(self._view, self._group, {}))
+            backup = settings.backup_spec(self._view, self._group, {})
+            if not self._is_on_schedule():
+                backup = settings.by_hand(self._view, self._group, backup)
+            return replace(op, backup=backup)
         self._require_capable_node(op)
         if op.kind is Kind.VERIFY:
             return self._with_verifier(op)
@@ -672,6 +697,7 @@ class _Planner:
         yield self._due_cleanup()
         yield self._due_backup()
         yield self._due_verification()
+        yield self._due_check()
         # Last, because a copy can be due all the time, and would starve the others.
         yield self._due_copy()
 
@@ -819,16 +845,53 @@ class _Planner:
         return False
 
     def _due_backup(self) -> VolumeOperation | None:
+        """The backup that the schedule asks for, or that makes up for a failed or a missed one."""
         group = self._group
-        schedule = labels.SCHEDULE.read(self._labels)
-        if schedule is None or self._view.is_rehearsal:
+        if labels.REPOSITORY.name not in self._labels and labels.SCHEDULE.name not in self._labels:
+            return None
+        if self._view.is_rehearsal:
             return None
         if self._is_requested(Kind.RESTORE):
             return None  # the damaged data would become the latest backup, and be restored
-        remaining = schedule.next_after(group.scheduled_at) - self._now
-        if not self._has_passed(self._now, remaining) or not self._may_retry(Kind.BACKUP):
+        last = group.result(Kind.BACKUP)
+        # A call for a backup does not wait for the backoff of the failures before it.
+        is_new_call = group.owed_since > (last.attempt if last else 0)
+        is_due = self._is_on_schedule() or bool(group.owed_since) or self._repeats_saved(last)
+        if is_due and (is_new_call or self._may_retry(Kind.BACKUP)):
+            return self._new_operation(Kind.BACKUP, group.primary)
+        return None
+
+    def _is_on_schedule(self) -> bool:
+        schedule = labels.SCHEDULE.read(self._labels)
+        if schedule is None:
+            return False
+        return self._has_passed(
+            self._now, schedule.next_after(self._group.scheduled_at) - self._now
+        )
+
+    def _repeats_saved(self, last: OperationResult | None) -> bool:
+        if last is None or not last.was_saved or last.failures >= SAVED_TRIES:
+            return False
+        return self._has_passed(last.at, SAVED_RETRY)
+
+    def _due_check(self) -> VolumeOperation | None:
+        """The check of the repository with the group's backups, if one is due."""
+        view = self._view
+        group = self._group
+        if not (group.backups and checks.are_on(view)) or group.requested:
             return None
-        return self._new_operation(Kind.BACKUP, group.primary)
+        backup = settings.usual_backup_spec(view, group)
+        check = checks.usual_check(view, group)
+        if backup is None or check is None:
+            return None
+        level = self._inputs.format_of(group.primary)
+        # An older node fails at it. That is no alarm during an upgrade, but answers who has asked.
+        if level < formats.V0_6 and not (level and check.requested > check.answered):
+            return None
+        if wait := checks.time_until_check(check, self._now):
+            self._delays.append(wait)
+            return None
+        return replace(self._new_operation(Kind.CHECK, group.primary), backup=backup)
 
     def _due_verification(self) -> VolumeOperation | None:
         """A scheduled verification of the latest backup, if one is due."""

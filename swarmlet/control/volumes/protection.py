@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from typing import Final, NamedTuple
 
-from swarmlet.control.volumes import settings, sources
+from swarmlet.control.volumes import checks, settings, sources
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
@@ -15,6 +15,7 @@ from swarmlet.model.volumes.records import VolumeCopy, VolumeGroup, VolumeOperat
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
+from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
 
 #: A scheduled backup is overdue after this time, or when the next one is due too.
@@ -225,6 +226,11 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         yield from writing_services(view, group.names, group.primary, *copy_nodes)
     yield from _copy_problems(view, group, wanted_copies)
     yield from _failed_operations(view, group)
+    if has_lost_latest(view, group):
+        yield Problem(
+            "its latest backup cannot be restored",
+            f"swarmlet volume backups {group.id} lists others",
+        )
     yield from _warnings_of_tasks(view, group)
 
 
@@ -242,6 +248,16 @@ def earlier_volume_problem(view: StoreView, group: VolumeGroup) -> Problem | Non
         f"to go back to that data: swarmlet volume restore {name} --backup {earlier.backup_id[:8]}"
         f"; to go on without it: swarmlet volume backup --anew {name}",
     )
+
+
+def has_lost_latest(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether the backup that a restore would take is known to be damaged, or gone."""
+    if not any(check.damage or check.given_up for check in view.repository_checks.values()):
+        return False
+    record = checks.usual_record(view, group)
+    if record is None or not settings.is_backed_up_to(view, group, record.repository):
+        return False
+    return check_of(view, record.repository, record.repository_id).is_lost(record.backup_id)
 
 
 def _failed_operations(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:

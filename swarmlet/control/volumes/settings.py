@@ -384,6 +384,36 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     )
 
 
+def by_hand(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> BackupSpec:
+    """The spec of a backup outside of the schedule.
+
+    The data may be damaged, so this backup must not displace the day's good one. A ``keep`` by
+    days, weeks or months is left to the schedule; without one, it spares the previous backup.
+    """
+    if labels.SCHEDULE.read(group_labels(view, group)):
+        return replace(backup, retention=None)
+    if rule := backup.retention:
+        return replace(backup, retention=rule._replace(last=max(rule.last, 2)))
+    return backup
+
+
+def keeps_by_default(view: StoreView, group: VolumeGroup) -> bool:
+    """Whether a group has the retention of the cluster's backups, and nobody has set that."""
+    if view.cluster_backups is None or not view.cluster_backups.keeps_by_default:
+        return False
+    owners = filter(None, (view.service(service_id) for service_id, _ in group.owners))
+    is_set = any(labels.KEEP.name in service.spec.labels for service in owners)
+    return not is_set and labels.KEEP.name in group_labels(view, group)
+
+
+def is_usual_backup(view: StoreView, group: VolumeGroup, backup: BackupSpec) -> bool:
+    """Whether a spec has the place and the secret of a group's own settings."""
+    usual = usual_backup_spec(view, group)
+    if usual is None or backup.secret_id != usual.secret_id:
+        return False
+    return repository_key(backup.repository) == repository_key(usual.repository)
+
+
 def usual_backup_spec(view: StoreView, group: VolumeGroup) -> BackupSpec | None:
     """The backup spec from a group's own settings; None if they lack a place or its secret."""
     try:

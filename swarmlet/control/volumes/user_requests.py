@@ -31,7 +31,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import AnyCommand, ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import group_labels, tasks_of, unavailable_reason
+from swarmlet.state.volumes import tasks_of, unavailable_reason
 
 
 def move(view: StoreView, group: VolumeGroup, target: Node, request_id: str) -> VolumeGroup:
@@ -169,19 +169,12 @@ def _fail_over(
 def back_up(
     view: StoreView, group: VolumeGroup, backup: BackupSpec, request_id: str
 ) -> VolumeGroup:
-    """Record a request to back up a volume group. Raises FailedPrecondition.
-
-    The data may be damaged, so this backup must not displace the day's good one. A ``keep`` by
-    days, weeks or months is left to the schedule; without one, it spares the previous backup.
-    """
+    """Record a request to back up a volume group. Raises FailedPrecondition."""
     if view.is_rehearsal:
         raise rehearsal.refusal("saves no backups")
     _require_idle(group)
     _require_data(view, group)
-    if labels.SCHEDULE.read(group_labels(view, group)):
-        backup = replace(backup, retention=None)
-    elif rule := backup.retention:
-        backup = replace(backup, retention=rule._replace(last=max(rule.last, 2)))
+    backup = settings.by_hand(view, group, backup)
     op = VolumeOperation(kind=Kind.BACKUP, target=group.primary, names=group.names, backup=backup)
     return replace(group, requested=replace(op, request_id=request_id))
 
@@ -311,9 +304,12 @@ def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:
         return replace(group, requested=None, results=results)
     if backup := next((op for op in group.operations if op.kind is Kind.BACKUP), None):
         # The schedule begins anew. Else the backup would still be due, and start again at once.
-        return replace(operations.without_operation(group, backup), scheduled_at=Instant(0))
+        group = operations.without_operation(group, backup)
+        return replace(group, scheduled_at=Instant(0), owed_since=0)
     if group.background and group.background.kind is Kind.VERIFY:
         return operations.skip_verification(group, group.background, now)
+    if group.owed_since:
+        return replace(group, owed_since=0)
     raise FailedPrecondition(f"{group.title} has no move, backup or restore to cancel")
 
 

@@ -7,21 +7,24 @@ import msgspec
 from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import ADMIN, routes
-from swarmlet.control.cluster_backups import coverage, timing
+from swarmlet.control.cluster_backups import coverage, health, timing
+from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.base import Feature
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
 from swarmlet.model import rehearsal
 from swarmlet.model.cluster_backups.layout import parse_place
-from swarmlet.model.cluster_backups.settings import ClusterBackups
+from swarmlet.model.cluster_backups.settings import UNSET_KEEP, ClusterBackups
 from swarmlet.model.cron import NEVER, parse_cron
 from swarmlet.model.json_types import Json
+from swarmlet.model.volumes.checks import RepositoryCheck
+from swarmlet.model.volumes.records import OperationResult
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.cluster_backups import progress_of
-from swarmlet.state.commands import RequestClusterBackup, SetClusterBackups
+from swarmlet.state.commands import PutRepositoryCheck, RequestClusterBackup, SetClusterBackups
 from swarmlet.state.store import StoreView
 
 _TRIES: Final = 5
@@ -33,6 +36,10 @@ class _EnableBody(msgspec.Struct, rename="pascal"):
     secret: bytes = b""
     schedule: str = ""
     keep: str = ""
+
+
+class _CheckBody(msgspec.Struct, rename="pascal"):
+    forget_damaged: bool = False
 
 
 def _time(instant: Instant) -> str:
@@ -66,14 +73,23 @@ async def show_backups(call: ApiCall) -> ApiResponse:
             "HasPlace": volume.has_place,
             "Status": volume.status,
             "IsBusy": volume.is_busy,
+            "IsAwaited": volume.is_awaited,
+            "Last": _last_backup(volume.last_backup),
+            "Pause": volume.pause,
         }
         for volume in coverage.volume_coverage(view, call.backend.now())
     ]
-    shown: Json = {"Volumes": volumes, "LeftOut": list(coverage.left_out(view))}
+    shown: Json = {
+        "Volumes": volumes,
+        "LeftOut": list(coverage.left_out(view)),
+        "TakesFullBackups": view.format >= formats.V0_6,
+        "Repositories": [_repository(view, check) for check in health.repositories(view)],
+    }
     if settings is None:
         return ApiResponse({"Place": "", **shown})
     progress = progress_of(view)
     problems = timing.backup_problems(view, call.backend.now())
+    check = health.states_check(view)
     state = {
         "ID": progress.backup_id,
         "Repository": settings.cluster_repository,
@@ -85,9 +101,28 @@ async def show_backups(call: ApiCall) -> ApiResponse:
         "Answered": progress.answered,
         "Error": progress.error,
         "Problems": [problem.reason for problem in problems],
+        "IsDamaged": bool(check and check.is_lost(progress.backup_id)),
     }
     terms = {"Place": settings.place, "Schedule": settings.schedule, "Keep": settings.keep}
-    return ApiResponse({**terms, "State": state, **shown})
+    return ApiResponse({**terms, "KeepsRecent": settings.keeps_by_default, "State": state, **shown})
+
+
+def _last_backup(result: OperationResult | None) -> Json:
+    if result is None:
+        return None
+    return {"Message": result.message, "Failed": bool(result.failures), "Index": result.attempt}
+
+
+def _repository(view: StoreView, check: RepositoryCheck) -> Json:
+    problem = health.problem_of(check)
+    return {
+        "Repository": check.repository,
+        "CheckedAt": _time(check.checked_at),
+        "IsAwaited": check.requested > check.answered,
+        "Obstacle": health.obstacle(view, check),
+        "Problem": f"{problem.title}: {problem.reason}" if problem else "",
+        "Advice": problem.advice if problem else "",
+    }
 
 
 async def list_states(call: ApiCall) -> ApiResponse:
@@ -96,12 +131,16 @@ async def list_states(call: ApiCall) -> ApiResponse:
     settings = _require_on(view)
     own_id = view.cluster.id if view.cluster else ""
     repository = call.backend.part(BackupPlace).repository(settings.place, settings.secret)
+    check = health.states_check(view)
     entries = [
         {
             "ID": state.id,
             "CreatedAt": rfc3339(state.taken_at),
             "Images": len(state.images),
             "IsOwn": state.cluster_id == own_id,
+            "IsDamaged": bool(
+                check and any(map(check.is_lost, (state.id, *state.images.values())))
+            ),
         }
         for state in await repository.states()
     ]
@@ -118,7 +157,7 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
     try:
         if body.schedule:
             parse_cron(body.schedule)
-        if body.keep:
+        if body.keep not in {"", UNSET_KEEP}:
             parse_retention(body.keep)
     except ValueError as exc:
         raise InvalidInput(str(exc)) from None
@@ -132,14 +171,15 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
             "IsNew": reply.is_new,
             "PrivateCA": reply.has_ca,
             "Warnings": reply.warnings,
+            "Backup": msgspec.to_builtins(reply.first),
         }
     )
 
 
 async def request_backup(call: ApiCall) -> ApiResponse:
-    """``POST /swarmlet/cluster-backups/now``: request a backup of the state and the images."""
+    """``POST /swarmlet/cluster-backups/now``: back up the state, with ``volumes`` these too."""
 
-    async def request() -> int:
+    async def request() -> Json:
         view = await fresh_view(call)
         _require_writable(view)
         _require_on(view)
@@ -148,11 +188,39 @@ async def request_backup(call: ApiCall) -> ApiResponse:
                 "the cluster is being restored, and saves no state until that has ended",
                 advice="swarmlet status shows what it waits for",
             )
+        if call.flag("volumes") and (full := timing.full_backup(view)):
+            await call.backend.propose(*timing.commands_for(full))
+            return msgspec.to_builtins(full)
         number = progress_of(view).requested + 1
         await call.backend.propose(RequestClusterBackup(number=number))
-        return number
+        return {"Number": number}
 
-    return ApiResponse({"Number": await retry_on_conflict(request, tries=_TRIES)})
+    return ApiResponse(await retry_on_conflict(request, tries=_TRIES))
+
+
+async def request_check(call: ApiCall) -> ApiResponse:
+    """``POST /swarmlet/cluster-backups/check``: request a check of each repository with backups."""
+    forgets = (await call.body(_CheckBody)).forget_damaged
+
+    async def request() -> None:
+        view = await fresh_view(call)
+        if view.format < formats.V0_6:
+            raise formats.older_manager("cannot check backups")
+        if view.is_rehearsal:
+            raise rehearsal.refusal("checks no backups")
+        if view.is_recovering:
+            raise FailedPrecondition(
+                "the cluster is being restored, and checks no backups until that has ended",
+                advice="swarmlet status shows what it waits for",
+            )
+        wanted = (
+            checks.requested_by_user(view, c, forgets=forgets) for c in health.repositories(view)
+        )
+        if commands := [PutRepositoryCheck(check=check) for check in wanted]:
+            await call.backend.propose(*commands)
+
+    await retry_on_conflict(request, tries=_TRIES)
+    return ApiResponse()
 
 
 async def disable_backups(call: ApiCall) -> ApiResponse:
@@ -167,6 +235,7 @@ ROUTES: Final = routes(
     ("GET", "/swarmlet/cluster-backups/states", ADMIN, list_states),
     ("POST", "/swarmlet/cluster-backups/enable", ADMIN, enable_backups),
     ("POST", "/swarmlet/cluster-backups/now", ADMIN, request_backup),
+    ("POST", "/swarmlet/cluster-backups/check", ADMIN, request_check),
     ("POST", "/swarmlet/cluster-backups/disable", ADMIN, disable_backups),
 )
 

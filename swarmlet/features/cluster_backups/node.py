@@ -3,8 +3,9 @@
 import hmac
 import secrets
 from base64 import b32encode
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterator
 from contextlib import asynccontextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -12,18 +13,21 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from swarmlet.control.cluster_backups import contents, succession
+from swarmlet.control.cluster_backups import contents, succession, timing
+from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.cluster_backups.repository import ClusterRepository, WrongBackupPassword
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.restic import Repository, is_wrong_password
+from swarmlet.features.volumes.node.restic import Repository, WrongPassword
 from swarmlet.model.cluster_backups.settings import (
     DEFAULT_KEEP,
     DEFAULT_SCHEDULE,
     PASSWORD,
+    UNSET_KEEP,
     ClusterBackups,
+    FullBackup,
     with_password,
 )
 from swarmlet.model.objects import Node, NodeState
@@ -32,6 +36,7 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.requests import ListBackups
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
+from swarmlet.runtime import clock
 from swarmlet.runtime.clock import format_time
 from swarmlet.security import backups
 from swarmlet.state.commands import SetClusterBackups
@@ -60,6 +65,8 @@ class BackupsEnabled(msgspec.Struct, frozen=True, kw_only=True):
     #: The S3 server has a private CA, also if an earlier request has named that.
     has_ca: bool = False
     warnings: tuple[str, ...] = ()
+    #: The request for the first backups, if the leader has made one.
+    first: FullBackup | None = None
 
 
 ENABLE: Final = NodeMethod[EnableBackups, BackupsEnabled](
@@ -75,6 +82,7 @@ class BackupPlace(NodePart):
         self._root = context.directory / "backups"
         # On the leader alone, and one at a time: two ``restic init`` would ruin a repository.
         self._enabling = trio.Lock()
+        self._work_numbers: Iterator[int] | None = None
         context.nodes.handle(ENABLE, self._answer)
 
     def repository(self, place: str, secret: bytes) -> ClusterRepository:
@@ -82,9 +90,11 @@ class BackupPlace(NodePart):
 
     @asynccontextmanager
     async def work_folder(self) -> AsyncGenerator[Path]:
-        """The empty folder in which the leader puts a backup together."""
-        folder = self._root / "work"
-        await files.remove(folder)  # a crash may have left it
+        """An empty folder, in which the leader puts a backup together or keeps a check's cache."""
+        if self._work_numbers is None:
+            self._work_numbers = count()
+            await files.remove(self._root / "work")  # a crash may have left it
+        folder = self._root / "work" / str(next(self._work_numbers))
         await trio.Path(folder).mkdir(mode=0o700, parents=True)
         try:
             yield folder
@@ -102,14 +112,23 @@ class BackupPlace(NodePart):
             replica = manager.replica
             old = replica.view.cluster_backups
             new = _requested_settings(replica.view, request)
-            new = await self._open_repositories(new, old)
+            new = await self._open_repositories(_with_keep(new, old, request.keep), old)
             warnings = [*self._place_warnings(new, old), *await self._check_nodes(new)]
-            await manager.proposer.propose(SetClusterBackups(settings=new))
+            terms = {"schedule": new.schedule, "keep": new.keep, "is_keep_set": new.is_keep_set}
+            is_new = old is None or new != replace(old, **terms)
+            # In one entry, so that the first backups do not depend on the admin's command.
+            first = timing.full_backup(replica.view) if is_new else None
+            await manager.proposer.propose(
+                SetClusterBackups(settings=new), *timing.commands_for(first)
+            )
         password = "" if labels.password_in(request.secret) else new.password
-        is_new = old is None or new != replace(old, schedule=new.schedule, keep=new.keep)
         has_ca = labels.CA_KEY in labels.parse_backup_secret(new.secret, new.place)
         return BackupsEnabled(
-            password=password, is_new=is_new, has_ca=has_ca, warnings=tuple(warnings)
+            password=password,
+            is_new=is_new,
+            has_ca=has_ca,
+            warnings=tuple(warnings),
+            first=first,
         )
 
     def _view(self) -> StoreView:
@@ -121,6 +140,7 @@ class BackupPlace(NodePart):
         """Open or create both repositories, and give that of the volumes a key for the nodes."""
         states = self.repository(new.place, new.secret)
         volumes = Repository(new.volumes_repository, new.secret, self._root / "cache")
+        volumes.lost_hosts = checks.lost_hosts(self._view(), clock.wall_clock())
         cluster_id = await _open_as_admin(states, new.cluster_repository)
         if old is None or old.cluster_repository_id != cluster_id:
             await self._require_no_other_cluster(states, new.place)
@@ -136,9 +156,7 @@ class BackupPlace(NodePart):
         as_node = Repository(new.volumes_repository, secret, self._root / "cache")
         try:
             await as_node.open(create=False)
-        except files.ProgramFailed as exc:
-            if not is_wrong_password(exc):
-                raise
+        except WrongPassword:
             await volumes.add_password(password)
         return replace(
             new,
@@ -262,6 +280,12 @@ def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBacku
     )
 
 
+def _with_keep(new: ClusterBackups, old: ClusterBackups | None, keep: str) -> ClusterBackups:
+    if keep == UNSET_KEEP:
+        return replace(new, keep=DEFAULT_KEEP, is_keep_set=False)
+    return replace(new, is_keep_set=bool(keep or (old and old.is_keep_set)))
+
+
 def _require_suitable(view: StoreView, password: str) -> None:
     advice = f"choose another, or leave out the line {PASSWORD}, and one is generated"
     # A shell would drop them, and nobody would type them for plain restic on the worst day.
@@ -292,16 +316,14 @@ async def _open_as_admin(repository: Repository, location: str) -> str:
     """Open or create a repository, and return its ID."""
     try:
         return await repository.open(create=True)
-    except files.ProgramFailed as exc:
-        if is_wrong_password(exc):
-            raise WrongBackupPassword(
-                f"{location} exists, and has another password",
-                advice=f"put its {PASSWORD} into the file of --env-file, or name another place; "
-                "swarmlet setup --restore brings a lost cluster back",
-            ) from exc
-        raise FailedPrecondition(
-            f"cannot use {location}: {exc.message}", advice="check the address and the keys"
+    except WrongPassword as exc:
+        raise WrongBackupPassword(
+            f"{location} exists, and has another password",
+            advice=f"put its {PASSWORD} into the file of --env-file, or name another place; "
+            "swarmlet setup --restore brings a lost cluster back",
         ) from exc
+    except FailedPrecondition as exc:
+        raise FailedPrecondition(f"cannot use {location}: {exc.message}") from exc
 
 
 def _is_on_one_disk(place: str, folder: Path) -> bool:

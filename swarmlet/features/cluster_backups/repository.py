@@ -1,6 +1,7 @@
 """The restic repository with a cluster's states and images. Reading takes no lock."""
 
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -10,12 +11,12 @@ from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import (
+    BY_HAND,
     INCOMPLETE,
     Repository,
     RepositoryMissing,
     SnapshotSummary,
-    is_missing,
-    is_wrong_password,
+    WrongPassword,
     time_options,
 )
 from swarmlet.model.cluster_backups import layout
@@ -46,19 +47,17 @@ class ClusterRepository(Repository):
     async def states(self) -> list[SavedState]:
         """The saved states of all clusters, the oldest first."""
         try:
-            snapshots = await self._list_snapshots()
-        except files.ProgramFailed as exc:
-            if is_wrong_password(exc):
-                raise WrongBackupPassword(
-                    f"the password does not open the backups in {self._place}",
-                    advice="use the RESTIC_PASSWORD with which swarmlet backup enable was run",
-                ) from exc
-            if is_missing(exc):
-                raise RepositoryMissing(
-                    f"no backups of a cluster were found in {self._place}: {exc.message}",
-                    advice="check the keys, and name the place as swarmlet backup enable got it",
-                ) from exc
-            raise
+            snapshots = await self.snapshots()
+        except WrongPassword as exc:
+            raise WrongBackupPassword(
+                f"the password does not open the backups in {self._place}",
+                advice="use the RESTIC_PASSWORD with which swarmlet backup enable was run",
+            ) from exc
+        except RepositoryMissing as exc:
+            raise RepositoryMissing(
+                f"no backups of a cluster were found in {self._place}: {exc.message}",
+                advice="name the place as swarmlet backup enable got it",
+            ) from exc
         present = {snapshot.id for snapshot in snapshots}
         states = []
         for snapshot in snapshots:
@@ -68,7 +67,10 @@ class ClusterRepository(Repository):
             for cluster_id in snapshot.values(layout.CLUSTER_TAG):
                 date = parse_instant(snapshot.time)
                 generation = snapshot.number(layout.GENERATION_TAG) or 0
-                states.append(SavedState(snapshot.id, date, cluster_id, images, generation))
+                by_hand = BY_HAND in snapshot.tags
+                states.append(
+                    SavedState(snapshot.id, date, cluster_id, images, generation, by_hand)
+                )
         return sorted(states, key=lambda state: state.taken_at)
 
     async def read_state(self, ident: str) -> bytes:
@@ -77,13 +79,13 @@ class ClusterRepository(Repository):
         return await files.in_own_thread(lambda: backups.open_state(sealed, self._password))
 
     async def _read(self, ident: str, name: str) -> bytes:
-        return await self._run("dump", "--no-lock", ident, f"/{name}")
+        return await self.run("dump", "--no-lock", ident, f"/{name}")
 
     async def restore_image(self, ident: str, folder: Path, *, skip: Collection[str] = ()) -> None:
         """Write an image's blobs into a folder, each named by its digest, except those to skip."""
         excluded = (f"--exclude=/{digest}" for digest in skip)
         async with files.keeping_reserve(folder):
-            await self._run("restore", "--no-lock", *excluded, ident, f"--target={folder}")
+            await self.run("restore", "--no-lock", *excluded, ident, f"--target={folder}")
 
     # --- writing --------------------------------------------------------------------------------
 
@@ -121,24 +123,32 @@ class ClusterRepository(Repository):
             f"--tag={layout.CLUSTER_TAG}:{manifest.cluster_id}",
             f"--tag={layout.GENERATION_TAG}:{manifest.generation}",
             *(f"--tag={layout.NEEDS_TAG}:{key}:{snapshot}" for key, snapshot in images.items()),
+            *(f"--tag={tag}" for tag in self.marks),
             *time_options(after, clock.wall_clock()),
         )
-        if await self._read(ident, layout.STATE_FILE) != sealed:
-            await self._run("forget", ident)  # else a restore would take it for the latest
-            raise FailedPrecondition("the repository returns another state than it was given")
+        try:
+            await self._require_same(ident, sealed)
+        except FailedPrecondition:
+            with suppress(FailedPrecondition):  # the first failure says more
+                await self.remove([ident], prunes=False)  # else it would pass for the latest
+            raise
         return ident
+
+    async def _require_same(self, ident: str, sealed: bytes) -> None:
+        if await self._read(ident, layout.STATE_FILE) != sealed:
+            raise FailedPrecondition("the repository returns another state than it was given")
 
     async def _save(self, folder: Path, names: Collection[str], *options: str) -> str:
         """Make a snapshot of some files of a folder, and return its full ID."""
         # Without a parent, so that restic trusts no file's times.
         argv = ("backup", "--json", "--quiet", "--force", _HOST, *options, *names)
-        output = await self._run(*argv, cwd=folder, allowed=[INCOMPLETE])
+        output = await self.run(*argv, cwd=folder, allowed=[INCOMPLETE])
         summary = SnapshotSummary.of(output)
         # restic saves a snapshot without the files that it could not find or read.
         if summary.total_files_processed != len(names):
-            await self._run("forget", summary.snapshot_id)
+            await self.remove([summary.snapshot_id], prunes=False)
             raise FailedPrecondition(f"restic could not read all files in {folder}")
-        for snapshot in await self._list_snapshots():
+        for snapshot in await self.snapshots():
             if snapshot.id.startswith(summary.snapshot_id):
                 return snapshot.id
         raise FailedPrecondition(
@@ -150,5 +160,5 @@ class ClusterRepository(Repository):
         kept = (state for state in await self.states() if state.id not in expired)
         needed = {ident for state in kept for ident in state.images.values()}
         images = {s.id for s in self._snapshots if s.values(layout.IMAGE_TAG)}
-        if expired:
-            await self._run("forget", "--prune", *expired, *(images - needed))
+        if expired and not self.unreadable:  # an unreadable state may need any image
+            await self.remove([*expired, *(images - needed)], prunes=True)

@@ -12,6 +12,7 @@ from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.recovery.lists import read_lists, temporary_cache
+from swarmlet.features.volumes.node import files, restic_output
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.encryption import encryption_of
@@ -46,10 +47,49 @@ async def open_backup(request: RecoveryRequest, now: Instant) -> OpenedBackup:
         repository = ClusterRepository(place, request.secret, cache)
         states = await repository.states()
         chosen = _choose(place, states, request.backup)
-        store = snapshot.read_backup(await repository.read_state(chosen.id))
+        if repository.unreadable and not request.backup:
+            raise FailedPrecondition(
+                f"the store has altered the file of snapshot {repository.unreadable[0][:8]}, which "
+                "may be the latest state",
+                advice=f"to take the newest one that can be listed: --backup {chosen.id[:8]}",
+            )
+        store = snapshot.read_backup(await _read_state(repository, states, chosen))
     recovery = Recovery(source=place, backup_id=chosen.id, taken_at=chosen.taken_at, began_at=now)
     _begin(store, request, recovery)
     return OpenedBackup(store, chosen, states)
+
+
+async def _read_state(
+    repository: ClusterRepository, states: Sequence[SavedState], chosen: SavedState
+) -> bytes:
+    """Read a state. If it is damaged, the error names the newest one that is whole."""
+    try:
+        return await repository.read_state(chosen.id)
+    except files.ProgramFailed as exc:
+        if not restic_output.shows_damage(exc.stderr):
+            raise
+        failure = exc
+    message = f"the state {chosen.id[:8]} of {format_time(chosen.taken_at)} is damaged"
+    others = [
+        state for state in states if state.cluster_id == chosen.cluster_id and state != chosen
+    ]
+    while others:
+        state = succession.latest(others)
+        others.remove(state)
+        try:
+            await repository.read_state(state.id)  # states are small, so each can be tried
+        except files.ProgramFailed as exc:
+            if not restic_output.shows_damage(exc.stderr):
+                raise
+        else:
+            raise FailedPrecondition(
+                f"{message}: {failure.message}",
+                advice=f"the newest state that is whole is of {format_time(state.taken_at)}: "
+                f"--backup {state.id[:8]}",
+            ) from failure
+    raise FailedPrecondition(
+        f"{message}, and so is every other one: {failure.message}"
+    ) from failure
 
 
 def _choose(place: str, states: Sequence[SavedState], ident: str) -> SavedState:

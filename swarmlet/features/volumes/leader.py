@@ -11,6 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from swarmlet.control.volumes import (
+    checks,
     default_policy,
     grouping,
     left_data,
@@ -219,7 +220,8 @@ class VolumeController(LeaderTask):
             elif reply := attempt.reply:
                 command = operations.conclude(view, group, attempt.operation, reply, now)
                 restarts = planner.restart_readers(view, attempt.operation, reply, self._new_id)
-                return planner.VolumePlan((command, *restarts))
+                learnt = checks.conclude(view, command.groups[0], attempt.operation, reply, now)
+                return planner.VolumePlan((command, *restarts, *learnt))
         if group is None:
             self._checked.pop(ident, None)
             return planner.VolumePlan()
@@ -293,7 +295,7 @@ class VolumeController(LeaderTask):
 
     async def _call_nodes(self, ident: str, op: VolumeOperation) -> VolumeReply:
         reply = VolumeReply()
-        if op.kind is OperationKind.BACKUP and op.backup:
+        if op.kind in {OperationKind.BACKUP, OperationKind.CHECK} and op.backup:
             await self._check_place(ident, op.backup)
         addrs = await self._client.addresses()
         view = self._replica.view

@@ -5,6 +5,7 @@ from typing import Final, Literal
 import msgspec
 
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.requests import (
     FencedRequest,
     TryVolumes,
@@ -50,6 +51,14 @@ class RequestRefused(FailedPrecondition):
     """A request cannot be carried out as it is, which says nothing about the data."""
 
 
+class RepositoryDamaged(FailedPrecondition):
+    """A backup could not be made or read, and its repository has turned out to be damaged."""
+
+    def __init__(self, message: str, damage: Damage) -> None:
+        super().__init__(message)
+        self.damage = damage
+
+
 ManagerRequest = VolumeRequest | PrefetchImages | VerifyBackup
 
 #: A manager's request to a node. Errors are part of the reply, where 0.2.0 expects them. Its
@@ -72,6 +81,7 @@ def error_reply(exc: Exception) -> VolumeReply:
         output=output,
         outdated=isinstance(exc, VolumeOutdated),
         refused=isinstance(exc, RequestRefused),
+        damage=exc.damage if isinstance(exc, RepositoryDamaged) else None,
     )
 
 
@@ -79,6 +89,8 @@ def require_success(reply: VolumeReply) -> VolumeReply:
     """Return a reply, or raise its error as FailedPrecondition."""
     if reply.refused:
         raise RequestRefused(reply.error)
+    if reply.error and reply.damage:
+        raise RepositoryDamaged(reply.error, reply.damage)
     if reply.error:
         raise (VolumeOutdated if reply.outdated else FailedPrecondition)(
             reply.error, why=reply.output

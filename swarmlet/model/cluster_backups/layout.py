@@ -60,6 +60,7 @@ class SavedState(NamedTuple):
     #: The snapshots of its images, by :func:`image_key`.
     images: Mapping[str, str]
     generation: int = 0
+    is_by_hand: bool = False
 
 
 class ManifestNode(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,6 +14,9 @@ from swarmlet.runtime.clock import Instant
 DEFAULT_SCHEDULE: Final = "0 3 * * *"
 DEFAULT_KEEP: Final = "7d,4w,12m"
 
+#: The value of ``--keep`` that leaves the choice to the cluster again.
+UNSET_KEEP: Final = "default"
+
 PASSWORD: Final = "RESTIC_PASSWORD"  # noqa: S105 - a variable's name
 
 #: The key of the one row in the tables of settings and of progress.
@@ -33,6 +36,13 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     #: restic's IDs of the repositories. An unmounted folder must not pass for them.
     cluster_repository_id: str = ""
     volumes_repository_id: str = ""
+    #: An admin has named ``keep``. Before 0.6, that shows only if it is not the default's text.
+    is_keep_set: bool = False
+
+    @property
+    def keeps_by_default(self) -> bool:
+        """Whether recent backups stay too, besides those that ``keep`` names."""
+        return self.keep == DEFAULT_KEEP and not self.is_keep_set
 
     @property
     def cluster_repository(self) -> str:
@@ -108,3 +118,14 @@ class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
     failures: int = 0
     #: What is wrong with the place although the last backup has succeeded.
     warning: str = ""
+    #: The short IDs of the states in the place, the oldest first. See :attr:`.BackupRecord.kept`.
+    kept: tuple[str, ...] = ()
+
+
+class FullBackup(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    """A request to back up all volumes and then the state, which the leader carries out."""
+
+    #: The state is saved when :attr:`BackupProgress.answered` has reached this.
+    number: int
+    #: A volume's backup counts for the request if it begins at this index of the log, or later.
+    index: int

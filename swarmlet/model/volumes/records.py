@@ -24,6 +24,8 @@ class OperationKind(enum.StrEnum):
     RESTORE = "restore"
     #: Restores the latest backup beside production, and checks that the service starts on it.
     VERIFY = "verify"
+    #: Checks the repository of the group's backups, for all groups that use it. Since format 10.
+    CHECK = "check"
     #: Stamps the volumes on the primary node, and excludes them from prunes.
     PROTECT = "protect"
     #: Removes or sets aside the data that a node no longer needs.
@@ -80,6 +82,10 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     since: Instant = Instant(0)
     #: The time of that backup's data; 0 if an older version of swarmlet has made this record.
     data_at: Instant = Instant(0)
+    #: The volumes in that backup, and the short IDs of all backups with just these, the oldest
+    #: first. restic does not miss a backup whose file the store has lost.
+    names: tuple[str, ...] = ()
+    kept: tuple[str, ...] = ()
 
 
 class EarlierBackup(msgspec.Struct, frozen=True, kw_only=True):
@@ -151,6 +157,10 @@ class OperationResult(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     output: str = ""
     #: The time of the data that was copied, saved or installed, which ``message`` may name.
     data_at: Instant = Instant(0)
+    #: The backup has failed, but was saved. Each further try pauses the tasks, and saves one more.
+    was_saved: bool = False
+    #: For a backup: the index of the log at which it began.
+    attempt: int = 0
 
 
 class VolumeCopy(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -276,6 +286,11 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     earlier_backup: EarlierBackup | None = None
     #: For how long the last backup into a repository has paused tasks, in nanoseconds.
     backup_pause: int = 0
+    #: The index of the log since which the group owes a backup outside of its schedule, or 0. A
+    #: user has asked for one, or a check has found its backups damaged.
+    owed_since: int = 0
+    #: The last backup that has failed a verification, unless it has passed one since.
+    failed_id: str = ""
 
     @property
     def id(self) -> str:
@@ -290,6 +305,11 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     def anchor(self) -> str:
         """A volume that stands for a folder of the primary node, which no move takes; else ""."""
         return next(filter(is_anchor, self.names), "")
+
+    @property
+    def has_data(self) -> bool:
+        """Whether a node has data of these volumes that swarmlet can back up."""
+        return bool(self.primary or self.candidates) and not (self.shared or self.empty)
 
     @property
     def operations(self) -> list[VolumeOperation]:

@@ -1,9 +1,11 @@
 """The requests that managers send to a node about its volumes, and the replies."""
 
+import enum
 from typing import Annotated, Final
 
 import msgspec
 
+from swarmlet.model.volumes.checks import CheckOrder, Damage
 from swarmlet.model.volumes.labels import VOLUME_NAME
 from swarmlet.model.volumes.records import BackupRecord, BackupSpec
 from swarmlet.runtime.clock import Instant
@@ -124,6 +126,24 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     #: See :attr:`.VolumeGroup.new_since`.
     new_since: dict[str, Instant] = {}
     cluster_id: str = ""
+    #: A user has asked for this backup, so the default retention spares it for a week.
+    is_by_hand: bool = False
+    #: The default retention applies. ``backup`` has none then, so an older node removes nothing.
+    keeps_by_default: bool = False
+    #: The files of the repository that a check has found altered.
+    altered: tuple[str, ...] = ()
+    #: The names of lost machines, each with the time until which its locks count as abandoned.
+    lost_hosts: dict[str, Instant] = {}
+
+
+class CheckRepository(FencedRequest, frozen=True, kw_only=True):
+    """Check the repository that has the backups of these volumes, and of any others. Since 0.6."""
+
+    backup: BackupSpec
+    secret: bytes
+    order: CheckOrder
+    #: See :attr:`BackUpVolumes.lost_hosts`.
+    lost_hosts: dict[str, Instant] = {}
 
 
 class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -133,6 +153,8 @@ class FetchVolumes(FencedRequest, frozen=True, kw_only=True):
     secret: bytes
     #: The snapshot will replace the volumes with these names.
     installs: bool = True
+    #: The backups that have failed a verification, whether or not the repository says so.
+    refuted: tuple[str, ...] = ()
 
 
 class TryVolumes(FencedRequest, frozen=True, kw_only=True):
@@ -152,6 +174,7 @@ VolumeRequest = (
     | CleanVolumes
     | RemoveVolumes
     | BackUpVolumes
+    | CheckRepository
     | FetchVolumes
 )
 
@@ -180,6 +203,13 @@ class NodeVolume(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return self.stamp != UNKNOWN_STAMP and self.stamp < stamp
 
 
+class BackupFailure(enum.StrEnum):
+    """Why a complete backup was reported as failed."""
+
+    COMMAND = "command"
+    VERIFICATION = "verification"
+
+
 class ListedBackup(msgspec.Struct, frozen=True):
     """A complete backup. ``id`` is empty for a tar file."""
 
@@ -192,6 +222,7 @@ class ListedBackup(msgspec.Struct, frozen=True):
     size: int | None = None
     #: The cluster that has made it; "" if the backup does not say.
     cluster_id: str = ""
+    failure: BackupFailure | None = None
 
 
 class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -219,7 +250,11 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backups: tuple[ListedBackup, ...] = ()
     #: The last backup of an earlier volume, if the one that was just made is marked as a new one's.
     earlier: ListedBackup | None = None
-    #: The backup was saved, but counts as failed, since a part of its command has.
+    #: The backup was saved, but counts as failed: a part of its command has, or it is damaged.
     has_failed_part: bool = False
     #: For how long a backup has paused tasks, in nanoseconds.
     pause: int = 0
+    #: What the request has found wrong with its repository. It may come with an error.
+    damage: Damage | None = None
+    #: The backup may have mended or harmed other backups, so the repository needs a check.
+    needs_check: bool = False

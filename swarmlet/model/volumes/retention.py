@@ -5,7 +5,19 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
+from swarmlet.model.cron import NEVER, CronSchedule
 from swarmlet.model.quantities import parse_count, quote_input
+from swarmlet.runtime.clock import SECOND
+
+_DAY: Final = 86_400 * SECOND
+
+#: Unless somebody has set ``keep``, every backup stays so long, and one made by hand longer. Damage
+#: is often noticed only after the next backups have saved it.
+_RECENT: Final = 2 * _DAY
+_RECENT_BY_HAND: Final = 7 * _DAY
+
+#: No expiry is foretold that is further away than so many backups or periods.
+_MAX_FORETOLD: Final = 1000
 
 _UNITS: Final = {
     "": "last",
@@ -32,16 +44,62 @@ class Retention(NamedTuple):
         if not any(self):
             return set(range(len(times)))
         kept = set(range(max(len(times) - self.last, 0), len(times)))
-        dates = [dt.datetime.fromtimestamp(time // 10**9, dt.UTC).date() for time in times]
-        periods: list[tuple[int, Callable[[dt.date], object]]] = [
+        dates = list(map(_date_of, times))
+        for count, period_of in self._periods():
+            last_of_each = {period_of(date): position for position, date in enumerate(dates)}
+            kept.update(sorted(last_of_each.values(), reverse=True)[:count])
+        return kept
+
+    def _periods(self) -> list[tuple[int, Callable[[dt.date], object]]]:
+        return [
             (self.days, lambda date: date),
             (self.weeks, lambda date: date.isocalendar()[:2]),
             (self.months, lambda date: (date.year, date.month)),
         ]
-        for count, period_of in periods:
-            last_of_each = {period_of(date): position for position, date in enumerate(dates)}
-            kept.update(sorted(last_of_each.values(), reverse=True)[:count])
-        return kept
+
+    def expires_at(self, made_at: int, schedule: CronSchedule) -> int:
+        """When the backups of a schedule push out the one that is the latest now; or NEVER."""
+        if not any(self) or max(self) > _MAX_FORETOLD:
+            return NEVER
+        following = schedule.next_after(made_at)
+        ends = [following]
+        for _ in range(self.last - 1):
+            if ends[-1] != NEVER:
+                ends.append(schedule.next_after(ends[-1]))
+        for count, period_of in self._periods():
+            # It counts for its period only if no later backup falls into that.
+            if following != NEVER and period_of(_date_of(following)) != period_of(
+                _date_of(made_at)
+            ):
+                end = made_at
+                for _ in range(count):
+                    end = _first_of_next_period(end, period_of, schedule)
+                ends.append(end)
+        return max(ends)
+
+
+#: The retention of the cluster's backups, besides the recent ones.
+DEFAULT: Final = Retention(days=7, weeks=4, months=12)
+
+
+def is_recent(made_at: int, now: int, *, by_hand: bool) -> bool:
+    """Whether the default retention spares a backup for its age alone."""
+    return now - made_at < (_RECENT_BY_HAND if by_hand else _RECENT)
+
+
+def _date_of(time: int) -> dt.date:
+    return dt.datetime.fromtimestamp(time // SECOND, dt.UTC).date()
+
+
+def _first_of_next_period(
+    time: int, period_of: Callable[[dt.date], object], schedule: CronSchedule
+) -> int:
+    if time == NEVER:
+        return NEVER
+    midnight = time - time % _DAY
+    while period_of(_date_of(midnight)) == period_of(_date_of(time)):
+        midnight += _DAY
+    return schedule.next_after(midnight - 1)
 
 
 def parse_retention(text: str) -> Retention:

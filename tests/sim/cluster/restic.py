@@ -11,6 +11,8 @@ from swarmlet.runtime import clock
 
 from tests.sim.cluster.engine import WRITES, read_writes
 
+NO_CONFIG = "Fatal: unable to open config file: stat config: no such file or directory"
+
 
 class Restic:
     def __init__(self, world) -> None:
@@ -49,13 +51,15 @@ class Restic:
         if watchdog.cancelled_caught:
             raise ProgramFailed("restic made no progress", -9)
         if "--help" in arguments:
-            return b"--sparse"
+            return b" --sparse "
         if command == "init":
             return await self._init()
         if self.snapshots is None:
-            raise ProgramFailed("restic ended with status 1", 1, "unable to open config file")
+            raise ProgramFailed("restic ended with status 1", 1, NO_CONFIG)
         if command in {"tag", "forget"} and self.is_locked:
-            raise ProgramFailed("restic ended with status 1: repository is already locked", 1)
+            raise ProgramFailed(
+                "restic ended with status 1: repository is already locked", 1, "already locked"
+            )
         words = [argument for argument in arguments if not argument.startswith("--")]
         flags = [argument[2:].partition("=")[::2] for argument in arguments if argument[:2] == "--"]
         return json.dumps(getattr(self, f"_{command}")(words, flags, options)).encode()
@@ -87,6 +91,12 @@ class Restic:
 
     def _cat(self, *_) -> dict:
         return {"id": self._id}
+
+    def _check(self, *_) -> None:
+        """Find nothing: this model loses no files."""
+
+    def _list(self, *_) -> None:
+        """List nothing."""
 
     def _unlock(self, *_) -> None:
         """Do nothing: this model's locks belong to other hosts, so they stay."""

@@ -14,24 +14,31 @@ from msgspec.structs import replace
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.volumes import hidden_data_warnings
-from swarmlet.errors import FailedPrecondition, NotFound
-from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.capture import VolumeCapture
+from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.features.volumes.node import damage, expiry, files
+from swarmlet.features.volumes.node.capture import Captured, VolumeCapture
 from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutcome
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
+    BEGIN_CLUSTER_BACKUPS,
+    BY_HAND,
+    FAILED_COMMAND,
     MADE_BY,
     NEW_VOLUME,
     Backup,
     Repository,
-    RepositoryMissing,
 )
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import earlier_volume
+from swarmlet.model.volumes import checks, earlier_volume
+from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage
 from swarmlet.model.volumes.labels import is_archive
-from swarmlet.model.volumes.records import BackupRecord
-from swarmlet.model.volumes.requests import BackUpVolumes, VolumeReply
-from swarmlet.model.volumes.retention import Retention
+from swarmlet.model.volumes.records import CLUSTER_KEY, BackupRecord
+from swarmlet.model.volumes.requests import (
+    BackUpVolumes,
+    CheckRepository,
+    ListedBackup,
+    VolumeReply,
+)
 from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Instant, format_time
 
@@ -65,7 +72,7 @@ class VolumeBackups:
             reply = replace(reply, message=f"{reply.message}, without the command: no task runs")
         hidden: set[str] = set()
         for container in await self._storage.running_users(request.names):
-            with suppress(NotFound):
+            with suppress(SwarmletError):  # the backup is made, and must not count as failed
                 details = await self._engine.inspect(container["Id"])
                 hidden.update(hidden_data_warnings(details, request.names))
         return replace(reply, warnings=(*reply.warnings, *sorted(hidden)))
@@ -119,83 +126,95 @@ class VolumeBackups:
     async def _to_repository(self, request: BackUpVolumes) -> VolumeReply:
         spec = request.backup
         names = request.names
-        repository = Repository(spec.repository, request.secret, await self._storage.restic_cache())
+        repository = await self._repository(request)
         # Before the command and the pause, so that a wrong password or place disturbs no task.
         repository_id = await _open_as_before(repository, request)
         earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
         last = _last_record(request, repository_id)
         new_since = {} if spec.is_new else request.new_since
         foreign = earlier_volume.earlier_backup([b.listed for b in earlier], new_since, last)
-        if foreign:
-            repository.marks.append(NEW_VOLUME)
-        if request.cluster_id:
-            repository.marks.append(f"{MADE_BY}:{request.cluster_id}")
         command = await self._run_command(request)
-        warnings = list(command.warnings)
-        saved = await self._capture.save(request, repository, earlier)
+        repository.marks = _marks(request, command, is_of_new_volume=foreign is not None)
+        saved, verdict = await self._save_whole(request, repository, earlier)
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
-        if foreign:
-            rank = next(backup.rank for backup in earlier if backup.id == foreign.id)
-            since = Instant(max(rank + 1, last.since if last else 0))
-            warnings.append(
-                "this volume is new, and the backups of an earlier one with its name are kept, the "
-                f"last being {foreign.id[:8]} of {format_time(foreign.data_at)}; a restore needs "
-                "--backup until swarmlet volume backup --anew accepts the new volume"
-            )
-        elif last:
-            since = last.since
-        elif earlier and not request.inherits:
-            # Its backups must not push out the ones with other data.
-            since = Instant(earlier[-1].rank + 1)
-            warnings.append(
-                f"the repository has {len(earlier)} earlier backups of another volume with this "
-                "name; they are kept, and swarmlet volume backups lists them"
-            )
-        else:
-            since = Instant(0)
-        if not command.has_failed_part:  # bad dumps must not push out the good ones
-            warnings += await _forget_expired(repository, request, backups, since)
+        since, series_warning = _series_start(request, earlier, last, foreign)
+        vanished = _vanished(last, earlier, names)
+        found = verdict.damage or (Damage(reason=damage.VANISHED) if vanished else None)
+        ended = expiry.Expiry()
+        # Bad dumps must not push out the good ones. And what a damaged repository still has may
+        # mend it, or be the last that is whole.
+        if not (command.has_failed_part or found):
+            ended = await expiry.forget_expired(repository, request, backups, since)
+        found = found or ended.damage
         ident = backups[-1].id
+        kept = [b.id[:SHORT_ID] for b in backups if _is_of(b, names) and b.id not in ended.expired]
+        warnings = (
+            *command.warnings,
+            series_warning,
+            *ended.warnings,
+            _damage_warning(found, verdict),
+        )
         return VolumeReply(
             message=f"backed up as {ident[:8]} to {spec.repository}",
-            warnings=tuple(warnings),
+            warnings=tuple(filter(None, warnings)),
             record=BackupRecord(
                 repository=spec.repository,
                 repository_id=repository_id,
                 backup_id=ident,
                 since=since,
+                names=names,
+                kept=(*vanished, *kept)[-MAX_REMEMBERED:],
             ),
             earlier=foreign,
             pause=saved.pause,
-            has_failed_part=command.has_failed_part,
+            has_failed_part=command.has_failed_part or not verdict.is_whole,
+            damage=found,
+            needs_check=verdict.has_healed or ended.is_unchecked,
         )
+
+    async def _repository(self, request: BackUpVolumes | CheckRepository) -> Repository:
+        cache = await self._storage.restic_cache()
+        repository = Repository(request.backup.repository, request.secret, cache)
+        repository.lost_hosts = request.lost_hosts
+        return repository
+
+    async def _save_whole(
+        self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
+    ) -> tuple[Captured, damage.Verdict]:
+        tries: list[Captured] = []
+
+        async def save(damaged: Collection[str] | None) -> list[str]:
+            rereads = damaged is not None
+            tries.append(await self._capture.save(request, repository, earlier, rereads=rereads))
+            return [tries[-1].id]
+
+        work_folder = self._storage.work_folder
+        verdict = await damage.save_whole(repository, save, request.altered, work_folder)
+        return tries[-1], verdict
+
+    async def check(self, request: CheckRepository) -> VolumeReply:
+        """Check a repository, and reply with its damage, if any."""
+        repository = await self._repository(request)
+        await repository.open_known(request.order.repository_id, anew=_anew_command(request))
+        work_folder = self._storage.work_folder
+        return VolumeReply(damage=await damage.check(repository, request.order, work_folder))
+
+
+def _anew_command(request: BackUpVolumes | CheckRepository) -> str:
+    if request.backup.secret_id == CLUSTER_KEY:
+        return BEGIN_CLUSTER_BACKUPS
+    return f"swarmlet volume backup --new-repository {request.names[0]}"
 
 
 async def _open_as_before(repository: Repository, request: BackUpVolumes) -> str:
     """Open the repository of the earlier backups, or create the first one. Returns its ID."""
     if request.repository_id:
         # A node must not create this one: the admin's password would not open it.
-        await repository.open_known(request.repository_id)
-        return request.repository_id
-    last = None if request.backup.is_new else request.last
-    advice = (
-        "mount or restore its storage, or begin anew: "
-        f"swarmlet volume backup --new-repository {request.names[0]}"
-    )
-    try:
-        ident = await repository.open(create=last is None)
-    except RepositoryMissing as exc:
-        if last is None:
-            raise
-        raise FailedPrecondition(
-            f"the repository with the earlier backups is not there; {advice} ({exc.message})"
-        ) from exc
-    if last and last.repository_id not in {"", ident}:
-        raise FailedPrecondition(
-            f"another repository has replaced the one with the earlier backups; {advice}"
-        )
-    return ident
+        return await repository.open_known(request.repository_id)
+    if request.last is None or request.backup.is_new:
+        return await repository.open(create=True)
+    return await repository.open_known(request.last.repository_id, anew=_anew_command(request))
 
 
 def _last_record(request: BackUpVolumes, repository_id: str) -> BackupRecord | None:
@@ -209,43 +228,58 @@ def _last_record(request: BackUpVolumes, repository_id: str) -> BackupRecord | N
     return last
 
 
-async def _forget_expired(
-    repository: Repository, request: BackUpVolumes, backups: Sequence[Backup], since: Instant
+def _marks(request: BackUpVolumes, command: CommandOutcome, *, is_of_new_volume: bool) -> list[str]:
+    """The tags that say what kind of backup this is."""
+    applies = {
+        NEW_VOLUME: is_of_new_volume,
+        f"{MADE_BY}:{request.cluster_id}": bool(request.cluster_id),
+        BY_HAND: request.is_by_hand,
+        FAILED_COMMAND: command.has_failed_part,
+    }
+    return [tag for tag in applies if applies[tag]]
+
+
+def _series_start(
+    request: BackUpVolumes,
+    earlier: Sequence[Backup],
+    last: BackupRecord | None,
+    foreign: ListedBackup | None,
+) -> tuple[Instant, str]:
+    """The time before which backups are of another volume with this name, and a warning of them."""
+    if foreign:
+        rank = next(backup.rank for backup in earlier if backup.id == foreign.id)
+        return Instant(max(rank + 1, last.since if last else 0)), (
+            "this volume is new, and the backups of an earlier one with its name are kept, the "
+            f"last being {foreign.id[:8]} of {format_time(foreign.data_at)}; a restore needs "
+            "--backup until swarmlet volume backup --anew accepts the new volume"
+        )
+    if last:
+        return last.since, ""
+    if earlier and not request.inherits:
+        # Its backups must not push out the ones with other data.
+        return Instant(earlier[-1].rank + 1), (
+            f"the repository has {len(earlier)} earlier backups of another volume with this "
+            "name; they are kept, and swarmlet volume backups lists them"
+        )
+    return Instant(0), ""
+
+
+def _is_of(backup: Backup, names: Collection[str]) -> bool:
+    """Whether a backup has just these volumes. Another group may let any other one expire."""
+    return set(backup.names) == set(names)
+
+
+def _vanished(
+    last: BackupRecord | None, earlier: Sequence[Backup], names: Collection[str]
 ) -> list[str]:
-    """Remove the backups that the retention does not keep. Returns warnings."""
-    retention = request.backup.retention or Retention(last=request.backup.keep)
-    expired_ids = expired(backups, request.names, retention, since)
-    expired_ids.discard(request.verified_id)  # all newer ones may be unusable
-    warnings = []
-    gone = [f"{b.id[:8]} of {format_time(b.data_at)}" for b in backups if b.id in expired_ids]
-    if gone and not request.is_scheduled:  # a user who adds a backup does not expect to lose one
-        warnings.append(f"keep removes {len(gone)} of the backups: {', '.join(gone[::-1])}")
-    try:
-        await repository.forget(request.names, backups, expired_ids)
-    except FailedPrecondition as exc:
-        # A prune needs an exclusive lock. The new backup is good all the same.
-        warnings.append(f"older ones may stay until the next backup: {exc.message}")
-    return warnings
+    """The short IDs of the backups that the repository should list, and does not."""
+    if last is None or last.names != tuple(names):
+        return []
+    return checks.vanished(last.kept, [b.id for b in earlier if _is_of(b, names)])
 
 
-def expired(
-    backups: Sequence[Backup], names: Collection[str], retention: Retention, since: Instant
-) -> set[str]:
-    """The IDs of the backups of these volumes that ``retention`` does not keep."""
-    # Backups before ``since`` are of another volume with the same name, and never expire.
-    own = [b for b in backups if b.rank >= since and not set(names).isdisjoint(b.names)]
-    if not since:
-        # A user has gone back to the earlier volume. The new one's backups must not push its out.
-        own = [backup for backup in own if not backup.is_of_new_volume]
-    # Each volume's newest backup stays. A volume that has left the group gets no new ones, so it
-    # would end up with none.
-    newest = {name: backup.id for backup in backups for name in backup.names}
-    kept = set(newest.values())
-    for name in names:
-        series = [backup for backup in own if name in backup.names]
-        # If the two dates of a backup differ, a clock was wrong, and either may be the true one.
-        own_dates = [backup.data_at for backup in series]
-        repository_dates = [backup.rank for backup in series]
-        for position in retention.kept(own_dates) | retention.kept(repository_dates):
-            kept.add(series[position].id)
-    return {backup.id for backup in own} - kept
+def _damage_warning(found: Damage | None, verdict: damage.Verdict) -> str:
+    if found is None:
+        return "the store had lost data, which is saved again" if verdict.has_healed else ""
+    affected = "earlier backups may be damaged" if verdict.is_whole else "this backup is damaged"
+    return f"{found.reason}, so {affected}; see swarmlet status"

@@ -9,9 +9,9 @@ from swarmlet.errors import NotFound
 from swarmlet.features.volumes.archive_stream import ArchiveStream, ReadFiles
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.reading import BackupReader
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import earlier_volume
 from swarmlet.model.volumes.labels import is_archive
 
 #: Bytes in one piece of an archive: what a pipe holds.
@@ -47,16 +47,10 @@ async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> No
             await files.run(*TAR, "--extract", f"--file={spec.repository}", cwd=work)
         return
     repository = Repository(spec.repository, request.secret, await storage.restic_cache())
-    own = [backup for backup in await repository.backups() if request.name in backup.names]
-    chosen = next((b for b in reversed(own) if b.id.startswith(spec.backup_id)), None)
-    if chosen is None:
-        raise NotFound(
-            f"there is no such backup of volume {request.name}",
-            advice=f"swarmlet volume backups {request.name} lists them",
-        )
-    if not spec.backup_id:
-        earlier_volume.require_clear_latest([backup.listed for backup in own])
-    await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
+    reader = BackupReader(repository, request.name, storage.work_folder)
+    chosen = await reader.choose(spec.backup_id, is_used=True)
+    async with reader.explaining(chosen):
+        await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
 
 
 async def _restored_path(request: ReadFiles, work: Path) -> Path:

@@ -31,6 +31,10 @@ _SPACE_CHECK: Final = 0.05
 #: Bytes that count as progress. An idle program's runtime reads and writes a few.
 _LEAST_PROGRESS: Final = 16 << 10
 
+#: Seconds between two looks at what a running program has complained of, and the bytes looked at.
+_ERRORS_CHECK: Final = 0.5
+_ERRORS_READ: Final = 1 << 16
+
 _MAX_ERROR: Final = 400
 
 _T = TypeVar("_T")
@@ -150,20 +154,27 @@ def require_program(name: str) -> None:
 
 
 class ProgramFailed(FailedPrecondition):
-    """A program has failed. ``stderr`` is the start of its own error text, on one line."""
+    """A program has failed. ``stderr`` is its own error text, and ``ending`` how it has ended."""
 
-    def __init__(self, message: str, status: int, stderr: str = "") -> None:
+    def __init__(self, message: str, status: int, stderr: str = "", ending: str = "") -> None:
         super().__init__(message)
         self.status = status
         self.stderr = stderr
+        self.ending = ending or message
+
+
+class ProgramStalled(ProgramFailed):
+    """A program was killed because it made no progress."""
 
 
 class _Watchdog:
-    """Kills a program that neither reads nor writes for ``silence`` seconds."""
+    """Kills a program that neither reads nor writes for ``silence`` seconds, or is hopeless."""
 
-    def __init__(self, silence: float) -> None:
-        self.has_killed = False
+    def __init__(self, silence: float, is_hopeless: Callable[[], bool] | None) -> None:
+        self.has_stalled = False
+        self.has_given_up = False
         self._silence = silence
+        self._is_hopeless = is_hopeless
         self._process: trio.Process | None = None
 
     def started(self, value: trio.Process | None = None) -> None:
@@ -172,14 +183,22 @@ class _Watchdog:
 
     async def run(self) -> None:
         moved = 0
-        while not self.has_killed:
-            await trio.sleep(self._silence)
+        while not (self.has_stalled or self.has_given_up):
+            with trio.move_on_after(self._silence):
+                await self._wait_hopeless()
+                self.has_given_up = True
             assert self._process is not None
             before = moved
             moved = await _bytes_moved(self._process.pid)
-            self.has_killed = 0 <= moved < before + _LEAST_PROGRESS
+            self.has_stalled = not self.has_given_up and 0 <= moved < before + _LEAST_PROGRESS
         assert self._process is not None
         self._process.kill()
+
+    async def _wait_hopeless(self) -> None:
+        if self._is_hopeless is None:
+            await trio.sleep_forever()
+        while not self._is_hopeless():  # noqa: ASYNC110 - a file has no event
+            await trio.sleep(_ERRORS_CHECK)
 
 
 async def _bytes_moved(pid: int) -> int:
@@ -195,39 +214,48 @@ async def run(
     *argv: str | Path,
     allowed: Collection[int] = (),
     silence: float = math.inf,
+    is_hopeless: Callable[[str], bool] | None = None,
+    warn: Callable[[str], None] | None = None,
     **options: Any,  # noqa: ANN401 - those of Popen
 ) -> bytes:
     """Run a program and return its output. Raises ProgramFailed with its stderr.
 
-    It is killed if it makes no progress for ``silence`` seconds, at the latest after twice that.
+    It is killed if it makes no progress for ``silence`` seconds, at the latest after twice that,
+    or as soon as its stderr so far ``is_hopeless``. ``warn`` gets the stderr of a success.
     """
-    watchdog = _Watchdog(silence)
-    # A cancellation closes the pipes, and SIGPIPE would kill a program that logs its cleanup.
-    cleans_up = "deliver_cancel" in options
+    # A cancellation would close a pipe, and SIGPIPE would kill a program that logs its cleanup.
     with os.fdopen(os.memfd_create("stderr"), "rb") as errors:  # noqa: ASYNC231 - in memory
-        options |= {"stderr": errors} if cleans_up else {"capture_stderr": True}
+
+        def has_no_hope() -> bool:
+            assert is_hopeless is not None
+            return is_hopeless(os.pread(errors.fileno(), _ERRORS_READ, 0).decode(errors="replace"))
+
+        watchdog = _Watchdog(silence, has_no_hope if is_hopeless else None)
         async with in_background(watchdog.run):
             process = await trio.run_process(
                 protection.unprotected(*argv),
                 capture_stdout="stdout" not in options,
+                stderr=errors,
                 check=False,
                 task_status=watchdog,
                 **options,
             )
         errors.seek(0)
-        stderr = errors.read() if cleans_up else process.stderr
-    if process.returncode and process.returncode not in allowed:
-        detail = " ".join(stderr.decode(errors="replace").split())[:_MAX_ERROR]
-        end = f"ended with status {process.returncode}"
-        if watchdog.has_killed:
-            end = f"made no progress for {silence:g} s"
-        elif process.returncode == -signal.SIGKILL:
-            end = "was killed, probably because the machine ran out of memory"
-        message = f"{argv[0]} {end}"
-        if detail:
-            message += f": {detail}"
-        raise ProgramFailed(message, process.returncode, detail)
-    return process.stdout
+        stderr = errors.read().decode(errors="replace")
+    if not process.returncode or process.returncode in allowed:
+        if warn:
+            warn(stderr)
+        return process.stdout
+    ending = f"{argv[0]} ended with status {process.returncode}"
+    if watchdog.has_stalled:
+        ending = f"{argv[0]} made no progress for {silence:g} s"
+    elif watchdog.has_given_up:
+        ending = f"{argv[0]} kept failing"
+    elif process.returncode == -signal.SIGKILL:
+        ending = f"{argv[0]} was killed, probably because the machine ran out of memory"
+    detail = " ".join(stderr.split())[:_MAX_ERROR]
+    failure = ProgramStalled if watchdog.has_stalled else ProgramFailed
+    raise failure(f"{ending}: {detail}" if detail else ending, process.returncode, stderr, ending)
 
 
 @asynccontextmanager

@@ -2,26 +2,28 @@
 
 restic saves a snapshot even if it could not read all files. So each is tagged ``unchecked:NAME``
 first, and ``volume:NAME`` once it is known to be complete. Retagging needs an exclusive lock; while
-a lost node's lock prevents that, a small snapshot tagged ``confirms:ID`` marks it instead.
+another program's lock prevents that, a note marks it instead. A note is a small snapshot with a tag
+such as ``confirms:ID``, which says something about another one without changing its ID.
 """
 
+import copy
 import datetime as dt
 import os
 import re
 import signal
-from collections.abc import Collection, Generator, Iterable, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Self
 
 import msgspec
 import trio
 
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import files
+from swarmlet.features.volumes.node import files, restic_output, vacancy
 from swarmlet.model.volumes.labels import CA_KEY, parse_backup_secret
-from swarmlet.model.volumes.requests import ListedBackup
+from swarmlet.model.volumes.requests import BackupFailure, ListedBackup
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -31,32 +33,39 @@ INCOMPLETE: Final = 3
 #: The tag of a backup whose volume has taken the name of an earlier one, without its data.
 NEW_VOLUME: Final = "new-volume"
 
+#: The tag of a backup that a user has asked for.
+BY_HAND: Final = "by-hand"
+
+#: The tag of a backup that was saved although a part of the command before it has failed.
+FAILED_COMMAND: Final = "failed-command"
+
+#: The kinds of notes: a snapshot is a complete backup, or a backup has failed its verification.
+CONFIRMS: Final = "confirms"
+REFUTES: Final = "refutes"
+
 #: The kind of tag that has the ID of the cluster which has made a backup.
 MADE_BY: Final = "by"
+
+BEGIN_CLUSTER_BACKUPS: Final = "swarmlet backup enable PLACE"
 
 #: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
 FIRST_TIMEOUT: Final = 45.0
 IDLE_TIMEOUT: Final = 300.0
 
-#: The error text of all versions for a missing repository. Only 0.17 and later have an exit status
-#: for it, and they retry for 15 minutes if a bucket is missing.
-_NO_REPOSITORY: Final = re.compile("unable to open config file|bucket does not exist")
-
-#: Go's reason for refusing a server's certificate.
-_UNTRUSTED: Final = re.compile(r"x509: .*?(?= Is there a repository| Stat\(| Fatal:|$)")
-
 #: Seconds for a cancelled restic to remove its lock.
 _UNLOCK_TIME: Final = 5.0
 
 #: The commands that lock a repository exclusively, and the seconds to remove what they have left.
-_EXCLUSIVE: Final = frozenset({"tag", "forget"})
+_EXCLUSIVE: Final = frozenset({"tag", "forget", "rebuild-index", "repair"})
 _CLEANUP_TIME: Final = 20.0
 
 #: Files of at least this size are made sparse after a restore.
 _LARGE_FILE: Final = 4 << 20
 
 
-class _Snapshot(msgspec.Struct):
+class Snapshot(msgspec.Struct):
+    """An entry of ``restic snapshots``."""
+
     id: str
     time: str
     tags: list[str] = []
@@ -71,9 +80,24 @@ class _Snapshot(msgspec.Struct):
         match = re.fullmatch(r"\d{1,19}", "".join(self.values(kind)))
         return int(match[0]) if match else None
 
+    @property
+    def note(self) -> str:
+        """The tag that says something about another snapshot; "" if this is no note."""
+        return next((tag for tag in self.tags if tag.partition(":")[0] in {CONFIRMS, REFUTES}), "")
+
+    @property
+    def unconfirmed_volumes(self) -> list[str]:
+        """Its volumes, if it is a backup's first pass, or one that only a note can confirm."""
+        return [*self.values("warm-up"), *self.values("unchecked")]
+
 
 class _Config(msgspec.Struct):
     id: str
+
+
+class _Lock(msgspec.Struct):
+    time: str
+    hostname: str = ""
 
 
 class SnapshotSummary(msgspec.Struct):
@@ -115,11 +139,19 @@ class Backup(NamedTuple):
     is_of_new_volume: bool = False
     size: int | None = None
     cluster_id: str = ""
+    is_by_hand: bool = False
+    failure: BackupFailure | None = None
 
     @property
     def listed(self) -> ListedBackup:
         return ListedBackup(
-            self.id, self.data_at, self.names, self.is_of_new_volume, self.size, self.cluster_id
+            id=self.id,
+            data_at=self.data_at,
+            names=self.names,
+            is_of_new_volume=self.is_of_new_volume,
+            size=self.size,
+            cluster_id=self.cluster_id,
+            failure=self.failure,
         )
 
     @property
@@ -140,7 +172,7 @@ def time_options(latest: Instant, now: Instant) -> tuple[str, ...]:
 
 
 class Repository:
-    """A restic repository. Methods raise FailedPrecondition with restic's error message."""
+    """A restic repository. Methods raise FailedPrecondition, which says whose fault it is."""
 
     def __init__(self, location: str, secret: bytes, cache: Path) -> None:
         files.require_program("restic")
@@ -148,39 +180,76 @@ class Repository:
             credentials = parse_backup_secret(secret, location)
         except ValueError as exc:
             raise FailedPrecondition(str(exc)) from None
+        self._location = location
+        self._credentials = dict(credentials)
         self._certificates = credentials.pop(CA_KEY, "")
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
         # restic reads --time as local time, in which one hour of the year comes twice.
         self._env = {**os.environ, **credentials, **settings, "TZ": "UTC"}
-        self._snapshots: list[_Snapshot] = []
+        self._snapshots: list[Snapshot] = []
+        #: The snapshots that the last list has lacked, because their files are garbled.
+        self.unreadable: list[str] = []
         #: Further tags for the snapshots that are saved.
         self.marks: list[str] = []
         #: The tags that the last snapshot gets when it is confirmed, besides its volumes.
         self._lasting_tags: list[str] = []
+        #: The names of lost machines, each with the time until which its locks count as abandoned.
+        self.lost_hosts: Mapping[str, Instant] = {}
 
-    async def _run(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
+    def with_cache(self, cache: Path) -> Self:
+        """The same repository with another cache. An empty one shows what a new machine gets."""
+        other = copy.copy(self)
+        other._env = {**self._env, "RESTIC_CACHE_DIR": str(cache)}  # noqa: SLF001 - of this class
+        return other
+
+    async def run(self, *argv: str, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
+        """Run a command of restic; once more if abandoned locks were in its way."""
+        try:
+            return await self._run_once(*argv, **options)
+        except files.ProgramFailed as exc:
+            if not restic_output.is_locked(exc.stderr):
+                raise
+        await self._remove_abandoned_locks()
+        return await self._run_once(*argv, **options)
+
+    async def _run_once(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
         if options.get("process_group") is None:  # else paused tasks would wait for its end
             options["deliver_cancel"] = _interrupt
+        if "--no-lock" in argv:  # it only reads, so it leaves nothing behind when it is killed
+            options["is_hopeless"] = restic_output.is_hopeless
         try:
             with self._process_options() as shared:
                 return await files.run("restic", *argv, silence=silence, **shared, **options)
         except files.ProgramFailed as exc:
-            # restic reports this as a missing repository, and a user would be told to begin anew.
-            if refusal := _UNTRUSTED.search(exc.stderr):
-                raise FailedPrecondition(_describe_untrusted(refusal[0])) from exc
-            if "already locked" in exc.stderr:
-                message = (
-                    f"{exc.message}; the lock of a process that has ended lapses in 30 minutes"
-                )
-                raise files.ProgramFailed(message, exc.status, exc.stderr) from exc
-            raise
+            raise _explained(exc) from exc
         except (trio.Cancelled, BaseExceptionGroup):  # the watchdog has a nursery
             # Its lock may stay, and would stop the backups of all other nodes. Only this machine
             # can tell that the process has ended, and after a drain it makes no further backup.
             if argv[0] in _EXCLUSIVE:
                 with trio.move_on_after(_CLEANUP_TIME, shield=True), suppress(FailedPrecondition):
-                    await self._run("unlock")
+                    await self._run_once("unlock")
             raise
+
+    async def _remove_abandoned_locks(self) -> None:
+        await self._run_once("unlock")  # those of this machine's dead processes, and old ones
+        if not self.lost_hosts:
+            return
+        idents = await self.list_files("locks")
+        for ident in idents:
+            output = await self._run_once("cat", "lock", ident, "--no-lock")
+            lock = msgspec.json.decode(output, type=_Lock)
+            if parse_instant(lock.time) > self.lost_hosts.get(lock.hostname, 0):
+                return  # somebody is at work, and restic can only remove all locks or none
+        if idents:
+            await self._run_once("unlock", "--remove-all")
+
+    async def list_files(self, kind: str) -> list[str]:
+        """The IDs of the repository's ``locks`` or ``packs``."""
+        return (await self._run_once("list", kind, "--no-lock")).decode().split()
+
+    async def supports(self, word: str, *command: str) -> bool:
+        """Whether this machine's restic has an option of a command, or a command at all."""
+        return f" {word} ".encode() in await self.run(*command, "--help")
 
     @contextmanager
     def _process_options(self) -> Generator[dict[str, Any]]:
@@ -199,54 +268,70 @@ class Repository:
     # --- the repository -------------------------------------------------------------------------
 
     async def open(self, *, create: bool) -> str:
-        """Open or create the repository for writing, and return its ID."""
+        """Open or create the repository, and return its ID."""
         try:
-            config = await self._run("cat", "config", "--no-lock", silence=FIRST_TIMEOUT)
-        except files.ProgramFailed as exc:
-            if not is_missing(exc):
-                raise
+            config = await self.run("cat", "config", "--no-lock", silence=FIRST_TIMEOUT)
+        except RepositoryMissing:
             if not create:
-                raise RepositoryMissing(exc.message) from exc
-            with trio.CancelScope(shield=True):  # a key without its config ruins the next try
-                await self._run("init", silence=FIRST_TIMEOUT)
+                raise
+            await self._create()
             return await self.open(create=False)
-        await self._run("unlock")  # only the locks of dead processes
         return msgspec.json.decode(config, type=_Config).id
 
-    async def open_known(self, ident: str) -> None:
-        """Open a repository of the cluster's backups for writing. It must have this ID."""
-        advice = "mount or restore its storage, or begin anew: swarmlet backup enable PLACE"
+    async def _create(self) -> None:
+        await vacancy.clear_for_new_repository(self._location, self._credentials)
+        # Version 2 would compress, but the restic of Ubuntu 22.04 cannot open it. Nobody knows
+        # today on which system the backups will be needed.
+        has_versions = await self.supports("--repository-version", "init")
+        options = ["--repository-version=1"] if has_versions else []
+        with trio.CancelScope(shield=True):  # else the next try could meet this one halfway
+            await self.run("init", *options, silence=FIRST_TIMEOUT)
+
+    async def open_known(self, ident: str, *, anew: str = BEGIN_CLUSTER_BACKUPS) -> str:
+        """Open a repository that has had backups, and return its ID.
+
+        That must be ``ident``, unless it is "". With the command ``anew``, a user begins another.
+        """
+        advice = f"mount or restore its storage; only if they are lost for good, begin anew: {anew}"
         try:
             found = await self.open(create=False)
         except RepositoryMissing as exc:
             raise FailedPrecondition(
-                f"the repository of the cluster's backups is not there; {advice} ({exc.message})"
+                f"the repository with the earlier backups is not there; {advice} ({exc.message})"
             ) from exc
-        if found != ident:
+        if ident not in {"", found}:
             raise FailedPrecondition(
-                f"another repository has replaced that of the cluster's backups; {advice}"
+                f"another repository has replaced the one with the earlier backups; {advice}"
             )
+        return found
 
     async def add_password(self, password: str) -> None:
         """Let a second password open the repository."""
         argv = ("key", "add", "--new-password-file=/dev/stdin")
-        await self._run(*argv, stdin=password.encode(), silence=FIRST_TIMEOUT)
+        await self.run(*argv, stdin=password.encode(), silence=FIRST_TIMEOUT)
 
-    async def _list_snapshots(self) -> list[_Snapshot]:
-        output = await self._run("snapshots", "--json", "--no-lock", silence=FIRST_TIMEOUT)
-        self._snapshots = msgspec.json.decode(output, type=list[_Snapshot] | None) or []
-        return self._snapshots
+    async def snapshots(self) -> list[Snapshot]:
+        """All snapshots, except the ``unreadable`` ones.
+
+        restic succeeds even if the store gives it none of them. With such a list, a restore would
+        take an older backup in silence, and what the missing ones need would be removed.
+        """
+        errors = ""
+        for _ in range(2):  # another node may just have removed one
+            warnings: list[str] = []
+            argv = ("snapshots", "--json", "--no-lock")
+            output = await self.run(*argv, silence=FIRST_TIMEOUT, warn=warnings.append)
+            errors = "".join(warnings)
+            left_out = restic_output.left_out_snapshots(errors)
+            if all(left_out.values()) and not restic_output.is_list_cut(errors):
+                self.unreadable = sorted(left_out)
+                self._snapshots = msgspec.json.decode(output, type=list[Snapshot] | None) or []
+                return self._snapshots
+        raise FailedPrecondition(restic_output.explain(errors, "restic could not read all backups"))
 
     async def backups(self) -> list[Backup]:
         """The complete backups of all volumes, the oldest first."""
-        await self._list_snapshots()
-        confirmed = {ident for s in self._snapshots for ident in s.values("confirms")}
-        complete = [
-            _to_backup(snapshot, tuple(names))
-            for snapshot in self._snapshots
-            if (names := snapshot.values("unchecked" if snapshot.id in confirmed else "volume"))
-        ]
-        return sorted(complete, key=lambda backup: backup.rank)
+        return backups_among(await self.snapshots())
 
     # --- writing --------------------------------------------------------------------------------
 
@@ -266,7 +351,7 @@ class Repository:
         now = clock.wall_clock()
         postdating = time_options(after, now)
         tags = [*self.marks, f"made:{now}"] if postdating else self.marks
-        output = await self._run(
+        output = await self.run(
             *("backup", "--json", "--quiet"),
             f"--parent={parent}" if parent else "--force",
             *postdating,
@@ -287,8 +372,8 @@ class Repository:
         tags = [f"volume:{name}" for name in names] + self._lasting_tags
         if read:
             tags.append(f"read:{read[0]}-{read[1]}")
-        with suppress(FailedPrecondition):  # the lock of a lost node forbids it for 30 minutes
-            await self._run("tag", f"--set={','.join(tags)}", ident)
+        with suppress(FailedPrecondition):  # another program's lock may forbid it for long
+            await self.run("tag", f"--set={','.join(tags)}", ident)
         for is_last_try in (False, True):
             # restic tag ends with 0 even if it changed nothing, so only the list is a proof.
             backups = await self.backups()
@@ -297,10 +382,13 @@ class Repository:
             if made := next((backup for backup in backups if backup.id in own), None):
                 return [*(backup for backup in backups if backup != made), made]
             if own and not is_last_try:
-                # A second snapshot needs no exclusive lock, and can vouch for the first.
-                argv = ("backup", "--quiet", "--stdin", "--stdin-filename=confirmation")
-                await self._run(*argv, f"--tag=confirms:{own[0]}", stdin=b"complete\n")
+                await self.add_note(f"{CONFIRMS}:{own[0]}")
         raise FailedPrecondition(f"the repository does not list the new snapshot {ident[:8]}")
+
+    async def add_note(self, tag: str) -> None:
+        """Say something about a snapshot. Unlike a new tag, that needs no exclusive lock."""
+        argv = ("backup", "--quiet", "--stdin", "--stdin-filename=note", f"--tag={tag}")
+        await self.run(*argv, stdin=f"{tag}\n".encode())
 
     async def forget(
         self, names: Collection[str], backups: Sequence[Backup], expired: Collection[str]
@@ -309,24 +397,32 @@ class Repository:
         kept = {backup.id for backup in backups}.difference(expired)
         ids = []
         for snapshot in self._snapshots:
-            # A confirmation stays as long as its backup, which would not count without it.
-            confirms_nothing = any(ident not in kept for ident in snapshot.values("confirms"))
-            # A backup that a second snapshot has confirmed still has the tag ``unchecked``.
-            is_leftover = snapshot.id not in kept and _is_unconfirmed(snapshot, names)
-            if snapshot.id in expired or confirms_nothing or is_leftover:
+            # A note stays as long as its backup, which may not count without it.
+            is_idle_note = bool(snapshot.note) and snapshot.note.partition(":")[2] not in kept
+            # A backup that a note has confirmed still has the tag ``unchecked``.
+            is_own = not set(snapshot.unconfirmed_volumes).isdisjoint(names)
+            is_leftover = is_own and snapshot.id not in kept
+            if snapshot.id in expired:
                 ids.append(snapshot.id)
-        if not ids:
-            return
+            elif (is_idle_note or is_leftover) and not self.unreadable:  # it may be such a note
+                ids.append(snapshot.id)
         # A prune is slow. A leftover alone is not worth one: it mostly shares a backup's data.
-        options = ["--prune"] if expired else []
-        await self._run("forget", *options, *ids)
+        await self.remove(ids, prunes=bool(expired))
+
+    async def remove(self, idents: Collection[str], *, prunes: bool) -> None:
+        """Remove snapshots; with ``prunes``, also the data that no other snapshot needs."""
+        # A machine that counts as lost may only be cut off, and still prune without its lock. Each
+        # of two prunes would delete what the other has just written.
+        options = ["--prune"] if prunes and not self.lost_hosts else []
+        if idents:
+            await self.run("forget", *options, *idents)
 
     # --- reading --------------------------------------------------------------------------------
 
     async def restore(self, backup: Backup, names: Collection[str], folder: Path) -> list[str]:
         """Write some volumes of a backup into a folder; returns warnings."""
         options = [f"--exclude=/{name}" for name in backup.names if name not in names]
-        has_holes = b"--sparse" in await self._run("restore", "--help")
+        has_holes = await self.supports("--sparse", "restore")
         if has_holes:
             options.append("--sparse")
             too_large = []
@@ -334,7 +430,7 @@ class Repository:
             too_large = await self._too_large(backup, names, folder)
         options += (f"--exclude={_as_pattern(file.path)}" for file in too_large)
         async with files.keeping_reserve(folder):
-            await self._run(
+            await self.run(
                 "restore", "--verify", "--no-lock", *options, backup.id, f"--target={folder}"
             )
             if not has_holes:
@@ -348,17 +444,17 @@ class Repository:
         """Write one file or folder of a backup below a folder; nothing if the backup lacks it."""
         options = (f"--include={_as_pattern(str(path))}", f"--target={folder}")
         async with files.keeping_reserve(folder):
-            await self._run("restore", "--verify", "--no-lock", *options, backup.id)
+            await self.run("restore", "--verify", "--no-lock", *options, backup.id)
 
     async def _too_large(self, backup: Backup, names: Collection[str], folder: Path) -> list[_File]:
         """The largest files of a backup that must be excluded for the rest to fit on the disk."""
         room = await files.free_space(folder) - 2 * files.RESERVE
         if backup.size is not None and backup.size <= room:
             return []  # to count its files, restic would load the index and each folder
-        output = await self._run("stats", "--json", "--no-lock", backup.id)
+        output = await self.run("stats", "--json", "--no-lock", backup.id)
         if msgspec.json.decode(output, type=_Statistics).total_size <= room:
             return []
-        lines = (await self._run("ls", "--json", "--no-lock", backup.id)).splitlines()
+        lines = (await self.run("ls", "--json", "--no-lock", backup.id)).splitlines()
         listed = (msgspec.json.decode(line, type=_File) for line in lines)
         own = [file for file in listed if file.size and file.path.split("/")[1] in names]
         excess = sum(file.size for file in own) - room
@@ -385,16 +481,25 @@ class Repository:
 
 
 class RepositoryMissing(FailedPrecondition):
-    """A restic repository does not exist, or cannot be reached."""
+    """The store has clearly answered that a restic repository does not exist."""
 
 
-def is_missing(failure: files.ProgramFailed) -> bool:
-    """Whether restic has found no repository, or could not reach it."""
-    return _NO_REPOSITORY.search(failure.stderr) is not None
+class WrongPassword(FailedPrecondition):
+    """No key of a restic repository fits the password."""
 
 
-def is_wrong_password(failure: files.ProgramFailed) -> bool:
-    return "wrong password" in failure.stderr  # only 0.17 and later have an exit status for it
+def _explained(failure: files.ProgramFailed) -> FailedPrecondition:
+    """The error that says whose fault a failure of restic is."""
+    errors = failure.stderr
+    ending = failure.ending
+    if isinstance(failure, files.ProgramStalled) and not errors:
+        ending = f"the store does not answer: {ending}"
+    message = restic_output.explain(errors, ending)
+    if restic_output.has_no_config(errors):
+        return RepositoryMissing(message)
+    if restic_output.is_wrong_password(errors):
+        return WrongPassword(message)
+    return files.ProgramFailed(message, failure.status, errors)
 
 
 async def _interrupt(process: trio.Process) -> None:
@@ -409,29 +514,39 @@ def _as_pattern(path: str) -> str:
     return re.sub(r"([\\*?\[])", r"\\\1", path)
 
 
-def _describe_untrusted(reason: str) -> str:
-    message = f"the S3 server's certificate is not trusted ({reason})"
-    if "unknown authority" in reason:
-        message += "; if it has a private CA, add the CA's certificate (PEM) to the backup's secret"
-    return message
+def backups_among(snapshots: Sequence[Snapshot]) -> list[Backup]:
+    """The snapshots that are complete backups of volumes, the oldest first."""
+    notes = {snapshot.note for snapshot in snapshots}
+    backups = []
+    for snapshot in snapshots:
+        is_confirmed = f"{CONFIRMS}:{snapshot.id}" in notes
+        if names := snapshot.values("unchecked" if is_confirmed else "volume"):
+            backup = _to_backup(snapshot, tuple(names))
+            if f"{REFUTES}:{snapshot.id}" in notes:
+                backup = backup._replace(failure=BackupFailure.VERIFICATION)
+            backups.append(backup)
+    return sorted(backups, key=lambda backup: backup.rank)
 
 
-def _is_unconfirmed(snapshot: _Snapshot, names: Collection[str]) -> bool:
-    return not {*snapshot.values("warm-up"), *snapshot.values("unchecked")}.isdisjoint(names)
-
-
-def _to_backup(snapshot: _Snapshot, names: tuple[str, ...]) -> Backup:
+def _to_backup(snapshot: Snapshot, names: tuple[str, ...]) -> Backup:
     date = parse_instant(snapshot.time)
-    is_of_new_volume = NEW_VOLUME in snapshot.tags
-    backup = Backup(snapshot.id, date, names, _read_times(snapshot))
-    backup = backup._replace(is_of_new_volume=is_of_new_volume, size=snapshot.number("size"))
-    backup = backup._replace(cluster_id="".join(snapshot.values(MADE_BY)))
+    backup = Backup(
+        id=snapshot.id,
+        data_at=date,
+        names=names,
+        read=_read_times(snapshot),
+        is_of_new_volume=NEW_VOLUME in snapshot.tags,
+        size=snapshot.number("size"),
+        cluster_id="".join(snapshot.values(MADE_BY)),
+        is_by_hand=BY_HAND in snapshot.tags,
+        failure=BackupFailure.COMMAND if FAILED_COMMAND in snapshot.tags else None,
+    )
     if (made := snapshot.number("made")) is not None:
         return backup._replace(data_at=Instant(made), postdated_to=date)
     return backup
 
 
-def _read_times(snapshot: _Snapshot) -> tuple[int, int] | None:
+def _read_times(snapshot: Snapshot) -> tuple[int, int] | None:
     match = re.fullmatch(r"(\d+)-(\d+)", "".join(snapshot.values("read")))
     return (int(match[1]), int(match[2])) if match else None
 

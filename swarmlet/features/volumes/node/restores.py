@@ -10,13 +10,14 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
+from swarmlet.features.volumes.node.reading import BackupReader
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes import earlier_volume
+from swarmlet.model.volumes import choice
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import BackupRecord
 from swarmlet.model.volumes.requests import FetchVolumes, ListBackups, ListedBackup, VolumeReply
-from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.runtime.clock import Instant
 
 #: Starts a service on substitute volumes, and returns a description of the checks that passed.
 TryService = Callable[[VerifyBackup, Mapping[str, str]], Awaitable[str]]
@@ -96,16 +97,13 @@ class VolumeRestores:
                 await files.run(*TAR, "--extract", f"--file={spec.repository}", cwd=work)
             return _Unpacked(backup, [])
         repository = await self._repository(request)
-        backups = [backup for backup in await repository.backups() if sources[0] in backup.names]
-        chosen = next((b for b in reversed(backups) if b.id.startswith(spec.backup_id)), None)
-        if chosen is None:
-            known = ", ".join(f"{b.id[:8]} ({format_time(b.data_at)})" for b in backups[-10:])
-            raise NotFound(
-                f"there is no such backup of volume {sources[0]}; the latest are: {known or 'none'}"
-            )
-        if request.installs and not spec.backup_id:
-            earlier_volume.require_clear_latest([backup.listed for backup in backups])
-        warnings = await repository.restore(chosen, sources, work)
+        reader = BackupReader(repository, sources[0], self._storage.work_folder)
+        is_used = request.installs
+        chosen = await reader.choose(spec.backup_id, is_used=is_used, refuted=request.refuted)
+        async with reader.explaining(chosen):
+            warnings = await repository.restore(chosen, sources, work)
+        if chosen.failure and is_used:
+            warnings.insert(0, choice.failure_warning(chosen.listed))
         return _Unpacked(chosen.listed, warnings, chosen.postdated_to)
 
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:

@@ -197,6 +197,9 @@ class VolumeServer(NodePart):
                 return await self._restores.verify(request)
             case rpc.FetchVolumes():
                 return await self._restores.fetch(request)
+            case rpc.CheckRepository():
+                async with self._backup_slots:
+                    return await self._backups.check(request)
             case rpc.ReceiveVolumes():
                 self._ledger.protected.add(rpc.SNAPSHOTS)
                 fences = _background_fences(request.names, "fetch")
@@ -319,5 +322,6 @@ def _background_fences(names: Sequence[str], work: str) -> list[str]:
 
 def _fences(request: rpc.FencedRequest) -> Sequence[str]:
     """The lock names for a request: its volumes, or separate names for background work."""
-    work = {rpc.BackUpVolumes: "backup", rpc.FetchVolumes: "fetch"}.get(type(request), "trial")
+    kinds = {rpc.BackUpVolumes: "backup", rpc.CheckRepository: "backup", rpc.FetchVolumes: "fetch"}
+    work = kinds.get(type(request), "trial")
     return _background_fences(request.names, work) if request.is_background else request.names

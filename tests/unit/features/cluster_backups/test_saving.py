@@ -53,7 +53,7 @@ def _quick_keys(monkeypatch):
     master_keys = {}
 
     async def run_or_make_key(*argv, **options):
-        if argv[:2] not in {("restic", "init"), ("restic", "key")}:
+        if argv[:2] not in {("restic", "init"), ("restic", "key")} or "--help" in argv:
             return await run(*argv, **options)
         folder = Path(options["env"]["RESTIC_REPOSITORY"])
         if argv[1] == "init":

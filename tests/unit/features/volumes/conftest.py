@@ -12,7 +12,7 @@ def _quick_repositories(monkeypatch):
     run = files.run
 
     async def run_or_create(*argv, **options):
-        if argv != ("restic", "init"):
+        if argv[:2] != ("restic", "init") or "--help" in argv:
             return await run(*argv, **options)
         settings = options["env"]
         create_repository(Path(settings["RESTIC_REPOSITORY"]), settings["RESTIC_PASSWORD"])

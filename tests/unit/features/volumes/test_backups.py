@@ -15,7 +15,7 @@ from swarmlet.agent.volumes import stamps
 from swarmlet.engine.core.volumes import hidden_data_warnings
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import VerifyBackup, VolumeOutdated
-from swarmlet.features.volumes.node import backups, files, quiesce, restic, storage
+from swarmlet.features.volumes.node import expiry, files, quiesce, restic, storage
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.retention import Retention
@@ -83,12 +83,12 @@ async def node(tmp_path, monkeypatch):
 
 def with_restic(change):
     """Route each restic run through ``change``, which gets its arguments and the real call."""
-    run = restic.Repository._run
+    run = restic.Repository.run
 
     async def changed(repository, *argv, **options):
         return await change(argv, lambda: run(repository, *argv, **options))
 
-    return mock.patch.object(restic.Repository, "_run", changed)
+    return mock.patch.object(restic.Repository, "run", changed)
 
 
 @needs_restic
@@ -222,7 +222,7 @@ async def test_a_recreated_volumes_backup_does_not_expire_those_of_the_old_volum
 def test_backups_of_a_discarded_new_volume_do_not_expire_those_of_the_old_one():
     marks = [False, True, True, False]
     listed = [restic.Backup(str(n), n, ("a",), None, 0, mark) for n, mark in enumerate(marks)]
-    assert backups.expired(listed, ["a"], Retention(last=2), 0) == set()
+    assert expiry.expired(listed, ["a"], Retention(last=2), 0) == set()
 
 
 @needs_restic
@@ -240,14 +240,14 @@ def test_backups_after_one_that_is_dated_in_the_future_are_kept_by_their_true_da
     earlier_volume = restic.Backup("0", 365 * day, ("a",), None)
     since = earlier_volume.rank + 1
     own = [restic.Backup(str(n), n * day, ("a",), None, since + n) for n in range(1, 5)]
-    assert backups.expired([earlier_volume, *own], ["a"], Retention(days=3), since) == {"1"}
+    assert expiry.expired([earlier_volume, *own], ["a"], Retention(days=3), since) == {"1"}
 
 
 def test_a_clock_that_is_behind_does_not_displace_the_backup_of_an_earlier_month():
     day = 86_400 * SECOND
     january, february = (restic.Backup(str(n), n * day, ("a",), None) for n in (30, 58))
     misdated = restic.Backup("misdated", 18 * day, ("a",), None, february.rank + SECOND)
-    assert backups.expired([january, february, misdated], ["a"], Retention(months=2), 0) == set()
+    assert expiry.expired([january, february, misdated], ["a"], Retention(months=2), 0) == set()
 
 
 def test_the_time_for_restic_does_not_depend_on_the_time_zone(monkeypatch):
@@ -262,7 +262,7 @@ def test_the_time_for_restic_does_not_depend_on_the_time_zone(monkeypatch):
 def test_a_backup_that_is_the_last_one_of_another_volume_does_not_expire():
     saved = [("a", "logs"), ("a", "logs"), ("a",), ("b",), ("a",)]
     listed = [restic.Backup(str(n), n, names, None) for n, names in enumerate(saved)]
-    assert backups.expired(listed, ["a"], Retention(last=1), 0) == {"0", "2"}
+    assert expiry.expired(listed, ["a"], Retention(last=1), 0) == {"0", "2"}
 
 
 @needs_restic

@@ -18,7 +18,7 @@ from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
-from swarmlet.features.volumes.node import backups, files, quiesce, restic
+from swarmlet.features.volumes.node import expiry, files, quiesce, restic
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
@@ -415,7 +415,7 @@ async def test_a_backup_does_not_overwrite_an_archive(node):
 )
 def test_retention_counts_and_deletes_only_the_backups_of_its_own_volume(saved, since, expired):
     listed = [restic.Backup(str(n), n, (name,), None) for n, name in enumerate(saved)]
-    assert backups.expired(listed, ["a", "b"], Retention(last=2), since) == expired
+    assert expiry.expired(listed, ["a", "b"], Retention(last=2), since) == expired
 
 
 @pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")

@@ -1,0 +1,74 @@
+"""``backup now`` for managers of 0.5, which take one request for each volume."""
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+
+from swarmlet.cli.app import App
+from swarmlet.cli.cluster_backups.watch import PATH, BackupWatch
+from swarmlet.cli.common.output import count_of
+from swarmlet.client.api import RemoteError, quote_segment
+from swarmlet.model.json_types import Json
+from swarmlet.model.paths import name_first
+from swarmlet.runtime.plain_text import one_line
+
+
+def back_up_all(app: App, watch: BackupWatch, overview: Json, *, detach: bool) -> None:
+    names = [volume["Names"][0] for volume in overview["Volumes"] if volume["HasPlace"]]
+    busy = [] if detach else _busy_volumes(overview)
+    requests = _request_volumes(app, watch, (name for name in names if name not in busy))
+    if not detach:
+        _await_volumes(app, watch, requests)
+    if busy:
+        _await_idle(app, watch, busy)
+        _await_volumes(app, watch, _request_volumes(app, watch, busy))
+    # Last, so that the saved state knows the backups of the volumes.
+    number = app.client.post(f"{PATH}/now")["Number"]
+    if not detach:
+        watch.await_state(number)
+
+
+def _busy_volumes(overview: Json) -> list[str]:
+    return [v["Names"][0] for v in overview["Volumes"] if v["HasPlace"] and v["IsBusy"]]
+
+
+def _request_volumes(app: App, watch: BackupWatch, names: Iterable[str]) -> dict[str, str]:
+    """Request backups, and return the ID of each request that was not refused."""
+    requests = {}
+    for name in names:
+        path = f"/swarmlet/volumes/{quote_segment(name)}/backup"
+        try:
+            requests[name] = str(app.client.post(path, {})["ID"])
+        except RemoteError as error:
+            watch.fail(f"volume {name}", error.message)
+    return requests
+
+
+def _await_idle(app: App, watch: BackupWatch, names: Sequence[str]) -> None:
+    """Wait for earlier requests. A backup among them may lack the latest writes."""
+    with app.note_if_slow(f"waiting for an earlier request for {name_first(names)} …"):
+        for overview in watch.overviews():
+            if set(names).isdisjoint(_busy_volumes(overview)):
+                return
+
+
+def _await_volumes(app: App, watch: BackupWatch, requests: dict[str, str]) -> None:
+    """Report each backup when it ends. The leader takes them in an order of its own."""
+    waiting = deque(requests)
+    if not waiting:
+        return
+
+    def read() -> Json:
+        name = waiting[0]
+        return app.client.get(f"/swarmlet/volumes/{quote_segment(name)}/requests/{requests[name]}")
+
+    with app.note_if_slow(f"backing up {count_of(len(waiting), 'volume')} …"):
+        for status in watch.poll(read):
+            name = waiting.popleft()
+            if status["State"] == "running":
+                waiting.append(name)
+            elif status["State"] == "done":
+                app.note(one_line(f"volume {name}: {status['Message']}"))
+            else:
+                watch.fail(f"volume {name}", status["Message"])
+            if not waiting:
+                return

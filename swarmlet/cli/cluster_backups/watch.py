@@ -1,0 +1,97 @@
+"""Follows the backups and the checks that the leader carries out, and reports each."""
+
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import poll
+from swarmlet.cli.errors import CliError, DidNotConverge
+from swarmlet.model.json_types import Json
+from swarmlet.runtime.plain_text import one_line
+
+PATH: Final = "/swarmlet/cluster-backups"
+STATE: Final = "the state"
+
+
+class BackupWatch:
+    """A part that fails is reported and added to ``failed``, and the others go on."""
+
+    def __init__(self, app: App, limit: float | None) -> None:
+        self.failed: list[str] = []
+        self._app = app
+        self._deadline = None if limit is None else app.monotonic() + limit
+
+    def fail(self, part: str, reason: str) -> None:
+        self._app.warn(f"{part}: {reason}")
+        self.failed.append(part)
+
+    def poll(self, read: Callable[[], Json], work: str = "backup") -> Iterator[Json]:
+        app = self._app
+        limit = None if self._deadline is None else self._deadline - app.monotonic()
+        yield from poll(app, read, limit)
+        raise DidNotConverge(
+            f"the {work} has not finished, and continues", advice="swarmlet backup ls shows it"
+        )
+
+    def overviews(self, work: str = "backup") -> Iterator[Json]:
+        return self.poll(lambda: self._app.client.get(PATH), work)
+
+    def await_all(self, request: Json) -> None:
+        """Report each volume's backup when it ends, then the state's."""
+        reported: set[str] = set()
+        known: set[str] = set()
+        with self._app.note_if_slow("backing up the volumes; Ctrl-C does not stop that …"):
+            for overview in self.overviews():
+                volumes = [volume for volume in overview["Volumes"] if volume["HasPlace"]]
+                # A volume that is deployed meanwhile is no part of the request.
+                known = known or {name for volume in volumes for name in volume["Names"]}
+                volumes = [volume for volume in volumes if not known.isdisjoint(volume["Names"])]
+                for volume in volumes:
+                    if not volume["IsAwaited"] and reported.isdisjoint(volume["Names"]):
+                        reported.update(volume["Names"])
+                        self._report_volume(volume, request["Index"])
+                if not any(volume["IsAwaited"] for volume in volumes):
+                    break
+        self.await_state(request["Number"])
+
+    def _report_volume(self, volume: Json, index: int) -> None:
+        title = f"volume {volume['Names'][0]}"
+        last = volume["Last"]
+        if last is None or last["Index"] < index:
+            self.fail(title, volume["Status"] or "its backup was cancelled")
+        elif last["Failed"]:
+            self.fail(title, last["Message"])
+        else:
+            self._app.note(one_line(f"{title}: {last['Message']}"))
+
+    def await_state(self, number: int) -> None:
+        with self._app.note_if_slow("saving the state and the images …"):
+            states = (overview.get("State") for overview in self.overviews())
+            state = next(state for state in states if not state or state["Answered"] >= number)
+        if not state:
+            raise CliError("the cluster's backups were turned off meanwhile")
+        if state["Error"]:
+            self.fail(STATE, state["Error"])
+        else:
+            images = f"{state['Images']} stored image{'' if state['Images'] == 1 else 's'}"
+            self._app.note(f"state and {images}: backed up to {state['Repository']}")
+
+    def await_checks(self) -> None:
+        """Report the result of each repository's check, when all have ended that can."""
+        with self._app.note_if_slow("checking the backups …"):
+            lists = (overview["Repositories"] for overview in self.overviews("check"))
+            repositories = next(each for each in lists if not any(map(_is_coming, each)))
+        for repository in repositories:
+            place = repository["Repository"]
+            if repository["IsAwaited"]:
+                self.fail(place, f"not checked, because {repository['Obstacle']}")
+            elif repository["Problem"]:
+                self._app.warn(f"{repository['Problem']}; {repository['Advice']}")
+                self.failed.append(place)
+            else:
+                self._app.note(f"{place}: no file is missing, and the data that was read is whole")
+
+
+def _is_coming(repository: Json) -> bool:
+    """Whether a requested check of a repository will end without anybody's help."""
+    return bool(repository["IsAwaited"] and not repository["Obstacle"])

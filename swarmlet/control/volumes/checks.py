@@ -1,0 +1,261 @@
+"""When a backup repository is checked, and what follows from a check (docs/design/backups.md).
+
+One check serves all volumes in a repository. Whichever of their groups is free first runs it.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.control.volumes import settings
+from swarmlet.model.cron import NEVER
+from swarmlet.model.volumes.checks import (
+    SHARES,
+    CheckOrder,
+    Damage,
+    RepositoryCheck,
+    check_key,
+)
+from swarmlet.model.volumes.records import BackupRecord, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import OperationKind as Kind
+from swarmlet.model.volumes.requests import VolumeReply
+from swarmlet.runtime.clock import SECOND, Instant, remaining
+from swarmlet.state import formats
+from swarmlet.state.commands import PutRepositoryCheck
+from swarmlet.state.repositories import LOCK_LIFETIME, check_of
+from swarmlet.state.store import StoreView
+
+#: The time between two scheduled checks.
+PERIOD: Final = 24 * 3600 * SECOND
+
+#: The backoff after a check without a verdict triples up to MAX_RETRY: each try may download data.
+FIRST_RETRY: Final = 20 * SECOND
+MAX_RETRY: Final = 3600 * SECOND
+
+_MAX_GIVEN_UP: Final = 1000
+
+
+def are_on(view: StoreView) -> bool:
+    """Whether repositories are checked. A check may write, and would hold up a recovery."""
+    return view.format >= formats.V0_6 and not (view.is_rehearsal or view.is_recovering)
+
+
+def usual_record(view: StoreView, group: VolumeGroup) -> BackupRecord | None:
+    """A group's record of the repository from which a restore would take it."""
+    return group.backup_record(settings.usual_place(view, group)) if group.backups else None
+
+
+def usual_check(view: StoreView, group: VolumeGroup) -> RepositoryCheck | None:
+    record = usual_record(view, group)
+    return check_of(view, record.repository, record.repository_id) if record else None
+
+
+def users_of(view: StoreView, check: RepositoryCheck) -> list[tuple[VolumeGroup, BackupRecord]]:
+    """The groups that rely on a repository, each with its record of it."""
+    records = ((group, usual_record(view, group)) for group in view.volumes.ordered())
+    return [
+        (group, record)
+        for group, record in records
+        if record and check_key(record.repository, record.repository_id) == check.key
+    ]
+
+
+def lost_hosts(view: StoreView, now: Instant) -> dict[str, Instant]:
+    """The names of lately lost machines, each with the time until which its locks are abandoned."""
+    down = [node for node in view.nodes() if node.id in view.down_nodes()]
+    lost_at = {**view.removed_hosts, **{node.hostname: node.status.since for node in down}}
+    present = {node.hostname for node in view.nodes() if node.id not in view.down_nodes()}
+    return {
+        # A new machine may have got the name, and its later locks count.
+        hostname: at if hostname in present else Instant(NEVER)
+        for hostname, at in lost_at.items()
+        if abs(now - at) < LOCK_LIFETIME
+    }
+
+
+# --- before a check -------------------------------------------------------------------------------
+
+
+def time_until_check(check: RepositoryCheck, now: Instant) -> int:
+    """How long the next check of a repository waits; 0 if it is due."""
+    if check.requested > check.answered:
+        return 0
+    if check.failures:
+        backoff = min(FIRST_RETRY * 3 ** min(check.failures - 1, 10), MAX_RETRY)
+        return remaining(check.failed_at, backoff, now)
+    return remaining(check.scheduled_at, PERIOD, now)
+
+
+def _reads_data(check: RepositoryCheck, now: Instant) -> bool:
+    """Only once a day, so that the cost does not grow with the number of checks."""
+    return not remaining(check.scheduled_at, PERIOD, now)
+
+
+def order(
+    check: RepositoryCheck,
+    began_at: Instant,
+    expected: Iterable[tuple[tuple[str, ...], Sequence[str]]],
+) -> CheckOrder:
+    """What a check is to do. ``expected`` has the IDs of the backups of each group of volumes."""
+    return CheckOrder(
+        repository_id=check.repository_id,
+        share=check.shares_read % SHARES + 1 if _reads_data(check, began_at) else 0,
+        altered=check.altered,
+        expected=tuple((names, still_missed(check, idents)) for names, idents in expected),
+        to_forget=check.to_forget,
+    )
+
+
+def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) -> CheckOrder:
+    users = users_of(view, check)
+    expected = [
+        (group.names, record.kept)
+        for group, record in users
+        # The backups of a removed service are its former owner's to remove, with restic.
+        if record.names == group.names and settings.is_backed_up_to(view, group, check.repository)
+    ]
+    refuted = {group.failed_id for group, _ in users} - {""}
+    verified = {group.verified_id for group, _ in users} - refuted - {""}
+    return replace(
+        order(check, began_at, expected),
+        refuted=tuple(sorted(refuted)),
+        verified=tuple(sorted(verified)),
+    )
+
+
+def still_missed(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str, ...]:
+    """Those of some backups whose absence would be damage."""
+    return tuple(ident for ident in idents if ident not in check.given_up)
+
+
+def requested(view: StoreView, check: RepositoryCheck) -> RepositoryCheck:
+    """Call for a check out of turn. One that has already begun does not count."""
+    return replace(check, requested=view.index + 1)
+
+
+def requested_by_user(view: StoreView, check: RepositoryCheck, *, forgets: bool) -> RepositoryCheck:
+    """Call for the next scheduled check now; it ``forgets`` what is known to be damaged by now."""
+    if forgets and check.damage:
+        check = replace(check, to_forget=tuple(backup.id for backup in check.damage.backups))
+    return replace(requested(view, check), scheduled_at=Instant(0))
+
+
+# --- after a check --------------------------------------------------------------------------------
+
+
+def after_failure(check: RepositoryCheck, began: int, error: str, now: Instant) -> RepositoryCheck:
+    """The record after a check without a verdict. It ``began`` at this index of the log."""
+    return replace(
+        check,
+        answered=began,
+        # Consent must not outlast its command: by the next try, the files may be on their way back.
+        to_forget=check.to_forget if check.requested > began else (),
+        error=error,
+        failed_at=now,
+        failures=check.failures + 1,
+    )
+
+
+def after_verdict(
+    check: RepositoryCheck, began: int, began_at: Instant, found: Damage | None
+) -> RepositoryCheck:
+    """The record after a check that has found some damage, or none."""
+    if _reads_data(check, began_at):
+        check = replace(check, scheduled_at=began_at, shares_read=check.shares_read + 1)
+    is_asked_again = check.requested > began
+    listed = {backup.id for backup in found.backups} if found else set()
+    before = {backup.id: backup for backup in check.damage.backups} if check.damage else {}
+    given_up = [ident for ident in check.to_forget if ident not in listed]
+    backups = []
+    for backup in found.backups if found else ():
+        missed_at = backup.missed_at and (before.get(backup.id, backup).missed_at or began_at)
+        # Nothing brings such a backup back, and its owner may have removed it with restic.
+        if missed_at and began_at - missed_at >= PERIOD:
+            given_up.append(backup.id)
+        else:
+            backups.append(replace(backup, missed_at=Instant(missed_at)))
+    if found and found.backups and not (backups or found.altered):
+        found = None
+    return replace(
+        check,
+        checked_at=began_at,
+        answered=began,
+        damage=found and replace(found, backups=tuple(backups)),
+        to_forget=check.to_forget if is_asked_again else (),
+        given_up=tuple(dict.fromkeys((*check.given_up, *given_up)))[-_MAX_GIVEN_UP:],
+        error="",
+        failures=0,
+    )
+
+
+def newly_damaged(before: RepositoryCheck, after: RepositoryCheck) -> set[str] | None:
+    """The volumes that one more backup may mend; None if a check has found nothing new."""
+    if after.damage is None:
+        return None
+    # Once an altered file is out of the way, its data can be saved again.
+    is_unblocked = bool(set(before.altered) - set(after.altered))
+    fresh = [b for b in after.damage.backups if is_unblocked or not before.is_lost(b.id)]
+    return {name for backup in fresh for name in backup.names} if fresh else None
+
+
+def after_use(
+    view: StoreView, check: RepositoryCheck, found: Damage | None, *, needs_check: bool
+) -> RepositoryCheck:
+    """The record after a backup or a restore has met damage, or a backup has passed its check."""
+    if check.damage is None:
+        is_news = found is not None
+        check = replace(check, damage=found)
+    elif found is None:
+        is_news = True  # only a check of its own ends the alarm
+    else:
+        altered = tuple(dict.fromkeys(check.altered + found.altered))
+        is_news = altered != check.altered
+        check = replace(check, damage=replace(check.damage, altered=altered))
+    return requested(view, check) if is_news or needs_check else check
+
+
+def after_backup(
+    view: StoreView,
+    check: RepositoryCheck,
+    found: Damage | None,
+    now: Instant,
+    *,
+    needs_check: bool,
+) -> RepositoryCheck:
+    if not check.version:  # the backup has just checked it, and it has no old data yet
+        check = replace(check, checked_at=now, scheduled_at=now)
+    # A store that failed the last check answers again, so that alarm need not wait for its retry.
+    return after_use(view, check, found, needs_check=needs_check or bool(check.failures))
+
+
+def conclude(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+) -> list[PutRepositoryCheck]:
+    """The command that records what an operation has learnt about its repository, if anything.
+
+    ``group`` already has the operation's result.
+    """
+    if view.format < formats.V0_6 or op.backup is None:
+        return []
+    if original := op.backup.sources.get(op.names[0]):  # a restore under another name
+        group = view.volumes.get(original) or group
+    record = group.backup_record(op.backup.repository)
+    if record is None or record != usual_record(view, group):
+        return []
+    old = check_of(view, record.repository, record.repository_id)
+    new = old
+    heals: list[str] = []
+    if op.kind is Kind.CHECK and reply.error:
+        new = after_failure(old, op.attempt, reply.error, now)
+    elif op.kind is Kind.CHECK:
+        new = after_verdict(old, op.attempt, op.data_at, reply.damage)
+        names = newly_damaged(old, new) or set()
+        heals = [user.id for user, _ in users_of(view, new) if not names.isdisjoint(user.names)]
+    elif op.kind is Kind.BACKUP and not reply.error:
+        new = after_backup(view, old, reply.damage, now, needs_check=reply.needs_check)
+    elif reply.damage:
+        new = after_use(view, old, reply.damage, needs_check=op.kind is not Kind.BACKUP)
+    elif (before := view.volumes.get(group.id)) and before.failed_id != group.failed_id:
+        new = requested(view, old)  # it notes that in the repository, where a new cluster looks
+    return [] if new == old else [PutRepositoryCheck(check=new, heals=tuple(heals))]

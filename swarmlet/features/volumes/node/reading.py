@@ -1,0 +1,73 @@
+"""Finds the backup of a volume that a request means, and explains why it cannot be read."""
+
+from collections.abc import AsyncGenerator, Collection
+from contextlib import asynccontextmanager
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.messages import RepositoryDamaged
+from swarmlet.features.volumes.node import damage, files
+from swarmlet.features.volumes.node.restic import Backup, Repository
+from swarmlet.model.volumes import choice
+from swarmlet.model.volumes.checks import Damage
+
+
+class BackupReader:
+    """The backups of one volume in a repository. Methods raise SwarmletError or OSError."""
+
+    def __init__(self, repository: Repository, name: str, work_folder: damage.WorkFolder) -> None:
+        self._repository = repository
+        self._name = name
+        self._work_folder = work_folder
+        self._backups: list[Backup] = []
+
+    async def choose(self, ident: str, *, is_used: bool, refuted: Collection[str] = ()) -> Backup:
+        """The backup with this ID, or the latest for "". It ``is_used``, or only verified."""
+        own = [b for b in await self._repository.backups() if self._name in b.names]
+        listed = choice.with_refuted([backup.listed for backup in own], refuted)
+        self._backups = [
+            b._replace(failure=entry.failure) for b, entry in zip(own, listed, strict=True)
+        ]
+        if self._repository.unreadable and not ident:
+            raise self._unknown_latest()
+        chosen = choice.named(self._name, listed, ident)
+        if is_used and not ident:
+            choice.require_clear_latest(listed)
+        return self._backups[listed.index(chosen)]
+
+    def _unknown_latest(self) -> RepositoryDamaged:
+        reason = f"the store has altered the file of snapshot {self._repository.unreadable[0][:8]}"
+        whole = self._backups[-1] if self._backups else None
+        message = f"{reason}, which may be the latest backup; {_way_to(whole, 'can be listed')}"
+        return RepositoryDamaged(message, Damage(reason=reason))
+
+    @asynccontextmanager
+    async def explaining(self, backup: Backup) -> AsyncGenerator[None]:
+        """If the block fails because a backup is damaged, name the newest one that is whole."""
+        try:
+            yield
+        except files.ProgramFailed as exc:
+            others = {
+                other.id: other
+                for other in self._backups
+                # The backups of another volume with this name are no substitute.
+                if other.is_of_new_volume == backup.is_of_new_volume
+                if other != backup and not other.failure
+            }
+            try:
+                found, ident = await damage.newest_whole(
+                    self._repository, exc, backup.id, list(others), self._work_folder
+                )
+            except (FailedPrecondition, OSError):
+                raise exc from None  # why the search has failed too says less
+            title = choice.title_of(backup.listed)
+            way = _way_to(others.get(ident), "is whole")
+            raise RepositoryDamaged(
+                f"backup {title} is damaged: {found.reason}; {way}", found
+            ) from exc
+
+
+def _way_to(backup: Backup | None, quality: str) -> str:
+    if backup is None:
+        return f"no other backup of the volume {quality}"
+    title = choice.title_of(backup.listed)
+    return f"the newest backup that {quality} is {title}: use --backup {backup.id[:8]}"

@@ -1,0 +1,70 @@
+"""Stores the checks of backup repositories, and the backups that volumes owe."""
+
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.model.objects import Node
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.checks import RepositoryCheck, check_key
+from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import STALE, Outcome, PutRepositoryCheck, RequestVolumeBackups
+from swarmlet.state.store import Store, StoreView, applies
+from swarmlet.state.volumes import group_labels
+
+#: A lost machine matters to a repository for this long. restic itself drops a lock that nobody has
+#: renewed for 30 minutes.
+LOCK_LIFETIME: Final = 3600 * SECOND
+
+
+def check_of(view: StoreView, repository: str, repository_id: str) -> RepositoryCheck:
+    """The checks of a repository; an empty record before the first."""
+    stored = view.repository_checks.get(check_key(repository, repository_id))
+    return stored or RepositoryCheck(repository=repository, repository_id=repository_id)
+
+
+def _owe_backups(store: Store, groups: Iterable[VolumeGroup]) -> None:
+    """Have those groups backed up soon that have data, and whose settings name a place."""
+    for group in groups:
+        if group.has_data and labels.REPOSITORY.name in group_labels(store, group):
+            owing = replace(group, owed_since=store.index, version=store.index)
+            store.replace_volumes([group], [owing])
+
+
+def note_removed_host(store: Store, node: Node, now: Instant) -> None:
+    """Remember the name of a removed node, whose lock may still be in a repository."""
+    if store.effective_format < formats.V0_6:
+        return
+    for hostname, removed_at in sorted(store.removed_hosts.items()):
+        if now - removed_at > LOCK_LIFETIME:
+            store.delete(store.removed_hosts, hostname)
+    if node.hostname and (store.cluster_backups or store.volumes):
+        store.put(store.removed_hosts, node.hostname, now)
+
+
+@applies
+def _request_backups(store: Store, command: RequestVolumeBackups, _now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_6:
+        return STALE
+    _owe_backups(store, store.volumes.ordered())
+    return None
+
+
+@applies
+def _put_check(store: Store, command: PutRepositoryCheck, _now: Instant) -> Outcome:
+    new = command.check
+    old = check_of(store, new.repository, new.repository_id)
+    if store.effective_format < formats.V0_6 or new.version != old.version:
+        return STALE
+    groups = store.volumes.ordered()
+    in_use = {check_key(r.repository, r.repository_id) for group in groups for r in group.backups}
+    if settings := store.cluster_backups:
+        in_use.add(check_key(settings.cluster_repository, settings.cluster_repository_id))
+    for key in sorted(store.repository_checks.keys() - in_use - {new.key}):
+        store.delete(store.repository_checks, key)
+    store.put(store.repository_checks, new.key, replace(new, version=store.index))
+    _owe_backups(store, (group for group in groups if group.id in command.heals))
+    return None
