@@ -70,13 +70,20 @@ class ImagePuller:
         image = task.spec.container.image
         async with self._locks.setdefault(image, trio.Lock()), self._limit:
             if refresh and await self.may_be_outdated(task):
-                await self._pull(image, task)
+                await self._pull(image, task.registry_auth, task.task_id)
             elif await self._inspect(await self.engine_name(task)):
                 return
             elif not await self._pull_from_store(task):
-                await self._pull(image, task)
+                await self._pull(image, task.registry_auth, task.task_id)
             if "@" not in image:
                 self._refreshed[task.service_id] = task.spec
+
+    async def describe(self, image: str, login: str) -> Json:
+        """The engine's description of an image, pulled if it is missing. Raises SwarmletError."""
+        async with self._locks.setdefault(image, trio.Lock()), self._limit:
+            if not await self._inspect(image):
+                await self._pull(image, login)
+            return await self._engine.image(image)
 
     async def may_be_outdated(self, task: Assignment) -> bool:
         """Whether the engine has a task's tag from its registry, but from before this version."""
@@ -127,16 +134,14 @@ class ImagePuller:
         log.info("image-pulled", image=image, source="store")
         return True
 
-    async def _pull(self, image: str, task: Assignment) -> None:
+    async def _pull(self, image: str, login: str, task_id: str = "") -> None:
         before = await self._inspect(image)
         patience = REFRESH_PATIENCE if before else None
         try:
             async with self._recording(image, before):
-                digest = await self._engine.pull(
-                    image, auth=task.registry_auth, begin_within=patience
-                )
+                digest = await self._engine.pull(image, auth=login, begin_within=patience)
         except (EngineError, NotFound) as exc:
-            log.info("pull-failed", image=image, task=task.task_id, reason=exc.message)
+            log.info("pull-failed", image=image, task=task_id, reason=exc.message)
             if not await self._inspect(image):
                 # Name the missing image first, then the registry's error.
                 raise EngineError(f"No such image: {image}: {exc.message}", status=404) from exc

@@ -8,7 +8,7 @@ unless the tag may stand for a new release.
 import re
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final, NamedTuple
 from urllib.parse import quote
 
@@ -31,6 +31,8 @@ RegistryHeaders = Mapping[str, str]
 REGISTRY_TIMEOUT: Final = 5.0
 #: The maximum number of concurrent requests; more than a typical stack has images.
 AT_ONCE: Final = 32
+#: Timeout in seconds for a look-up that pulls the image. The manager gives up before.
+_PULL_TIMEOUT: Final = 660.0
 
 _DIGEST: Final = re.compile(r"[a-z0-9]+(?:[.+_-][a-z0-9]+)*:[0-9a-fA-F]{32,}")
 
@@ -63,6 +65,16 @@ class UnresolvedImage(NamedTuple):
 
 
 DigestResult = PinnedImage | UnresolvedImage
+
+
+class VolumesAnswer(NamedTuple):
+    """The ``VOLUME`` paths of an image, or None and the reason why they are unknown.
+
+    There is no reason if the manager is too old for the question, or the image is not the caller's.
+    """
+
+    volumes: list[str] | None
+    reason: str = ""
 
 
 def is_pinned(image: str) -> bool:
@@ -145,19 +157,38 @@ def declared_volumes(
     """The ``VOLUME`` paths of those images that the cluster finds. See :func:`resolve_digests`."""
 
     def ask(image: str) -> list[str] | None:
-        query = {"image": image, **queries.get(image, {})}
-        try:
-            answer = app.client.call(
-                "GET", "/swarmlet/images/volumes", query=query, headers=images[image]
-            )
-        except RemoteError:  # an older manager, or an image that the deployment will refuse
-            return None
-        volumes: list[str] | None = answer["Volumes"]
-        return volumes
+        return _ask_for_volumes(app.client, image, images[image], queries.get(image, {})).volumes
 
     with ThreadPoolExecutor(max_workers=AT_ONCE) as pool:
         found = dict(zip(images, pool.map(ask, images), strict=True))
     return {image: volumes for image, volumes in found.items() if volumes is not None}
+
+
+def insist_on_volumes(
+    app: App, image: str, headers: RegistryHeaders, query: Mapping[str, str]
+) -> VolumesAnswer:
+    """Ask for one image's ``VOLUME`` paths, and wait for the ``pull`` that the query may allow."""
+    with (
+        closing(app.client_with_timeout(timeout=_PULL_TIMEOUT)) as client,
+        app.note_if_slow(f"fetching {image.partition('@')[0]}, to see which volumes it declares"),
+    ):
+        return _ask_for_volumes(client, image, headers, query)
+
+
+def _ask_for_volumes(
+    client: Client, image: str, headers: RegistryHeaders, query: Mapping[str, str]
+) -> VolumesAnswer:
+    try:
+        answer = client.call(
+            "GET", "/swarmlet/images/volumes", query={"image": image, **query}, headers=headers
+        )
+    except RemoteError as error:
+        # An older manager, or an image that the deployment will refuse.
+        is_no_failure = error.status < 500 or error.status == 501
+        return VolumesAnswer(None, "" if is_no_failure else error.message)
+    if answer["Volumes"] is None:
+        return VolumesAnswer(None, answer.get("Reason") or "no registry and no node has answered")
+    return VolumesAnswer(answer["Volumes"])
 
 
 def require_no_release(

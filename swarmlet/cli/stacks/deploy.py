@@ -159,7 +159,7 @@ def deploy_stack(
     planned = changes.desired_services(
         stack.services, existing, built, images.answers, images.logins
     )
-    loaded = with_image_volumes(app, loaded, name, planned)
+    loaded = with_image_volumes(app, loaded, name, planned, options)
     stack = loaded.stack
     in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
     current = {key: service.details.spec for key, service in existing.items()}

@@ -4,25 +4,44 @@ This is the last part of the rewrite, since only a look-up or a build tells whic
 """
 
 import copy
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import decode
 from swarmlet.cli.service import registry
+from swarmlet.cli.stacks import meaning
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.errors import FailedPrecondition
 from swarmlet.model.json_types import Json
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import POLICY
+from swarmlet.stack.compose.mount_items import clean_path
 
 
 def with_image_volumes(
-    app: App, loaded: LoadedStack, stack: str, desired: Mapping[str, DesiredService]
+    app: App,
+    loaded: LoadedStack,
+    stack: str,
+    desired: Mapping[str, DesiredService],
+    options: DeployOptions,
 ) -> LoadedStack:
-    """``desired`` has the stack's services with their digests and logins."""
+    """``desired`` has the stack's services with their digests and logins.
+
+    Raises FailedPrecondition if a service could lose the data at a ``VOLUME``.
+    """
     if loaded.rewrite_with is None:
         return loaded
     known = {name: service for name, service in desired.items() if not service.is_unbuilt}
     logins = {_image_to_run(service): service.headers for service in known.values()}
     declared = registry.declared_volumes(app, logins)
+    changing = {name: service for name, service in known.items() if _follows_file(service, options)}
+    # An import has read the volumes in the project's own engine.
+    if not (options.dry or options.imported):
+        declared |= _find_out(app, changing.values(), declared, options)
     rewritten, decisions = loaded.rewrite_with(
         {
             name.removeprefix(f"{stack}_"): declared[image]
@@ -30,11 +49,102 @@ def with_image_volumes(
             if (image := _image_to_run(service)) in declared
         }
     )
+    by_name = {spec["Name"]: spec for spec in rewritten.services}
+    for name, service in changing.items():
+        _require_no_covered_data(app, service, decode(by_name[name], ServiceSpec))
     for line in decisions:
         app.note(line)
-    by_name = {spec["Name"]: spec for spec in rewritten.services}
     services = [_with_mounts_of(spec, by_name[spec["Name"]]) for spec in loaded.stack.services]
     return loaded._replace(stack=loaded.stack._replace(services=services))
+
+
+def _follows_file(service: DesiredService, options: DeployOptions) -> bool:
+    treatment = options.treatments.get(service.spec.name, Treatment.UPDATE)
+    return service.existing is None or not treatment.keeps_settings
+
+
+def _find_out(
+    app: App,
+    services: Collection[DesiredService],
+    declared: Collection[str],
+    options: DeployOptions,
+) -> dict[str, list[str]]:
+    """The ``VOLUME``s of the new images that are not ``declared``, for which an engine pulls them.
+
+    Without its volume, a service would keep its data in a container, and lose it with that.
+    """
+    found: dict[str, list[str]] = {}
+    answers: dict[str, registry.VolumesAnswer] = {}
+    for service in services:
+        image = _image_to_run(service)
+        if image in declared or _keeps_its_image(service):
+            continue
+        name = service.spec.name
+        if image not in answers:
+            is_never_pulled = name in options.known_images and options.known_images[name] is None
+            query = {} if is_never_pulled else {"pull": "1"}
+            if service.existing:
+                query["service"] = service.existing.details.id  # for its stored login
+            answers[image] = registry.insist_on_volumes(app, image, service.headers, query)
+        volumes, reason = answers[image]
+        if volumes is not None:
+            found[image] = volumes
+        elif reason:
+            _report_unknown(app, service, reason)
+    return found
+
+
+def _keeps_its_image(service: DesiredService) -> bool:
+    """Such a service keeps its volumes too, so it can be deployed while its registry is away."""
+    if service.existing is None:
+        return False
+    if isinstance(service.digest, registry.PinnedImage):
+        return service.digest.image == _image_of(service.existing.details.spec)
+    return service.has_same_image
+
+
+def _report_unknown(app: App, service: DesiredService, reason: str) -> None:
+    """Refuse an image that a node may well get and run. One that nobody has may be loaded later."""
+    name = service.spec.name
+    image = _image_of(service.spec)
+    answer = service.digest
+    if answer is not None and (isinstance(answer, registry.PinnedImage) or answer.is_in_registry):
+        raise FailedPrecondition(
+            f"cannot find out which volumes {image} declares, so service {name} could lose its "
+            f"data; nothing was deployed: {reason}",
+            advice=f"try again later, or run docker pull {_image_to_run(service)} on a node first",
+        )
+    app.warn(
+        f"service {name} gets no volume for a VOLUME of {image}, which cannot be read ({reason}); "
+        "deploy again when the image is there, before the service gets data"
+    )
+
+
+def _require_no_covered_data(app: App, service: DesiredService, new: ServiceSpec) -> None:
+    """Refuse to put an empty volume where a task has data, since it began without that volume."""
+    if service.existing is None:
+        return
+    old = service.existing.details.spec
+    added = _targets(new) - _targets(service.spec) - _targets(old)
+    if not added or AS_COMPOSE_LABEL not in old.labels or not meaning.has_process(app, new.name):
+        return
+    running = _image_of(old)
+    declared = registry.declared_volumes(app, {running: service.headers}).get(running, added)
+    if paths := sorted(added.intersection(map(clean_path, declared))):
+        raise FailedPrecondition(
+            f"service {new.name} was deployed without a volume at {', '.join(paths)}, and would "
+            "not find the data that it has there; nothing was deployed",
+            advice=f"save what you need with swarmlet cp {new.name}:{paths[0]} FOLDER, then run "
+            f"swarmlet stop {new.name}, deploy again, and copy it back",
+        )
+
+
+def _targets(spec: ServiceSpec) -> set[str]:
+    return {clean_path(mount.target) for mount in spec.task_template.container.mounts}
+
+
+def _image_of(spec: ServiceSpec) -> str:
+    return spec.task_template.container.image
 
 
 def _image_to_run(service: DesiredService) -> str:
@@ -44,7 +154,7 @@ def _image_to_run(service: DesiredService) -> str:
     spec = (
         service.existing.details.spec if service.existing and service.has_digest else service.spec
     )
-    return spec.task_template.container.image
+    return _image_of(spec)
 
 
 def _with_mounts_of(spec: Json, other: Json) -> Json:

@@ -28,7 +28,7 @@ def require_same_data(app: App, desired: Specs, current: Specs) -> None:
         if (AS_COMPOSE_LABEL in old.labels) == (AS_COMPOSE_LABEL in new.labels):
             continue
         paths = sorted({path for path, *_ in _storage(old) ^ _storage(new)})
-        if paths and _has_process(app, name):
+        if paths and has_process(app, name):
             option = "--as-compose" if AS_COMPOSE_LABEL in new.labels else "--no-as-compose"
             raise FailedPrecondition(
                 f"with {option}, service {name} would not find the data that it has at "
@@ -38,7 +38,8 @@ def require_same_data(app: App, desired: Specs, current: Specs) -> None:
             )
 
 
-def _has_process(app: App, service: str) -> bool:
+def has_process(app: App, service: str) -> bool:
+    """Whether a task of a service is starting or running."""
     found = fetch_tasks(app, encode_filters(service=[service]))
     return any(task.status.state in ("starting", "running") for task in found)
 

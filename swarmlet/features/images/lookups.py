@@ -27,6 +27,9 @@ from swarmlet.state.lookup import find_service
 #: Seconds for each place that may have an image's configuration.
 _CONFIG_PATIENCE: Final = 8.0
 
+#: Seconds for the engine to pull an image whose configuration no such place has.
+_PULL_PATIENCE: Final = 600.0
+
 
 async def inspect_distribution(call: ApiCall) -> ApiResponse:
     """``GET /distribution/{name}/json``, which clients use to resolve a tag to a digest.
@@ -112,7 +115,8 @@ async def _with_platform(call: ApiCall, name: str, answer: Json, login: str) -> 
 async def list_declared_volumes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/images/volumes``: the paths that an ``image`` declares with ``VOLUME``.
 
-    ``Volumes`` is null if neither the store, its registry nor a node's engine has the image.
+    ``Volumes`` is null if neither the store, its registry nor a node's engine shows the image,
+    and ``Reason`` then says why. With ``pull``, this node's engine pulls it as a last resort.
     ``builtFor`` and ``service`` are those of the route that resolves a tag.
     """
     name = call.query.get("image", "")
@@ -125,15 +129,35 @@ async def list_declared_volumes(call: ApiCall) -> ApiResponse:
     stack = call.query.get("builtFor")
     stored = (tags.kept_image(view, name, stack) if stack else None) or view.images.resolve(name)
     images = call.backend.part(NodeImages)
-    # As for a task: a copy under a mere tag may be outdated.
-    if stored and (reference.digest or not stored.cached):
-        with trio.move_on_after(_CONFIG_PATIENCE), suppress(SwarmletError):
-            return ApiResponse({"Volumes": await (await images.service()).volumes_in_store(stored)})
-    else:
-        with trio.move_on_after(_CONFIG_PATIENCE), suppress(SwarmletError):
-            volumes = await (await images.service()).volumes_in_registry(reference, login)
-            return ApiResponse({"Volumes": volumes})
-    return ApiResponse({"Volumes": await _volumes_in_engines(call, name)})
+    reason = f"no answer within {_CONFIG_PATIENCE:g} s"
+    with trio.move_on_after(_CONFIG_PATIENCE):
+        try:
+            service = await images.service()
+            # As for a task: a copy under a mere tag may be outdated.
+            if stored and (reference.digest or not stored.cached):
+                return ApiResponse({"Volumes": await service.volumes_in_store(stored)})
+            return ApiResponse({"Volumes": await service.volumes_in_registry(reference, login)})
+        except SwarmletError as exc:
+            reason = exc.message
+    if (volumes := await _volumes_in_engines(call, name)) is not None:
+        return ApiResponse({"Volumes": volumes})
+    # A registry's image with the name of a pushed one would be a stranger's.
+    is_pushed = stored is not None and not stored.cached
+    if call.flag("pull") and not is_pushed:
+        return ApiResponse(await _volumes_after_pull(images, name, login))
+    return ApiResponse({"Volumes": None, "Reason": reason})
+
+
+async def _volumes_after_pull(images: NodeImages, name: str, login: str) -> Json:
+    """The engine may reach a registry that this daemon does not, as through a proxy of its own."""
+    reason = f"the pull has not ended within {_PULL_PATIENCE:g} s"
+    with trio.move_on_after(_PULL_PATIENCE):
+        try:
+            config = (await images.puller.describe(name, login)).get("Config") or {}
+            return {"Volumes": sorted(config.get("Volumes") or ())}
+        except SwarmletError as exc:
+            reason = exc.message
+    return {"Volumes": None, "Reason": reason}
 
 
 async def _volumes_in_engines(call: ApiCall, name: str) -> list[str] | None:

@@ -27,6 +27,7 @@ from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.store import ChangeSet, StoreView
 
 if TYPE_CHECKING:
+    from swarmlet.agent.tasks.puller import ImagePuller
     from swarmlet.features.images import service as image_service
     from swarmlet.features.images.leader import ImageLeader
     from swarmlet.features.images.service import ImageService
@@ -64,6 +65,10 @@ class NodeImages(NodePart):
         context.nodes.handle(messages.VERIFY, self._maintain_blobs)
         context.nodes.handle(messages.HOLDER, self._maintain_blobs)
         context.nodes.handle_stream(messages.BLOB, self._send_blob)
+
+    @property
+    def puller(self) -> ImagePuller:
+        return self._context.agent.puller
 
     async def run(self) -> None:
         """Run the image store's background tasks. Starts the store if this node used it before."""

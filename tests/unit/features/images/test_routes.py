@@ -1,8 +1,12 @@
-"""The API route that lists the images which would be lost if a node were removed."""
+"""The API routes for the images that only one node has, and for an image's volumes."""
 
 from unittest.mock import AsyncMock, Mock
 
-from swarmlet.features.images import feature
+import pytest
+from swarmlet.agent.tasks.puller import ImagePuller
+from swarmlet.errors import EngineError, NotFound
+from swarmlet.features.images import feature, lookups
+from swarmlet.rpc.channel import ConnectionLost
 
 from tests.fakes.world import World, a_node
 from tests.unit.control.test_images import A, put
@@ -16,3 +20,48 @@ async def test_an_image_is_lost_only_with_the_last_node_that_has_it(monkeypatch)
     [loss] = (await feature.list_losses(Mock(params={"id": "n1"}))).body
     assert loss.message.endswith("has the image app:1")
     assert (await feature.list_losses(Mock(params={"id": "n2"}))).body == []
+
+
+class EmptyEngine:
+    """An engine that can pull ``db:1``, which has a volume."""
+
+    def __init__(self):
+        self.logins = []
+
+    async def image(self, _name):
+        if not self.logins:
+            raise NotFound("no such image")
+        return {"Id": "sha256:1", "Config": {"Volumes": {"/data": {}}}}
+
+    async def pull(self, name, *, auth, **_):
+        if name != "db:1":
+            raise EngineError("manifest unknown", status=500)
+        self.logins.append(auth)
+
+
+@pytest.mark.parametrize(
+    ("query", "volumes", "reason"),
+    [
+        ({"image": "db:1"}, None, "HTTP 429"),
+        ({"image": "db:1", "pull": "1"}, ["/data"], ""),
+        ({"image": "db:2", "pull": "1"}, None, "manifest unknown"),
+    ],
+)
+async def test_the_engine_pulls_an_image_whose_registry_refuses_the_manager(
+    monkeypatch, query, volumes, reason
+):
+    view = World().store
+    engine = EmptyEngine()
+    puller = ImagePuller(engine)
+    service = Mock(volumes_in_registry=AsyncMock(side_effect=ConnectionLost("HTTP 429")))
+    call = Mock(query=query, flag=query.__contains__)
+    call.exchange.request.header.return_value = "login"
+    call.backend.part.return_value = Mock(service=AsyncMock(return_value=service), puller=puller)
+    monkeypatch.setattr(lookups, "fresh_view", AsyncMock(return_value=view))
+    monkeypatch.setattr(lookups, "_volumes_in_engines", AsyncMock(return_value=None))
+    answer = (await lookups.list_declared_volumes(call)).body
+    assert answer["Volumes"] == volumes
+    assert reason in answer.get("Reason", "")
+    if volumes:
+        assert engine.logins == ["login"]
+        assert "sha256:1" in puller.pulled.images  # so it is removed once it is unused
