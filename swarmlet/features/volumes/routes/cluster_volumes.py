@@ -433,7 +433,7 @@ async def remove_volume(call: ApiCall) -> ApiResponse:
 async def _only_holder(call: ApiCall, name: str, chosen: str) -> str:
     """The node whose volume is meant: the ``chosen`` one, or the only one that has such a volume.
 
-    Raises NotFound; FailedPrecondition if there are several, since each may have other data.
+    Raises NotFound; FailedPrecondition if there may be several, since each has its own data.
     """
     survey = await survey_volumes(call, name)
     view = call.backend.view()
@@ -445,6 +445,15 @@ async def _only_holder(call: ApiCall, name: str, chosen: str) -> str:
         nodes = ", ".join(sorted(node_name(view, ident) for ident in holders))
         raise FailedPrecondition(
             f"several nodes have a volume {name}: {nodes}", advice="choose one with --node"
+        )
+    if survey.errors and not chosen:
+        # The user may mean the silent node's volume, and the data of this one would be gone.
+        holder = node_name(view, holders[0])
+        silent = min(survey.errors)
+        raise FailedPrecondition(
+            f"node {holder} has a volume {name}, and {node_name(view, silent)} may have another: "
+            f"{survey.errors[silent]}",
+            advice=f"try again later, or add --node {holder}",
         )
     return holders[0]
 

@@ -467,3 +467,18 @@ async def test_a_restore_under_another_name_needs_a_valid_unused_name(
         tar.add(cluster.engines["n1"].folder(), "data/_data")
     reply = await cluster.post("data/restore", Repository=str(archive), Name=name)
     assert message in reply.message
+
+
+async def test_a_volume_is_not_taken_for_the_only_one_while_a_node_is_silent(cluster, monkeypatch):
+    await cluster.create("logs", "n2", "n3")
+    list_volumes = VolumeClient._list
+
+    async def without_n3(client, peer, request):
+        if peer.id == "n3":
+            raise ConnectionLost("no answer")
+        return await list_volumes(client, peer, request)
+
+    monkeypatch.setattr(VolumeClient, "_list", without_n3)
+    assert "host-n3 may have another" in (await cluster.remove("logs")).message
+    assert cluster.holders("logs") == ["n2", "n3"]
+    assert (await cluster.remove("logs?node=n2")).status == 204
