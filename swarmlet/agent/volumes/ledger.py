@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Final
 
 import msgspec
 import structlog
@@ -11,6 +12,9 @@ from swarmlet.runtime import durable
 from swarmlet.runtime.clock import Instant
 
 log = structlog.get_logger(__name__)
+
+#: Among the protected volumes, this says that others may be missing. No volume has such a name.
+INCOMPLETE: Final = "?"
 
 
 class PauseRecord(msgspec.Struct):
@@ -44,6 +48,7 @@ class VolumeLedger:
             pass
         except (OSError, msgspec.DecodeError) as exc:
             log.warning("volume-ledger-not-read", path=str(path), reason=str(exc))
+            self._file.protected.add(INCOMPLETE)  # else a prune would take the forgotten ones
         #: The volumes that prunes spare: primaries, also former ones, and data that is set aside.
         self.protected = self._file.protected
         #: The latest pauses of each container.

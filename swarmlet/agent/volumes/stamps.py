@@ -22,6 +22,15 @@ async def read_stamp(folder: Path) -> int:
         return 0
 
 
+async def may_have_stamp(folder: Path) -> bool:
+    """False only if the volume certainly has no stamp, whether readable or not."""
+    try:
+        await trio.Path(folder.with_name(FILE)).stat()
+    except OSError as exc:
+        return not isinstance(exc, FileNotFoundError | NotADirectoryError)
+    return True
+
+
 async def write_stamp(folder: Path, stamp: int) -> None:
     """Replace the stamp durably. Raises OSError."""
     await trio.to_thread.run_sync(durable.replace_file, folder.with_name(FILE), b"%d\n" % stamp)

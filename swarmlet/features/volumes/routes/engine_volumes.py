@@ -6,11 +6,14 @@ cluster volume as an ordinary one, and prune named volumes.
 
 from collections.abc import Collection
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, NoReturn
 from urllib.parse import quote, urlencode
 
 import msgspec
 
+from swarmlet.agent.volumes.ledger import INCOMPLETE
+from swarmlet.agent.volumes.stamps import may_have_stamp
 from swarmlet.api.access import ownership
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes.pruning import Pruner
@@ -20,6 +23,7 @@ from swarmlet.errors import (
     Concealed,
     FailedPrecondition,
     NotAllowed,
+    NotFound,
     NotSupported,
     SwarmletError,
     Unavailable,
@@ -81,13 +85,28 @@ async def refuse_csi(_call: ApiCall) -> NoReturn:
 def _protected_volumes(call: ApiCall) -> Collection[str]:
     with suppress(Unavailable):
         return call.backend.part(VolumeServer).protected
-    return ()
+    is_locked = call.backend.local_state().state == "locked"
+    return [INCOMPLETE] if is_locked else []
+
+
+async def _is_protected(call: ApiCall, name: str, protected: Collection[str]) -> bool:
+    """If the node's list is incomplete, a stamp shows that a volume has the cluster's data."""
+    if name in protected:
+        return True
+    if INCOMPLETE not in protected:
+        return False
+    try:
+        answer = await call.request_engine("GET", f"/volumes/{quote(name, safe='')}")
+    except NotFound:
+        return False
+    folder = msgspec.json.decode(answer.body).get("Mountpoint")
+    return bool(folder) and await may_have_stamp(Path(folder))
 
 
 async def remove_volume(call: ApiCall) -> ApiResponse | None:
     """``DELETE /volumes/{name}``: passed to the engine, unless the cluster manages the volume."""
     name = call.params["name"]
-    if name in _protected_volumes(call):
+    if await _is_protected(call, name, _protected_volumes(call)):
         raise FailedPrecondition(
             f"volume {name} belongs to the cluster; on a manager, run swarmlet volume rm {name}"
         )
@@ -116,7 +135,9 @@ async def prune_volumes(call: ApiCall) -> ApiResponse | None:
             continue
         # No container uses the data of a sleeping service, or data that was set aside. To the
         # engine, both would look like garbage.
-        if volume.name in protected or ASIDE_LABEL in (volume.labels or {}):
+        if ASIDE_LABEL in (volume.labels or {}) or await _is_protected(
+            call, volume.name, protected
+        ):
             continue
         if volume.driver != "local" or volume.options:
             continue  # its data may be on other machines; the engine's own prune spares it too

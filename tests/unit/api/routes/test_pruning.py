@@ -1,8 +1,14 @@
 """Prunes and volumes: requests that the engine alone would handle wrongly."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
+from swarmlet.agent.volumes import stamps
+from swarmlet.agent.volumes.ledger import VolumeLedger
+from swarmlet.api.backend import LocalState
 from swarmlet.engine.core.convert import TASK_LABEL
+from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.runtime.clock import SECOND
@@ -143,6 +149,31 @@ async def test_an_old_clients_volume_prune_goes_to_the_engine(api, engine):
     engine.scripts["/v1.41/volumes/prune"] = answering({"VolumesDeleted": ["data"]})
     reply = await ask(api, "POST", "/v1.41/volumes/prune")
     assert reply.json == {"VolumesDeleted": ["data"]}
+
+
+@pytest.mark.parametrize("trouble", ["locked", "damaged record"])
+async def test_a_node_that_cannot_tell_its_managed_volumes_spares_those_with_a_stamp(
+    api, engine, backend, tmp_path, trouble
+):
+    if trouble == "locked":
+        backend.become(LocalState(state="locked", node_id="n1"))
+    else:
+        path = tmp_path / "volumes.json"
+        path.write_text('{"protected": ["da')
+        await VolumeLedger(path).save()  # the doubt must outlast a restart
+        backend.parts[VolumeServer] = SimpleNamespace(protected=VolumeLedger(path).protected)
+    for name in ("data", "junk"):
+        (tmp_path / name).mkdir()
+        script = answering({"Mountpoint": str(tmp_path / name / "_data")})
+        engine.scripts[f"/v1.41/volumes/{name}"] = engine.scripts[f"/volumes/{name}"] = script
+    (tmp_path / "data" / stamps.FILE).write_text("7\n")
+    engine.scripts["/v1.41/system/df"] = answering({"Volumes": [volume("data"), volume("junk")]})
+    engine.scripts["/v1.41/volumes/prune"] = answering({"VolumesDeleted": ["data", "junk"]})
+
+    assert (await ask(api, "POST", "/v1.41/volumes/prune")).json["VolumesDeleted"] == ["junk"]
+    assert "belongs to the cluster" in (await ask(api, "DELETE", "/v1.41/volumes/data")).message
+    assert (await ask(api, "DELETE", "/v1.41/volumes/junk")).status == 200
+    assert removed(engine) == ["junk", "junk"]
 
 
 async def test_csi_cluster_volumes_are_refused_and_other_volumes_go_to_the_engine(api, engine):
