@@ -5,7 +5,6 @@ import json
 import stat
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
@@ -49,9 +48,12 @@ class MachineFolder(NamedTuple):
         return self.machine.call("measure", path=self.path(labels), size=size, is_volume=is_volume)
 
     def has_data(self) -> bool:
-        with suppress(CliError):  # a volume that is missing, or has a driver or options
-            return bool(self.measure()["kind"] == "data")
-        return False
+        """Whether the machine itself has files here. Raises CliError if it cannot tell."""
+        if not self.place.is_path:
+            volume = self.machine.engine(f"/volumes/{quote_segment(self.place.name)}")
+            if volume is None or not is_plain(volume):
+                return False
+        return bool(self.measure()["kind"] == "data")
 
     def require_unwritten(self, will_stop: Callable[[Json], bool] = lambda _: False) -> None:
         """Raise CliError if a running container can write to the folder."""

@@ -102,7 +102,7 @@ class DataWayBack(Generic[SidesT]):
                     name = mount.get("Name") or mount.get("Source", "")
                     folder = MachineFolder(machine, DataPlace(node_id, name))
                     is_own = not is_system_path(name) and (folder.place.is_path or len(name) != 64)
-                    if name and is_own and folder.place not in known and folder.has_data():
+                    if name and is_own and folder.place not in known and _may_have_data(folder):
                         yield folder.title
 
     def copy(self, *, is_rescue: bool = False) -> None:
@@ -365,3 +365,11 @@ def complete_finish(app: App, engine_id: str) -> bool:
         store.remove()
         app.note("the cluster's machines have left the Swarm")
     return bool(stores)
+
+
+def _may_have_data(folder: MachineFolder) -> bool:
+    """For a warning. A folder that the import never touched must not block the way back."""
+    try:
+        return folder.has_data()
+    except CliError:
+        return True

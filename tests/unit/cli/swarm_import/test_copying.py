@@ -108,3 +108,19 @@ def test_first_copy_finds_a_read_only_disk_although_nothing_differs(folders, mon
     monkeypatch.setattr(os, "lchown", Mock(side_effect=OSError("Read-only file system")))
     with pytest.raises(CliError, match="Read-only"):
         copy_folder(*folders, {}, final=False)
+
+
+def test_a_folder_that_cannot_be_read_does_not_pass_for_an_empty_one(folders, monkeypatch):
+    def fail(*_, **__):
+        raise OSError("Input/output error")
+
+    assert not folders[1].has_data()
+    monkeypatch.setattr(helper_program.HelperSession, "_do_measure", fail)
+    with pytest.raises(CliError, match="Input/output error"):
+        folders[1].has_data()
+
+
+@pytest.mark.parametrize("volume", [None, {"Driver": "nfs", "Options": {"o": "addr=a"}}])
+def test_a_volume_that_is_missing_or_has_a_driver_has_no_data(folders, monkeypatch, volume):
+    monkeypatch.setattr(helper_program.HelperSession, "_do_engine", lambda *_, **__: volume)
+    assert not folders[0].beside("data").has_data()
