@@ -88,8 +88,7 @@ class App:
         return contexts.resolve_addresses(self.connection_flags, os.environ)
 
     def context_selection(self) -> contexts.ContextSelection:
-        current = contexts.open_context_store(os.environ).current()
-        return contexts.select_context(self.connection_flags, os.environ, current)
+        return contexts.open_context_store(os.environ).select(self.connection_flags, os.environ)
 
     @property
     def path(self) -> DaemonAddress:

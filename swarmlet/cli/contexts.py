@@ -106,11 +106,23 @@ class ContextStore:
         self._current = folder / "context"
 
     def current(self) -> str:
-        """Return the name set by ``context use``, or "default"."""
+        """Return the name set by ``context use``, or "default". Raises CliError."""
         try:
             return self._current.read_text().strip() or DEFAULT
-        except OSError:
-            return DEFAULT
+        except OSError as exc:
+            if not os.path.isfile(self._current):  # noqa: PTH113 - Path's may raise
+                return DEFAULT
+            # A command that is meant for another cluster would change this machine's.
+            raise CliError(
+                f"cannot read in {self._current} which context is the current one",
+                why=exc.strerror or "",
+                advice="correct that file's owner and mode, or run swarmlet context use NAME",
+            ) from exc
+
+    def select(self, flags: ConnectionFlags, env: Mapping[str, str]) -> ContextSelection:
+        """As :func:`select_context`. The current context is read only if it decides."""
+        choice = select_context(flags, env, DEFAULT)
+        return choice if choice.source else select_context(flags, env, self.current())
 
     def use(self, name: str) -> None:
         """Make a context the current one. Raises NoSuchObject."""
@@ -242,7 +254,7 @@ def open_context_store(env: Mapping[str, str]) -> ContextStore:
 def resolve_addresses(flags: ConnectionFlags, env: Mapping[str, str]) -> tuple[DaemonAddress, ...]:
     """Return the address of the selected daemon, or of several managers to try in order."""
     context_store = open_context_store(env)
-    choice = select_context(flags, env, context_store.current())
+    choice = context_store.select(flags, env)
     if choice.context != DEFAULT:
         return context_store.get(choice.context).addresses
     is_remote = choice.source == CREDENTIAL or choice.host.startswith(_TCP)

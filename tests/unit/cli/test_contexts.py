@@ -18,7 +18,7 @@ import trustme
 from swarmlet.cli import contexts
 from swarmlet.cli.app import App
 from swarmlet.cli.contexts import ConnectionFlags, ContextSelection, select_context
-from swarmlet.cli.errors import BadValue
+from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.client.api import Client, SshAddress, TlsAddress
 from swarmlet.client.connections import IdleConnections
 from swarmlet.client.dial import DEFAULT_SOCKET, DaemonUnreachable, SocketDenied
@@ -453,3 +453,13 @@ def test_inspect_and_rm_of_the_default_context_explain_what_it_is(anywhere, verb
     result = anywhere("context", verb, "default")
     assert result.status == 2
     assert "the daemon of this machine" in result.err
+
+
+def test_an_unreadable_choice_of_context_does_not_lead_to_the_local_daemon(monkeypatch):
+    store = contexts.open_context_store(os.environ)
+    store.create("lab", ["ssh://lab-1"], "", {})
+    store.use("lab")
+    monkeypatch.setattr(Path, "read_text", mock.Mock(side_effect=PermissionError(13, "denied")))
+    with pytest.raises(CliError, match="which context"):
+        contexts.resolve_addresses(ConnectionFlags(), os.environ)
+    assert contexts.resolve_addresses(ConnectionFlags(host="unix:///a"), {**os.environ})
