@@ -67,6 +67,8 @@ class RecoveryRequest(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"
     source: str
     secret: bytes = b""
     backup: str = ""
+    #: The secret with the password that release 0.5 took from the same file, if that is another.
+    earlier_secret: bytes = b""
     #: Or a file's name, with its decrypted ``state`` and the time of that in RFC 3339.
     state: bytes = b""
     taken: str = ""

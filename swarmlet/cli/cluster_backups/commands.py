@@ -1,6 +1,7 @@
 """``backup enable``, ``now``, ``check``, ``ls`` and ``disable``."""
 
 import base64
+import shlex
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from typing import Final
@@ -9,7 +10,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.cluster_backups import older_managers
-from swarmlet.cli.cluster_backups.secret import BACKUP_ENV_FILE, read_env_file
+from swarmlet.cli.cluster_backups.secret import BACKUP_ENV_FILE, GivenSecret, read_env_file
 from swarmlet.cli.cluster_backups.watch import PATH, STATE, BackupWatch
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.options import DETACH, TIMEOUT, YES, list_options
@@ -121,11 +122,14 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
         _check("--keep", parse_retention, keep)
     limit = parse_timeout(options["timeout"])
     # Not from the environment: all nodes would get keys that a user has there for something else.
-    secret = read_env_file(env_file) if env_file else b""
+    given = read_env_file(env_file) if env_file else GivenSecret({})
+    secret = given.data
     before = _overview(app)
     body = {
         "Place": place,
         "Secret": base64.b64encode(secret).decode(),
+        "EarlierSecret": base64.b64encode(given.earlier_data).decode(),
+        "Doubt": given.doubt,
         "Schedule": schedule,
         "Keep": keep,
     }
@@ -174,10 +178,10 @@ def _print_what_to_keep(app: App, enabled: Json, env_file: str) -> None:
     if enabled["Password"]:
         is_addition = bool(env_file) or needs_keys
         app.note(f"  - this line{', added to that' if is_addition else ', as a file'}:\n")
-        app.out(f"{PASSWORD}={enabled['Password']}")
+        app.out(f"{PASSWORD}={shlex.quote(enabled['Password'])}")
     file = env_file if env_file not in {"", "-"} else "FILE"
     app.note("\nWith that, new machines become this cluster again:\n")
-    app.note(f"    swarmlet setup --restore {place} --env-file {file} USER@HOST...\n")
+    app.note(f"    swarmlet setup --restore {shlex.quote(place)} --env-file {file} USER@HOST...\n")
 
 
 # --- now ------------------------------------------------------------------------------------------

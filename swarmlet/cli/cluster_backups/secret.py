@@ -1,11 +1,9 @@
 """Reads the password and the keys of a cluster's backups on the user's machine."""
 
-import codecs
 import os
-import re
 import sys
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import click
 
@@ -13,7 +11,7 @@ from swarmlet.cli.common.options import FILE
 from swarmlet.cli.errors import BadValue
 from swarmlet.cli.secret import read_data
 from swarmlet.model.cluster_backups.settings import PASSWORD
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import backup_secrets
 from swarmlet.runtime import console
 
 BACKUP_ENV_FILE: Final = click.option(
@@ -24,58 +22,74 @@ BACKUP_ENV_FILE: Final = click.option(
     help="File with the lines RESTIC_PASSWORD=…, AWS_ACCESS_KEY_ID=… and AWS_SECRET_ACCESS_KEY=….",
 )
 
-_ASSIGNMENT: Final = re.compile(rb"[ \t]*(?:export[ \t]+)?(\w+)=([^\r\n]*)(\r?\n?)")
-_QUOTED: Final = re.compile(rb"""(?:'([^']*)'|"([^"$`\\]*)")(?:[ \t]+(?:#.*)?)?""")
+
+class GivenSecret(NamedTuple):
+    """What a user has given to open a place."""
+
+    values: dict[str, str]
+    #: The password that release 0.5 took from the same file, if that is another one.
+    earlier_password: str = ""
+    #: Why the values may open a place, but not create one.
+    doubt: str = ""
+
+    @property
+    def data(self) -> bytes:
+        return backup_secrets.format_backup_secret(self.values)
+
+    @property
+    def earlier_data(self) -> bytes:
+        """The secret to try if the place refuses the password; empty if there is none."""
+        if not self.earlier_password:
+            return b""
+        return backup_secrets.format_backup_secret(self.values | {PASSWORD: self.earlier_password})
 
 
-def read_env_file(file: str) -> bytes:
+def read_env_file(file: str) -> GivenSecret:
     """The content of a backup.env ("-" is stdin), with the CA that it names. Raises BadValue."""
-    return _with_ca(_without_shell_syntax(read_data(file), file), Path(file).parent, file)
+    source = "stdin" if file == "-" else file
+    return _parse(read_data(file), Path(file).parent, source)
 
 
-def _without_shell_syntax(data: bytes, source: str) -> bytes:
-    """Drop ``export`` and quotes, so that the values are those that restic gets from a shell."""
-    lines = data.removeprefix(codecs.BOM_UTF8).splitlines(keepends=True)
-    for position, line in enumerate(lines):
-        if match := _ASSIGNMENT.fullmatch(line):
-            name, value, ending = match.groups()
-            if quoted := _QUOTED.fullmatch(value):
-                value = quoted[1] or quoted[2] or b""
-            elif value.startswith((b'"', b"'")):
-                raise BadValue(
-                    f"{source}: line {position + 1} has quotes that a shell would interpret",
-                    advice=f"write the value in single quotes: {name.decode()}='…'",
-                )
-            lines[position] = name + b"=" + value + ending
-    return b"".join(lines)
+def _read_environment() -> GivenSecret:
+    present = (name for name in backup_secrets.SECRET_KEYS if os.environ.get(name))
+    lines = b"".join(os.fsencode(f"{name}={os.environ[name]}\n") for name in present)
+    given = _parse(backup_secrets.exact(lines), Path(), "the environment")
+    return GivenSecret(given.values)
 
 
-def _with_ca(data: bytes, folder: Path, source: str) -> bytes:
+def _parse(data: bytes, folder: Path, source: str) -> GivenSecret:
     try:
-        ca_file = labels.missing_ca_file(data)
+        doubt = backup_secrets.doubt_about(data)
+        values = backup_secrets.given_values(_with_ca(data, folder))
     except ValueError as exc:
         raise BadValue(f"{source}: {exc}") from None
-    return data + b"\n" + read_data(str(folder / ca_file)) if ca_file else data
+    # No release has taken such quotes from a file, so no place needs them.
+    if doubt and any(value.lstrip().startswith(("'", '"')) for value in values.values()):
+        raise BadValue(f"{source}: {doubt}")
+    earlier = backup_secrets.earlier_file_password(data)
+    return GivenSecret(values, earlier, doubt and f"{source}: {doubt}")
 
 
-def read_secret(file: str, place: str) -> bytes:
+def _with_ca(data: bytes, folder: Path) -> bytes:
+    ca_file = backup_secrets.missing_ca_file(data)
+    if not ca_file:
+        return data
+    path = folder / os.path.expanduser(os.path.expandvars(ca_file))  # noqa: PTH111 - never raises
+    return b"\n".join(map(backup_secrets.as_utf8, [data, read_data(str(path))]))
+
+
+def read_secret(file: str, place: str) -> GivenSecret:
     """All that opens a place: from a file, or else from restic's variables. Raises BadValue.
 
     A terminal is asked for a password that is missing.
     """
-    if file:
-        data = read_env_file(file)
-    else:
-        present = (name for name in labels.SECRET_KEYS if os.environ.get(name))
-        lines = b"".join(os.fsencode(f"{name}={os.environ[name]}\n") for name in present)
-        data = _with_ca(lines, Path(), "the environment")
-    asked = {}
-    if not labels.password_in(data) and sys.stdin.isatty():
-        asked[PASSWORD] = console.prompt_hidden("Password of the backups")
+    given = read_env_file(file) if file else _read_environment()
+    if not given.values.get(PASSWORD) and sys.stdin.isatty():
+        given.values[PASSWORD] = console.prompt_hidden("Password of the backups")
     try:
-        values = labels.parse_backup_secret(data, place, defaults=asked)
+        backup_secrets.parse_backup_secret(given.data, place)
     except ValueError as exc:
         raise BadValue(
             f"cannot open {place}", why=str(exc), advice="name a file with it: --env-file FILE"
         ) from None
-    return labels.format_backup_secret(values)
+    return given

@@ -48,16 +48,19 @@ def read_request(
         return RecoveryRequest(source=path.name, state=state, taken=taken)
     try:
         place = layout.parse_place(source)
-    except ValueError:
+    except ValueError as exc:
         raise BadValue(
             "--restore names neither a place of backups nor a file",
+            why=str(exc),
             advice="give s3:https://HOST/BUCKET, the absolute path of a folder that the machines "
             "mount, or a file of swarmlet system backup",
         ) from None
     if passphrase_file:
         raise UsageError(f"--passphrase-file is for a file, and this computer has no file {place}")
-    keys = secret.read_secret(env_file, place)
-    return RecoveryRequest(source=place, secret=keys, backup=backup_id)
+    given = secret.read_secret(env_file, place)
+    return RecoveryRequest(
+        source=place, secret=given.data, earlier_secret=given.earlier_data, backup=backup_id
+    )
 
 
 def require_mounted(app: App, request: RecoveryRequest, machines: Sequence[Machine]) -> None:
@@ -71,6 +74,7 @@ def require_mounted(app: App, request: RecoveryRequest, machines: Sequence[Machi
         if status:
             raise CliError(
                 f"{machine.name} has no folder {folder}",
+                why=layout.likely_mistake(request.source),
                 advice="mount the storage with the backups on every machine, and name the folder "
                 "that was given to swarmlet backup enable",
             )

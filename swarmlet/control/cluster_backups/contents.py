@@ -10,11 +10,10 @@ from swarmlet import __version__
 from swarmlet.control.volumes.settings import services_of
 from swarmlet.model.autoscaling import CURRENT_LABEL
 from swarmlet.model.cluster_backups import layout
-from swarmlet.model.cluster_backups.settings import PASSWORD
 from swarmlet.model.cluster_name import UNNAMED
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.stacks import stack_of
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import backup_secrets, labels
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.runtime.clock import Instant
@@ -133,9 +132,7 @@ def repository_of(view: StoreView, group: VolumeGroup) -> str:
 
 def secret_with_password(view: StoreView, password: str) -> str:
     """The name of a secret that gives a password away to nodes and deployers; "" if none does."""
-    bare = password.encode(errors="surrogateescape")
-    wanted = {bare, f"{PASSWORD}=".encode() + bare}
     for secret in sorted(view.secrets.all(), key=lambda secret: secret.spec.name):
-        if not wanted.isdisjoint(secret.data.removeprefix(b"\xef\xbb\xbf").splitlines()):
+        if backup_secrets.reveals(secret.data, password):
             return secret.spec.name
     return ""

@@ -11,6 +11,7 @@ from swarmlet.model import rehearsal
 from swarmlet.model.objects import TaskState
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.backup_secrets import exact
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -62,7 +63,7 @@ def secret_of(view: StoreView, backup: BackupSpec) -> bytes:
     cluster = view.cluster_backups
     # Only for its own repository: the place may have changed since the operation began.
     if backup.secret_id == CLUSTER_KEY and cluster and cluster.is_for_volumes(backup.repository):
-        return cluster.volumes_secret
+        return exact(cluster.volumes_secret)
     stored = view.secrets.get(backup.secret_id)
     return stored.data if stored else b""
 

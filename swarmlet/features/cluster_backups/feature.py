@@ -32,8 +32,10 @@ _TRIES: Final = 5
 
 class _EnableBody(msgspec.Struct, rename="pascal"):
     place: str = ""
-    #: The content of backup.env, in base64.
+    #: The values of backup.env in the exact form, in base64. ``EnableBackups`` explains the rest.
     secret: bytes = b""
+    earlier_secret: bytes = b""
+    doubt: str = ""
     schedule: str = ""
     keep: str = ""
 
@@ -162,7 +164,14 @@ async def enable_backups(call: ApiCall) -> ApiResponse:
     except ValueError as exc:
         raise InvalidInput(str(exc)) from None
     _require_writable(await fresh_view(call))
-    request = EnableBackups(place=place, secret=body.secret, schedule=body.schedule, keep=body.keep)
+    request = EnableBackups(
+        place=place,
+        secret=body.secret,
+        earlier_secret=body.earlier_secret,
+        doubt=body.doubt,
+        schedule=body.schedule,
+        keep=body.keep,
+    )
     reply = await call.backend.part(BackupPlace).enable(request)
     return ApiResponse(
         {

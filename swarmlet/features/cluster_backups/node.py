@@ -17,10 +17,12 @@ from swarmlet.control.cluster_backups import contents, succession, timing
 from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
+from swarmlet.features.cluster_backups.looking import Found, look_for_repository
 from swarmlet.features.cluster_backups.repository import ClusterRepository, WrongBackupPassword
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import Repository, WrongPassword
+from swarmlet.model.cluster_backups.layout import enclosing_place
 from swarmlet.model.cluster_backups.settings import (
     DEFAULT_KEEP,
     DEFAULT_SCHEDULE,
@@ -32,8 +34,9 @@ from swarmlet.model.cluster_backups.settings import (
 )
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
-from swarmlet.model.volumes import labels
-from swarmlet.model.volumes.records import BackupSpec
+from swarmlet.model.volumes import labels, places
+from swarmlet.model.volumes.backup_secrets import exact, is_plain_password
+from swarmlet.model.volumes.records import BackupSpec, repository_key
 from swarmlet.model.volumes.requests import ListBackups
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
 from swarmlet.runtime import clock
@@ -53,6 +56,10 @@ class EnableBackups(msgspec.Struct, frozen=True, kw_only=True):
 
     place: str
     secret: bytes = b""
+    #: With the password that release 0.5 took from the same file, if that is another one.
+    earlier_secret: bytes = b""
+    #: Why the secret may open a place, but not create one.
+    doubt: str = ""
     schedule: str = ""
     keep: str = ""
 
@@ -111,7 +118,7 @@ class BackupPlace(NodePart):
             manager, _ = self._context.leading()
             replica = manager.replica
             old = replica.view.cluster_backups
-            new = _requested_settings(replica.view, request)
+            new = await self._checked_settings(request)
             new = await self._open_repositories(_with_keep(new, old, request.keep), old)
             warnings = [*self._place_warnings(new, old), *await self._check_nodes(new)]
             terms = {"schedule": new.schedule, "keep": new.keep, "is_keep_set": new.is_keep_set}
@@ -121,7 +128,7 @@ class BackupPlace(NodePart):
             await manager.proposer.propose(
                 SetClusterBackups(settings=new), *timing.commands_for(first)
             )
-        password = "" if labels.password_in(request.secret) else new.password
+        password = "" if labels.password_in(exact(request.secret)) else new.password
         has_ca = labels.CA_KEY in labels.parse_backup_secret(new.secret, new.place)
         return BackupsEnabled(
             password=password,
@@ -133,6 +140,20 @@ class BackupPlace(NodePart):
 
     def _view(self) -> StoreView:
         return self._context.leading()[0].replica.view
+
+    async def _checked_settings(self, request: EnableBackups) -> ClusterBackups:
+        """The requested settings. What may be a mistake passes only for a place with backups."""
+        new = _requested_settings(self._view(), request)
+        cache = self._root / "cache"
+        flaw = places.flaw_of(new.place)
+        if flaw or request.doubt or request.earlier_secret or enclosing_place(new.place):
+            found = await look_for_repository(new.cluster_repository, new.secret, cache)
+            if found is Found.OTHER_PASSWORD and request.earlier_secret:
+                earlier = replace(request, secret=request.earlier_secret)
+                return _requested_settings(self._view(), earlier)
+            if found is Found.NOTHING:
+                await _require_no_mistake(new, request.doubt, cache)
+        return new
 
     async def _open_repositories(
         self, new: ClusterBackups, old: ClusterBackups | None
@@ -260,12 +281,12 @@ def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBacku
     """The settings that an admin asks for, without what only the place knows."""
     assert view.cluster is not None
     old = view.cluster_backups
-    if old and old.place == request.place:
-        known = labels.parse_backup_secret(old.secret, old.place)
+    if old and repository_key(old.place) == repository_key(request.place):
+        known = labels.parse_backup_secret(exact(old.secret), old.place)
     else:
         known = {PASSWORD: _generated_password(view.cluster.root_ca.key, request.place)}
     try:
-        values = labels.parse_backup_secret(request.secret, request.place, defaults=known)
+        values = labels.parse_backup_secret(exact(request.secret), request.place, defaults=known)
     except ValueError as exc:
         raise InvalidInput(
             str(exc), advice="name a file with these lines: --env-file FILE"
@@ -286,10 +307,25 @@ def _with_keep(new: ClusterBackups, old: ClusterBackups | None, keep: str) -> Cl
     return replace(new, is_keep_set=bool(keep or (old and old.is_keep_set)))
 
 
+async def _require_no_mistake(new: ClusterBackups, doubt: str, cache: Path) -> None:
+    """Refuse to create repositories in a place, or with a password, that nobody has meant."""
+    if flaw := places.flaw_of(new.place):
+        raise InvalidInput(f"invalid place for backups: {flaw}")
+    if doubt:
+        raise InvalidInput(doubt)
+    meant = enclosing_place(new.place)
+    # The name alone proves nothing: /mnt/backups/cluster is a good place.
+    if meant and await look_for_repository(new.place, new.secret, cache) is not Found.NOTHING:
+        raise InvalidInput(
+            f"{new.place} is a repository, and the new backups would lie inside it",
+            advice=f"for the backups that it belongs to, name {meant}; else name an empty place",
+        )
+
+
 def _require_suitable(view: StoreView, password: str) -> None:
     advice = f"choose another, or leave out the line {PASSWORD}, and one is generated"
     # A shell would drop them, and nobody would type them for plain restic on the worst day.
-    if password != password.strip(" '\"") or not password.isprintable():
+    if not is_plain_password(password):
         raise InvalidInput(
             "the password has quotes or spaces around it, or a character that cannot be typed",
             advice=advice,

@@ -21,7 +21,7 @@ from swarmlet.features.volumes.node.restic import (
 )
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.layout import BackupManifest, SavedState
-from swarmlet.model.volumes.labels import password_in
+from swarmlet.model.volumes.backup_secrets import exact, password_in
 from swarmlet.runtime import clock, durable
 from swarmlet.runtime.clock import Instant
 from swarmlet.security import backups
@@ -38,6 +38,7 @@ class ClusterRepository(Repository):
     """``PLACE/cluster``. Methods raise SwarmletError or OSError."""
 
     def __init__(self, place: str, secret: bytes, cache: Path) -> None:
+        secret = exact(secret)  # else a stored password would end at its " #"
         super().__init__(layout.cluster_repository(place), secret, cache)
         self._place = place
         self._password = password_in(secret)

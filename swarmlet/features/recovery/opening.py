@@ -10,7 +10,7 @@ from swarmlet.control.cluster_backups import succession
 from swarmlet.control.recovery import beginning, needs, survivors, volumes
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
-from swarmlet.features.cluster_backups.repository import ClusterRepository
+from swarmlet.features.cluster_backups.repository import ClusterRepository, WrongBackupPassword
 from swarmlet.features.recovery.lists import read_lists, temporary_cache
 from swarmlet.features.volumes.node import files, restic_output
 from swarmlet.model.cluster_backups import layout
@@ -45,7 +45,16 @@ async def open_backup(request: RecoveryRequest, now: Instant) -> OpenedBackup:
         raise InvalidInput(f"invalid place of backups: {exc}") from None
     with temporary_cache() as cache:
         repository = ClusterRepository(place, request.secret, cache)
-        states = await repository.states()
+        try:
+            states = await repository.states()
+        except WrongBackupPassword:
+            if not request.earlier_secret:
+                raise
+            earlier = replace(request, secret=request.earlier_secret, earlier_secret=b"")
+            return await open_backup(earlier, now)
+        except FailedPrecondition as exc:
+            exc.advice = layout.likely_mistake(place) or exc.advice
+            raise
         chosen = _choose(place, states, request.backup)
         if repository.unreadable and not request.backup:
             raise FailedPrecondition(

@@ -16,7 +16,7 @@ from swarmlet.model.images.store import ImageReference, is_repository
 from swarmlet.model.labels import one_of
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.quantities import NANOS, parse_cpus, parse_size, quote_input
-from swarmlet.model.volumes import labels as volume_labels
+from swarmlet.model.volumes.places import parse_repository
 
 #: The maximum number of grants of one stack, and the maximum length of a value.
 MAX_GRANTS: Final = 500
@@ -113,7 +113,7 @@ def _parse_network(text: str) -> str:
 
 def _parse_place(text: str) -> str:
     """A backup place without redundant slashes. Spellings that could leave a parent are refused."""
-    place = volume_labels.parse_repository(text).rstrip("/")
+    place = parse_repository(text).rstrip("/")
     if {".", ".."} & set(place.split("/")) or any(char in place for char in "%?#\\"):
         raise ValueError("a place without the parts . and .. and without % ? # \\ is wanted")
     if place.startswith("/"):

@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from swarmlet.model.volumes.labels import is_archive, parse_repository
+from swarmlet.model.volumes import places
+from swarmlet.model.volumes.labels import is_archive
 from swarmlet.runtime.clock import Instant
 
 FORMAT: Final = 1
@@ -29,11 +30,31 @@ IMAGE_TAG: Final = "image"
 
 
 def parse_place(text: str) -> str:
-    """Validate the place of a cluster's backups, and return it without a last slash."""
-    place = parse_repository(text).rstrip("/")
+    """Validate the place of a cluster's backups, and return it without a last slash.
+
+    A place with a flaw passes if it may have backups. Only a look at it can tell.
+    """
+    place = places.parse_repository(text).rstrip("/")
     if place in {"", "s3:"} or is_archive(place):
         raise ValueError("a folder or s3:https://HOST/BUCKET is wanted")
+    if not places.can_have_backups(cluster_repository(place)):
+        raise ValueError(places.flaw_of(place))
     return place
+
+
+def enclosing_place(place: str) -> str:
+    """The place that is meant if ``place`` is one of its two repositories; "" if it cannot be."""
+    parent = place.rpartition("/")[0]
+    return parent if place in {cluster_repository(parent), volumes_repository(parent)} else ""
+
+
+def likely_mistake(place: str) -> str:
+    """The advice for a place in which no backups were found; "" if its form is right."""
+    if flaw := places.flaw_of(place):
+        return flaw
+    if meant := enclosing_place(place):
+        return f"if that is one of a place's two repositories, name the place: {meant}"
+    return ""
 
 
 def cluster_repository(place: str) -> str:

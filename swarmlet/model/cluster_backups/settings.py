@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cron import CronSchedule, parse_cron
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import backup_secrets, labels
 from swarmlet.model.volumes.records import repository_key
 from swarmlet.runtime.clock import Instant
 
@@ -17,14 +17,17 @@ DEFAULT_KEEP: Final = "7d,4w,12m"
 #: The value of ``--keep`` that leaves the choice to the cluster again.
 UNSET_KEEP: Final = "default"
 
-PASSWORD: Final = "RESTIC_PASSWORD"  # noqa: S105 - a variable's name
+PASSWORD: Final = backup_secrets.PASSWORD
 
 #: The key of the one row in the tables of settings and of progress.
 ROW: Final = "cluster"
 
 
 class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """The place and the times of the cluster's backups. The secrets have the form of backup.env."""
+    """The place and the times of the cluster's backups.
+
+    The secrets have the exact form, perhaps unmarked: read them through ``backup_secrets.exact``.
+    """
 
     place: str
     schedule: str = DEFAULT_SCHEDULE
@@ -77,7 +80,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
     @property
     def password(self) -> str:
-        return labels.password_in(self.secret)
+        return backup_secrets.password_in(backup_secrets.exact(self.secret))
 
     def reached_at(self, place: str, secret: bytes) -> "ClusterBackups":
         """The settings for the same repositories at another place, or with other keys.
@@ -93,7 +96,7 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
 def with_password(secret: bytes, place: str, password: str) -> bytes:
     """A backup's secret with its keys and its CA, and this password. Raises ValueError."""
-    values = labels.parse_backup_secret(secret, place)
+    values = labels.parse_backup_secret(backup_secrets.exact(secret), place)
     return labels.format_backup_secret(values | {PASSWORD: password})
 
 

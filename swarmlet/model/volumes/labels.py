@@ -10,6 +10,7 @@ from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
+from swarmlet.model.volumes import backup_secrets, places
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.clock import SECOND
 
@@ -30,20 +31,11 @@ VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
 #: The templates that give a slot the same name on every node and for every task.
 STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
 
-#: For plain restic, this names a file with a private CA. A secret holds the certificates instead.
-CA_KEY: Final = "RESTIC_CACERT"
-
-SECRET_KEYS: Final = (
-    "RESTIC_PASSWORD",
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_DEFAULT_REGION",
-    CA_KEY,
-)
-
-_CERTIFICATE: Final = re.compile(
-    rb"(?:\xef\xbb\xbf)?-----BEGIN CERTIFICATE-----\s([A-Za-z0-9+/=\s]+)-----END CERTIFICATE-----"
-)
+# The content of the secret that ``backup.secret`` names.
+CA_KEY: Final = backup_secrets.CA_KEY
+parse_backup_secret: Final = backup_secrets.parse_backup_secret
+format_backup_secret: Final = backup_secrets.format_backup_secret
+password_in: Final = backup_secrets.password_in
 
 _NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})
 
@@ -73,85 +65,8 @@ def _parse_verify(text: str) -> CronSchedule | bool:
         ) from exc
 
 
-def parse_repository(text: str) -> str:
-    """Validate a backup location. Errors omit the text, which may contain a password."""
-    if len(text) > 1000 or not text.isprintable() or not text.startswith(("/", "s3:")):
-        raise ValueError("an absolute path or s3:https://HOST/BUCKET is wanted")
-    if text.startswith("s3:") and "@" in text:
-        raise ValueError("the address must not hold credentials; put them into a secret")
-    return text
-
-
 def _parse_destination(text: str) -> str:
-    return "" if text == NO_BACKUP else parse_repository(text)
-
-
-def parse_backup_secret(
-    data: bytes, repository: str, defaults: Mapping[str, str] | None = None
-) -> dict[str, str]:
-    """Parse a secret's ``NAME=VALUE`` lines as restic's environment. Errors quote no value.
-
-    PEM certificates may stand between the lines. They become the value of CA_KEY. ``defaults`` are
-    parsed values for what the secret lacks.
-    """
-    given = _secret_lines(data)
-    given.pop(CA_KEY, None)
-    values = {**(defaults or {}), **given}
-    required = ["RESTIC_PASSWORD"]
-    if repository.startswith("s3:"):
-        required += ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"]
-    for name in required:
-        if not values.get(name):
-            raise ValueError(f"the secret needs a line {name}=…")
-    # A node opens no file that a secret names: a deployer could name any, and a new node lacks it.
-    if missing_ca_file(data):
-        raise ValueError(
-            f"nodes do not read the file that {CA_KEY} names; put its certificates into the "
-            "secret: cat backup.env ca.pem | swarmlet secret create NAME -"
-        )
-    if bodies := _CERTIFICATE.findall(data):
-        values[CA_KEY] = "".join(map(_as_pem, bodies))
-    return values
-
-
-def format_backup_secret(values: Mapping[str, str]) -> bytes:
-    """The secret that :func:`parse_backup_secret` reads as these values."""
-    lines = [f"{name}={value}\n" for name, value in values.items() if name != CA_KEY]
-    return "".join([*lines, values.get(CA_KEY, "")]).encode(errors="surrogateescape")
-
-
-def password_in(data: bytes) -> str:
-    """The password in a backup's secret; "" if it has none. Raises ValueError."""
-    return _secret_lines(data).get("RESTIC_PASSWORD", "")
-
-
-def missing_ca_file(data: bytes) -> str:
-    """The file of a private CA that a secret names, unless it has certificates itself."""
-    return "" if _CERTIFICATE.search(data) else _secret_lines(data).get(CA_KEY, "")
-
-
-def _secret_lines(data: bytes) -> dict[str, str]:
-    # The line breaks of certificates stay, so that an error has the right line's number.
-    text = _CERTIFICATE.sub(lambda block: b"\n" * block[0].count(b"\n"), data)
-    values: dict[str, str] = {}
-    for number, line in enumerate(text.removeprefix(b"\xef\xbb\xbf").splitlines(), 1):
-        name, _, value = line.decode(errors="surrogateescape").partition("=")
-        if name in SECRET_KEYS and "\0" not in value:
-            values[name] = value
-        elif line.startswith(b"-----BEGIN"):
-            raise ValueError(
-                f"line {number} of the secret begins no complete certificate; a private CA needs "
-                "only its blocks from BEGIN CERTIFICATE to END CERTIFICATE, and no key"
-            )
-        elif line.strip() and not line.startswith(b"#"):
-            names = ", ".join(SECRET_KEYS)
-            raise ValueError(f"line {number} of the secret must be NAME=VALUE with one of {names}")
-    return values
-
-
-def _as_pem(body: bytes) -> str:
-    lines = ["-----BEGIN CERTIFICATE-----", *body.decode().split(), "-----END CERTIFICATE-----"]
-    return "".join(f"{line}\n" for line in lines)
+    return "" if text == NO_BACKUP else places.parse_repository(text)
 
 
 def is_archive(repository: str) -> bool:
@@ -296,6 +211,12 @@ def missing_place(spec: ServiceSpec, old: ServiceSpec | None = None) -> str:
         if label.name in spec.labels and label.name not in kept:
             return f"label {label.name} needs {REPOSITORY.name}"
     return ""
+
+
+def new_place(spec: ServiceSpec, old: ServiceSpec | None) -> str:
+    """A service's own place for backups, unless it had that before; else ""."""
+    place = REPOSITORY.get(spec.labels, "")
+    return "" if old and place == REPOSITORY.get(old.labels, "") else place
 
 
 def has_settings(spec: ServiceSpec) -> bool:
@@ -448,6 +369,9 @@ def _label_warnings(spec: ServiceSpec) -> Iterator[tuple[str, str]]:
     first = next(label.name for label in GROUP.labels if label.name in spec.labels)
     if not is_managed(spec):
         return
+    place = REPOSITORY.get(spec.labels, "")
+    if place and (flaw := places.flaw_of(place)):
+        yield REPOSITORY.name, f"no repository is created there: {flaw}"
     if not _local_sources(spec):
         yield first, "has no effect: the service has no named local volume"
     elif spec.update_config and spec.update_config.order == "start-first":

@@ -45,7 +45,7 @@ def test_enable_sends_the_file_with_its_ca_and_prints_only_the_password_as_data(
     (tmp_path / "ca.pem").write_bytes(CA)
     result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
     assert (result.status, result.out) == (0, "RESTIC_PASSWORD=generated\n")
-    assert base64.b64decode(cluster.sent[0]["Secret"]).endswith(b"ca.pem\n" + CA)
+    assert base64.b64decode(cluster.sent[0]["Secret"]) == b"AWS_ACCESS_KEY_ID=a\n" + CA
     assert "- the certificate of the S3 server's CA" in result.err
     assert f"setup --restore {PLACE}" in result.err
     assert "volume data: backed up as 4f2a91c7" in result.err
@@ -54,9 +54,10 @@ def test_enable_sends_the_file_with_its_ca_and_prints_only_the_password_as_data(
 @pytest.mark.parametrize(
     ("line", "sent"),
     [
-        (b'\xef\xbb\xbfexport RESTIC_PASSWORD="x y"\r\n', b"RESTIC_PASSWORD=x y\r\n"),
-        (b"  RESTIC_PASSWORD='a$b\"' # mine", b'RESTIC_PASSWORD=a$b"'),
-        (b"export RESTIC_PASSWORD=it's", b"RESTIC_PASSWORD=it's"),
+        (b'\xef\xbb\xbfexport RESTIC_PASSWORD="x y"\r\n', b"RESTIC_PASSWORD=x y\n"),
+        (b"  RESTIC_PASSWORD='a$b\"' # mine", b'# exact values\nRESTIC_PASSWORD=a$b"\n'),
+        ("RESTIC_PASSWORD = x # mine\r\n".encode("utf-16"), b"RESTIC_PASSWORD=x\n"),
+        (b"export RESTIC_PASSWORD=it's", b"RESTIC_PASSWORD=it's\n"),
         (b'RESTIC_PASSWORD="$s3cret"', None),
         (b"RESTIC_PASSWORD='s3cret", None),
     ],
@@ -66,6 +67,21 @@ def test_a_file_for_a_shell_gives_the_values_that_restic_gets(cli, cluster, tmp_
     result = cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
     assert [base64.b64decode(body["Secret"]) for body in cluster.sent] == ([sent] if sent else [])
     assert (result.status, "s3cret" in result.err) == (0 if sent else 2, False)
+
+
+def test_enable_sends_what_only_a_look_at_the_place_can_decide(cli, cluster, tmp_path):
+    (tmp_path / "backup.env").write_text("export RESTIC_PASSWORD=s3$cret # mine")
+    cli("backup", "enable", "--env-file", str(tmp_path / "backup.env"), PLACE)
+    (body,) = cluster.sent
+    assert base64.b64decode(body["Secret"]).endswith(b"=s3$cret\n")
+    assert base64.b64decode(body["EarlierSecret"]).endswith(b"=s3$cret # mine\n")
+    assert "backup.env: line 1" in body["Doubt"]
+
+
+def test_enable_names_the_right_form_of_a_copied_address_and_sends_nothing(cli, cluster):
+    result = cli("backup", "enable", "https://prod.fra1.digitaloceanspaces.com")
+    assert "s3:https://fra1.digitaloceanspaces.com/prod" in result.err
+    assert (result.status, cluster.sent) == (2, [])
 
 
 def test_now_waits_for_an_earlier_request_and_then_makes_its_own(cli, api, cluster):

@@ -22,7 +22,14 @@ import trio
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files, restic_output, vacancy
-from swarmlet.model.volumes.labels import CA_KEY, parse_backup_secret
+from swarmlet.model.volumes.backup_secrets import (
+    CA_KEY,
+    PASSWORD,
+    doubt_about,
+    earlier_password,
+    parse_backup_secret,
+)
+from swarmlet.model.volumes.places import flaw_of
 from swarmlet.model.volumes.requests import BackupFailure, ListedBackup
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
@@ -182,6 +189,9 @@ class Repository:
             raise FailedPrecondition(str(exc)) from None
         self._location = location
         self._credentials = dict(credentials)
+        #: Why the repository may be opened, but not created.
+        self._mistake = flaw_of(location) or doubt_about(secret)
+        self._earlier_password = earlier_password(secret)
         self._certificates = credentials.pop(CA_KEY, "")
         settings = {"RESTIC_REPOSITORY": location, "RESTIC_CACHE_DIR": str(cache)}
         # restic reads --time as local time, in which one hour of the year comes twice.
@@ -203,9 +213,15 @@ class Repository:
         return other
 
     async def run(self, *argv: str, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
-        """Run a command of restic; once more if abandoned locks were in its way."""
+        """Run a command of restic; once more if abandoned locks or the password were in its way."""
         try:
             return await self._run_once(*argv, **options)
+        except WrongPassword:
+            if self._earlier_password in {"", self._env[PASSWORD]}:
+                raise
+            # Releases up to 0.5 have made repositories with the secret's quotes in the password.
+            self._env[PASSWORD] = self._earlier_password
+            return await self.run(*argv, **options)
         except files.ProgramFailed as exc:
             if not restic_output.is_locked(exc.stderr):
                 raise
@@ -279,6 +295,8 @@ class Repository:
         return msgspec.json.decode(config, type=_Config).id
 
     async def _create(self) -> None:
+        if self._mistake:
+            raise FailedPrecondition(f"no repository was created: {self._mistake}")
         await vacancy.clear_for_new_repository(self._location, self._credentials)
         # Version 2 would compress, but the restic of Ubuntu 22.04 cannot open it. Nobody knows
         # today on which system the backups will be needed.

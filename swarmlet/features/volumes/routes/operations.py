@@ -38,7 +38,7 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
 )
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.quantities import quote_input
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import labels, places
 from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.requests import ListBackups, ListedBackup
 from swarmlet.rpc.channel import ConnectionLost
@@ -256,7 +256,7 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
     if len(body.command or "") > _MAX_COMMAND:
         raise InvalidInput(f"a command has at most {_MAX_COMMAND} characters")
     try:
-        repository = labels.parse_repository(body.repository) if body.repository else None
+        repository = places.parse_repository(body.repository) if body.repository else None
     except ValueError as exc:
         raise InvalidInput(f"invalid place for backups: {exc}") from exc
     overrides = {

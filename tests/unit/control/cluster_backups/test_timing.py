@@ -133,6 +133,9 @@ def test_the_end_of_a_deployment_and_a_stop_are_changes(world):
     [
         (b"\xef\xbb\xbfRESTIC_PASSWORD=words\r\nAWS_ACCESS_KEY_ID=a", "key"),
         (b"words\n", "key"),
+        (b'export RESTIC_PASSWORD="words" # mine', "key"),
+        ("RESTIC_PASSWORD = 'words'".encode("utf-16"), "key"),
+        (b"\0\xff\nDB_PASSWORD=words", "key"),
         (b"RESTIC_PASSWORD=words and more", ""),
     ],
 )

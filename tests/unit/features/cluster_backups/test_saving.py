@@ -227,6 +227,57 @@ async def test_a_password_that_plain_restic_would_not_get_is_refused(cluster, pa
         await cluster.enable(b"RESTIC_PASSWORD=" + password)
 
 
+@pytest.mark.parametrize(
+    ("ending", "doubt", "message"), [(" ", "", "ends in a space"), ("", "line 1 is odd", "line 1")]
+)
+async def test_a_likely_mistake_creates_nothing_but_opens_what_exists(
+    cluster, ending, doubt, message
+):
+    cluster.place += ending
+    with pytest.raises(InvalidInput, match=message):
+        await cluster.enable(doubt=doubt)
+    assert not await trio.Path(cluster.place).exists()
+    create_repository(Path(cluster.place, "cluster"), "of the admin")
+    await cluster.enable(doubt=doubt)
+    assert cluster.view.cluster_backups.place == cluster.place
+
+
+async def test_a_place_may_be_called_cluster_but_may_not_be_a_repository(cluster):
+    cluster.place += "/cluster"
+    await cluster.enable()
+    meant = cluster.place
+    cluster.place += "/volumes"
+    with pytest.raises(InvalidInput, match="is a repository") as refusal:
+        await cluster.enable(b"")
+    assert f"name {meant};" in refusal.value.advice
+    assert not await trio.Path(cluster.place, "cluster").exists()
+
+
+async def test_a_password_that_release_0_5_has_stored_keeps_its_exact_value(cluster):
+    stored = b"RESTIC_PASSWORD=a$b 'c' #d\n"
+    await cluster.enable(stored)
+    settings = replace(cluster.view.cluster_backups, secret=stored)
+    await cluster.rig.proposer.propose(SetClusterBackups(settings=settings))
+    cluster.lead()
+    saved = await cluster.back_up()
+    sealed = await cluster.part.repository(cluster.place, stored)._read(
+        saved.backup_id, "state.swarm"
+    )
+    assert backups.open_state(sealed, "a$b 'c' #d")
+    assert (await cluster.enable(b"")).password == "a$b 'c' #d"
+
+
+async def test_a_file_whose_comment_has_joined_the_password_still_enables_its_place(cluster):
+    earlier = b"RESTIC_PASSWORD=words # mine\n"
+    await cluster.enable(earlier)
+    await cluster.rig.proposer.propose(SetClusterBackups(settings=None))
+    await cluster.enable(b"RESTIC_PASSWORD=words\n", earlier_secret=earlier)
+    assert cluster.view.cluster_backups.password == "words # mine"
+    cluster.place += "2"
+    await cluster.enable(b"RESTIC_PASSWORD=words\n", earlier_secret=earlier)
+    assert cluster.view.cluster_backups.password == "words"
+
+
 async def test_a_new_secret_is_saved_without_a_request_and_an_image_only_once(cluster):
     (cluster.root / DIGEST).write_text("layer")
     await cluster.deploy_image()

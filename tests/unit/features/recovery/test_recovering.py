@@ -157,6 +157,20 @@ async def test_a_backup_that_cannot_be_used_makes_no_cluster(api, backend, place
     assert backend.restored is None
 
 
+async def test_the_password_that_release_0_5_took_from_the_file_is_tried_and_kept(
+    api, backend, place
+):
+    await place.save()
+    body = place.body(b"RESTIC_PASSWORD=other", EarlierSecret=b64encode(SECRET).decode())
+    assert (await begin(api, backend, body)).cluster_backups.password == "admin"
+
+
+async def test_a_repository_that_is_named_for_its_place_gets_the_place_as_advice(api, place):
+    body = place.body(Source=f"{place.folder}/cluster")
+    reply = await ask(api, "POST", "/swarmlet/recovery/survey", body)
+    assert f"name the place: {place.folder}" in str(reply.json)
+
+
 async def test_half_a_copy_of_the_place_is_refused(api, place):
     await place.save()
     shutil.rmtree(place.folder / "volumes")

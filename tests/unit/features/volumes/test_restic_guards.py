@@ -87,6 +87,18 @@ async def test_a_repository_that_cannot_be_opened_is_not_created_anew(node, prog
     assert "init" not in program.commands
 
 
+@pytest.mark.parametrize(
+    ("place", "secret"), [("/b ", SECRET), ("/b", b"RESTIC_PASSWORD=$PASSWORD")]
+)
+async def test_a_mistaken_place_or_password_creates_no_repository(program, tmp_path, place, secret):
+    program.errors["cat"] = [files.ProgramFailed("", 1, "unable to open config file")]
+    repository = restic.Repository(place, secret, tmp_path)
+    with pytest.raises(FailedPrecondition, match="no repository was created"):
+        await repository.open(create=True)
+    assert "init" not in program.commands
+    assert await repository.open(create=True)  # one that exists
+
+
 async def test_a_backup_secret_without_a_password_is_refused(node, program):
     with pytest.raises(FailedPrecondition, match="RESTIC_PASSWORD"):
         await back_up(node, secret=b"AWS_ACCESS_KEY_ID=a")

@@ -1,0 +1,34 @@
+"""Looks whether a place that may be a mistake has backups, and writes nothing there."""
+
+import enum
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.node.restic import Repository, WrongPassword
+
+#: Seconds for the look. Newer versions of restic retry a server that does not exist for minutes.
+_TIMEOUT: Final = 30.0
+
+
+class Found(enum.Enum):
+    #: No repository has answered. That may refuse a request, but never justifies a write.
+    NOTHING = enum.auto()
+    REPOSITORY = enum.auto()
+    OTHER_PASSWORD = enum.auto()
+
+
+async def look_for_repository(location: str, secret: bytes, cache: Path) -> Found:
+    """What answers at a location. Raises FailedPrecondition if this machine lacks restic."""
+    repository = Repository(location, secret, cache)
+    with trio.move_on_after(_TIMEOUT):
+        try:
+            await repository.backups()
+        except WrongPassword:
+            return Found.OTHER_PASSWORD
+        except FailedPrecondition:
+            return Found.NOTHING
+        return Found.REPOSITORY
+    return Found.NOTHING
