@@ -32,6 +32,7 @@ from swarmlet.client.api import RemoteError, encode_filters, quote_segment
 from swarmlet.errors import AlreadyExists, InvalidInput, SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.volumes import backup_secrets
 from swarmlet.runtime import console
 from swarmlet.stack.references import CONFIG, SECRET, FileObjectKind
 
@@ -103,6 +104,18 @@ def _advising(kind: type[SwarmletError], advice: str) -> Generator[None]:
         raise
 
 
+def _backup_problem(data: bytes) -> str:
+    """What is wrong with a secret that has restic's password. It may be for another program."""
+    if not backup_secrets.has_password_line(data):
+        return ""
+    try:
+        backup_secrets.given_values(data)
+    except ValueError as exc:
+        return str(exc)
+    doubt = backup_secrets.doubt_about(data)
+    return doubt and f"it can open a repository, but not create one: {doubt}"
+
+
 def _create(kind: FileObjectKind) -> click.Command:
     @click.command(
         "create",
@@ -152,6 +165,8 @@ def _create(kind: FileObjectKind) -> click.Command:
         with _advising(AlreadyExists, f"a {kind.noun} cannot change; create one with another name"):
             created = app.client.post(f"{kind.path}/create", body)
         warn_of_ignored_labels(app, labels, kind.noun)
+        if kind is SECRET and (problem := _backup_problem(data)):
+            app.warn(f"if this secret is for the backups of volumes: {problem}")
         app.out(str(created["ID"]))
 
     return create

@@ -54,6 +54,7 @@ from swarmlet.model.network_policies.labels import HOST
 from swarmlet.model.publish_addresses import ADDRESS
 from swarmlet.model.specs import PortConfig, ServiceSpec
 from swarmlet.model.volumes import labels as volume_labels
+from swarmlet.model.volumes import places
 from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.references import FileObjectKind
 from swarmlet.stack.resources import StackNetwork
@@ -292,6 +293,11 @@ def _require_backup_places(
     app: App, desired: Mapping[str, ServiceSpec], current: Mapping[str, ServiceSpec]
 ) -> None:
     """The cluster refuses such a service too, but only after others have been changed."""
+    for name, spec in desired.items():
+        place = volume_labels.new_place(spec, current.get(name))
+        if place and not places.can_have_backups(place):
+            label = volume_labels.REPOSITORY.name
+            raise InvalidSpec(f"service {name}: label {label}: {places.flaw_of(place)}")
     for name, spec in desired.items():
         if reason := volume_labels.missing_place(spec, current.get(name)):
             try:

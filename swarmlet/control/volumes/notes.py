@@ -5,7 +5,7 @@ from itertools import islice
 from typing import Final
 
 from swarmlet.control.budgets import Gate
-from swarmlet.control.volumes import default_policy, left_data, protection
+from swarmlet.control.volumes import default_policy, left_data, own_places, protection
 from swarmlet.control.volumes.settings import has_other_data, is_lost
 from swarmlet.model.cron import NEVER
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -54,6 +54,8 @@ def volume_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[SpecNotice]:
         yield SpecNotice(NEEDS_UPGRADE)
     if missing := protection.missing_secret(view, spec.labels):
         yield SpecNotice(missing)
+    if unusable := own_places.secret_warning(view, spec):
+        yield SpecNotice(unusable)
     # With one node, no task can start away from its data.
     if len(view.nodes()) > 1 and not _is_managed_by_other(view, spec):
         for text in _unmanaged_warnings(view, spec):

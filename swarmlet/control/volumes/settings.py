@@ -11,7 +11,7 @@ from swarmlet.control.filters import TaskRequirements, explain, is_eligible
 from swarmlet.control.nodeset import host_ports, load_of
 from swarmlet.control.placement.preferences import PolicyIndex
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import left_data
+from swarmlet.control.volumes import left_data, own_places
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.model.autoscaling import is_asleep
 from swarmlet.model.objects import Node, NodeState, Service, Task
@@ -313,6 +313,7 @@ def require_backup_place(view: StoreView, spec: ServiceSpec, old: ServiceSpec | 
         raise formats.older_manager("does not know this value", subject=subject)
     if view.cluster_backups is None and (reason := labels.missing_place(spec, old)):
         raise InvalidInput(f"service {spec.name}: {reason}", advice=labels.GIVE_PLACE)
+    own_places.require_right_form(view, spec, old)
 
 
 def cluster_spec(view: StoreView) -> BackupSpec | None:

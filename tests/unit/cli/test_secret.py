@@ -36,6 +36,22 @@ def test_create_takes_a_file_or_stdin(api, cli, tmp_path, noun):
     assert second == {"Name": "t", "Labels": {}, "Data": "eA==", "Templating": {"Name": "golang"}}
 
 
+@pytest.mark.parametrize(
+    ("data", "said"),
+    [
+        ("export RESTIC_PASSWORD='s3cret'", ""),
+        ("OTHER=$s3cret", ""),
+        ("RESTIC_PASSWORD=$s3cret", "single quotes"),
+        ("RESTIC_PASSWORD=s3cret\nKEY=s3cret", "line 2"),
+    ],
+)
+def test_create_warns_of_a_secret_with_which_backups_would_fail(api, cli, data, said):
+    api.on("POST /secrets/create", (201, {"ID": "f1"}))
+    result = cli("secret", "create", "backup", "-", stdin=data)
+    assert (result.status, bool(result.err), said in result.err) == (0, bool(said), True)
+    assert "s3cret" not in result.err
+
+
 @pytest.mark.parametrize("noun", ["secret", "config"])
 def test_create_warns_of_a_label_without_effect(api, cli, noun):
     api.on(f"POST /{noun}s/create", (201, {"ID": "f1"}))
