@@ -29,13 +29,21 @@ def volume_denials(scope: StackScope, path: str, name: str) -> Denials:
         yield from verdict.judge_removals(scope.view, services)
 
 
-def backup_denials(scope: StackScope, repository: str, secret: str) -> Denials:
+def request_denials(scope: StackScope, repository: str, secret: str) -> Denials:
     """The place and the secret that a request names; "" for those of the volume's services."""
+    cluster = scope.view.cluster_backups
+    # Only in this spelling: another one could send the cluster's keys by http, or to another host.
+    is_clusters = cluster is not None and repository.rstrip("/") == cluster.volumes_repository
+    if secret or not is_clusters:
+        yield from _place_denials(scope, repository)
+    if secret:
+        yield from references.own_secret_denials(scope, "Secret", secret)
+
+
+def _place_denials(scope: StackScope, repository: str) -> Denials:
     if repository:
         reason = "the nodes would read and write there as root"
         yield from references.backup_place_denials(scope, repository, "Repository", reason)
-    if secret:
-        yield from references.own_secret_denials(scope, "Secret", secret)
 
 
 def operation_denials(scope: StackScope, operation: VolumeOperation) -> Denials:
@@ -49,7 +57,7 @@ def operation_denials(scope: StackScope, operation: VolumeOperation) -> Denials:
     for name in (*operation.names, *sources):
         yield from volume_denials(scope, "Volume", name)
     if backup is not None and not is_clusters:
-        yield from backup_denials(scope, backup.repository, "")
+        yield from _place_denials(scope, backup.repository)
     node = scope.view.node(operation.target)
     takes_data = operation.kind is not OperationKind.BACKUP  # a backup runs where the data is
     if node and is_manager(node) and takes_data and avoids_managers(scope.view, scope.stack):

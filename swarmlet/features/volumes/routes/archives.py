@@ -7,7 +7,6 @@ import msgspec
 import trio
 
 from swarmlet.api.handler import ApiCall, ApiResponse
-from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.archive_stream import (
     READ_FILES,
@@ -18,7 +17,7 @@ from swarmlet.features.volumes.archive_stream import (
     TakeUpload,
 )
 from swarmlet.features.volumes.node.files import in_background
-from swarmlet.features.volumes.routes.operations import backup_to_read, plan_upload
+from swarmlet.features.volumes.routes.operations import backup_to_read, plan_upload, secret_for_node
 from swarmlet.model.quantities import quote_input
 from swarmlet.rpc.channel import ConnectionLost, OlderPeer
 from swarmlet.rpc.nodes import NodeMethod, closed_on_error
@@ -39,7 +38,7 @@ async def read_files(call: ApiCall) -> ApiResponse:
     request = ReadFiles(
         name=name,
         backup=backup,
-        secret=secret_of(call.backend.view(), backup),
+        secret=secret_for_node(call, backup),
         path=path,
         contents=not path or text.endswith("/."),
     )

@@ -15,6 +15,7 @@ from swarmlet.api.core.shapes import rfc3339
 from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routing import OPERATE
 from swarmlet.control.access import volumes as volume_policy
+from swarmlet.control.access.confinement import avoids_managers, is_manager
 from swarmlet.control.access.denials import StackScope
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.planned_work import risk_warnings
@@ -39,7 +40,13 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import labels, places
-from swarmlet.model.volumes.records import BackupSpec, OperationKind, VolumeGroup, VolumeOperation
+from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    BackupSpec,
+    OperationKind,
+    VolumeGroup,
+    VolumeOperation,
+)
 from swarmlet.model.volumes.requests import ListBackups, ListedBackup
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -158,7 +165,7 @@ def _require_allowed(
     scope = StackScope(call.unfiltered.view(), stack)
     denials = list(volume_policy.volume_denials(scope, "Volume", name))
     if body is not None:
-        denials += volume_policy.backup_denials(scope, body.repository, body.secret)
+        denials += volume_policy.request_denials(scope, _named_place(body), body.secret)
         if body.name:
             denials += volume_policy.volume_denials(scope, "Name", body.name)
     if op is not None:
@@ -174,7 +181,38 @@ async def _backup_body(call: ApiCall) -> _BackupBody:
     name = await volume_name(call)
     await fresh_view(call)
     _require_allowed(call, name, body=body)
+    await _require_right_place(call, name, body)
     return body
+
+
+async def _require_right_place(call: ApiCall, name: str, body: _BackupBody) -> None:
+    """Refuse a place that looks like a mistake, unless it has a repository."""
+    flaw = _flaw_of(_named_place(body))
+    if not flaw:
+        return
+    group = call.backend.view().volumes.get(name) or await _locate(call, name)
+    backup = _backup_spec(call.backend.view(), group, body)
+    try:
+        await _read_backups(call, _reading_node(call, group, body), name, backup, _PREVIEW_TIMEOUT)
+    except FailedPrecondition as exc:
+        raise InvalidInput(f"invalid place for backups: {flaw} ({exc.message})") from None
+
+
+def _named_place(body: _BackupBody) -> str:
+    """The place that a request names; "" if none. Raises InvalidInput."""
+    if not body.repository:
+        return ""
+    try:
+        place = places.parse_repository(body.repository)
+    except ValueError as exc:
+        raise InvalidInput(f"invalid place for backups: {exc}") from exc
+    if not places.can_have_backups(place):
+        raise InvalidInput(f"invalid place for backups: {places.flaw_of(place)}")
+    return place
+
+
+def _flaw_of(place: str) -> str:
+    return places.flaw_of(place) if place and not labels.is_archive(place) else ""
 
 
 async def _locate(call: ApiCall, name: str) -> VolumeGroup:
@@ -255,12 +293,8 @@ def _backup_spec(view: StoreView, group: VolumeGroup, body: _BackupBody) -> Back
         )
     if len(body.command or "") > _MAX_COMMAND:
         raise InvalidInput(f"a command has at most {_MAX_COMMAND} characters")
-    try:
-        repository = places.parse_repository(body.repository) if body.repository else None
-    except ValueError as exc:
-        raise InvalidInput(f"invalid place for backups: {exc}") from exc
     overrides = {
-        labels.REPOSITORY.name: repository,
+        labels.REPOSITORY.name: _named_place(body) or None,
         labels.SECRET.name: body.secret or None,
         labels.COMMAND.name: body.command,
         labels.PAUSE.name: None if body.pause is None else str(body.pause).lower(),
@@ -309,13 +343,31 @@ async def list_backups(call: ApiCall) -> ApiResponse:
 
 
 def _reading_node(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
-    """The node that reads the backups: the requested one, the volume's node, or else this one."""
+    """The node that reads the backups: the requested one, the volume's, or else a spare one."""
     view = call.backend.view()
     if body.node:
         return find_node(view, body.node).id
     if settings.is_lost(view, group.primary):
-        return call.backend.local_state().node_id
+        return _spare_node(call, group)
     return group.primary
+
+
+def _spare_node(call: ApiCall, group: VolumeGroup) -> str:
+    """This node; or a worker, if a deployer's data may not come to a manager."""
+    own_id = call.backend.local_state().node_id
+    view = call.unfiltered.view()
+    if call.caller.is_admin or not avoids_managers(view, Owners(view).owner(VOLUME, group.id)):
+        return own_id
+    workers = (node.id for node in view.nodes() if node.schedulable and not is_manager(node))
+    return min(workers, default=own_id)
+
+
+def secret_for_node(call: ApiCall, backup: BackupSpec) -> bytes:
+    """What a node needs to read a backup, once the request is allowed. No reply may contain it."""
+    # A deployer's view lacks the cluster's key. Any other secret must be one that it may use.
+    is_clusters = backup.secret_id == CLUSTER_KEY
+    backend = call.unfiltered if is_clusters else call.backend
+    return secret_of(backend.view(), backup)
 
 
 async def _read_backups(
@@ -323,7 +375,7 @@ async def _read_backups(
 ) -> Sequence[ListedBackup]:
     client = VolumeClient(call.backend.nodes())
     view = call.backend.view()
-    request = ListBackups(name, backup, secret_of(view, backup))
+    request = ListBackups(name, backup, secret_for_node(call, backup))
     reason = "there is no answer"
     with trio.move_on_after(seconds):
         try:
@@ -333,8 +385,17 @@ async def _read_backups(
         except SwarmletError as exc:
             reason = exc.message
     raise FailedPrecondition(
-        f"node {node_name(view, node_id)} cannot read {backup.repository}: {reason}"
+        f"node {node_name(view, node_id)} cannot read {backup.repository}: {reason}",
+        advice=_likely_mistake(view, backup.repository),
     )
+
+
+def _likely_mistake(view: StoreView, repository: str) -> str:
+    """The advice for a repository that cannot be read; "" if its form is right."""
+    cluster = view.cluster_backups
+    if cluster and repository.rstrip("/") in {cluster.place, cluster.cluster_repository}:
+        return f"the cluster's backups of volumes are in {cluster.volumes_repository}"
+    return _flaw_of(repository)
 
 
 async def _volumes_in_backup(
@@ -366,6 +427,7 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
         _require_allowed(call, name, body=_BackupBody(name=body.repository))
         return await _restore_from_volume(call, stored, body.repository, node_id)
     _require_allowed(call, name, body=body)
+    await _require_right_place(call, name, body)
     if body.replace:
         return await _restore_into(call, stored, body, node_id)
     if body.name:
@@ -377,11 +439,13 @@ async def restore_volume(call: ApiCall) -> ApiResponse:
             saved = await _volumes_in_backup(call, stored, backup, body, _PREVIEW_TIMEOUT)
 
     def change(view: StoreView, group: VolumeGroup, ident: str) -> VolumeGroup:
-        names = (name, *user_requests.restorable_with(view, set(saved) - {name}))
+        # In a deployer's view, another stack's volume would look vacant, and be asked for too.
+        names = (name, *user_requests.restorable_with(call.unfiltered.view(), set(saved) - {name}))
         backup = _backup_spec(view, group, body)
         return user_requests.restore(view, group, _restore_operation(node_id, names, backup, ident))
 
-    return await _submit(call, name, change, creates=bool(body.repository))
+    # A volume that was removed is known only by its backups.
+    return await _submit(call, name, change, creates=bool(body.repository or saved))
 
 
 def _restore_operation(

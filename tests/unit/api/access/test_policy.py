@@ -14,8 +14,9 @@ from swarmlet.errors import NotAllowed
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.manager.core.assignments import build_assignment
 from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.volumes.records import VolumeGroup
-from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
+from swarmlet.model.volumes.requests import ListedBackup, NodeVolume, VolumeReply
 from swarmlet.state import snapshot
 from swarmlet.state.commands import PutNode, SetClusterBackups
 
@@ -520,6 +521,57 @@ async def test_no_grant_lets_a_deployer_name_the_repositories_of_the_cluster(
     labels = {"swarmlet.backup.to": place, "swarmlet.backup.secret": "shop_key"}
     spec = shop_json(labels=labels) | {"Name": "shop_db"}
     assert "backups of the whole cluster" in await shop.refused("POST", "/services/create", spec)
+
+
+@pytest.fixture
+async def asked(shop, monkeypatch):
+    """The cluster's backups have ``shop_data``. Returns the nodes and requests that list them."""
+    requests = []
+
+    async def call(_client, node_id, request):
+        requests.append((node_id, request))
+        return VolumeReply(backups=(ListedBackup("0" * 8, 0, ("shop_data",)),))
+
+    monkeypatch.setattr(VolumeClient, "call", call)
+    monkeypatch.setattr(f"{OPERATIONS}._locate", vacant)
+    shop.backend.apply(SetClusterBackups(settings=BACKUPS))
+    return requests
+
+
+@pytest.mark.parametrize("query", ["", "?repository=/place/volumes/"])
+async def test_a_node_gets_the_clusters_key_for_a_deployer_who_never_sees_it(shop, asked, query):
+    add_group(shop, "shop_data")
+    reply = await shop.ok("GET", f"/swarmlet/volumes/shop_data/backups{query}")
+    assert [request.secret for _, request in asked] == [BACKUPS.volumes_secret]
+    assert "of the" not in str(reply)
+
+
+@pytest.mark.parametrize("place", ["/place/x/../volumes", "/place/cluster", "/place"])
+async def test_the_clusters_key_goes_to_no_other_place_that_a_deployer_names(shop, asked, place):
+    add_group(shop, "shop_data")
+    await shop.refused("GET", f"/swarmlet/volumes/shop_data/backups?repository={place}")
+    assert asked == []
+
+
+async def test_a_deployer_restores_a_removed_volume_from_the_clusters_backups(shop, asked):
+    body = {"Node": shop.backend.local_state().node_id}
+    assert (await shop.ok("POST", "/swarmlet/volumes/shop_data/restore", body))["ID"]
+
+
+async def test_a_worker_takes_a_deployers_backup_whose_volume_has_no_node(shop, asked):
+    worker = replace(current_node("w9"), status=NodeStatus(state=NodeState.READY, since=0))
+    shop.backend.store.put_node(worker)
+    await shop.ok("POST", "/swarmlet/volumes/shop_data/restore", {"Name": "shop_old"})
+    assert shop.store.volumes.get("shop_old").requested.target == "w9"
+
+
+async def test_a_deployers_restore_leaves_out_a_volume_that_another_stack_has_now(
+    shop, cluster_backups, volumes
+):
+    add_group(shop, "blog_data")
+    volumes.saved = ("blog_data", "shop_data")
+    await shop.ok("POST", "/swarmlet/volumes/shop_data/restore", {})
+    assert shop.store.volumes.get("shop_data").requested.names == ("shop_data",)
 
 
 async def test_a_deployer_opts_out_of_the_clusters_backups_without_a_grant(shop, cluster_backups):

@@ -482,3 +482,14 @@ async def test_a_volume_is_not_taken_for_the_only_one_while_a_node_is_silent(clu
     assert "host-n3 may have another" in (await cluster.remove("logs")).message
     assert cluster.holders("logs") == ["n2", "n3"]
     assert (await cluster.remove("logs?node=n2")).status == 204
+
+
+@pytest.mark.parametrize("verb", ["backup", "verify", "restore"])
+@pytest.mark.parametrize(
+    ("place", "right"), [("s3:https://s3.test", "s3:https://s3.test/BUCKET"), ("/b ", "write /b")]
+)
+async def test_a_mistaken_place_without_backups_starts_no_operation(cluster, verb, place, right):
+    cluster.world.secrets(a_secret(data=b"RESTIC_PASSWORD=x"))
+    reply = await cluster.post(f"data/{verb}", Repository=place, Secret="key")
+    assert (reply.status, right in reply.json["message"]) == (400, True)
+    assert cluster.world.store.volumes.get("data").requested is None
