@@ -94,7 +94,11 @@ def can_have_backups(repository: str) -> bool:
     if repository.startswith("/"):
         return True
     address = _split(repository)
-    bucket = unquote(address.bucket) if address.scheme else address.bucket
+    bucket = address.bucket
+    if address.scheme:
+        bucket = unquote(bucket).partition("/")[0]
+    elif repository.startswith("s3:http"):
+        return False  # restic reads even s3:httpd.example.com as a URL, and finds no server in it
     is_valid = _SERVER.fullmatch(address.server) and _BUCKET.fullmatch(bucket)
     return bool(is_valid) and not _WEB_PAGE.fullmatch(address.host)
 

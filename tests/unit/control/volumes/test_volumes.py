@@ -296,7 +296,7 @@ def test_invalid_volume_labels_are_refused(source, settings, reason):
 def test_a_secret_gives_restic_only_credentials():
     parse = volume_labels.parse_backup_secret
     assert parse(b"\xef\xbb\xbf# x\r\nRESTIC_PASSWORD=a=b\r\n", "/b") == {"RESTIC_PASSWORD": "a=b"}
-    with pytest.raises(ValueError, match="line 1 of the secret must be"):
+    with pytest.raises(ValueError, match="line 1 of the secret has RESTIC_PASSWORD_COMMAND"):
         parse(b"RESTIC_PASSWORD_COMMAND=id", "/b")
     with pytest.raises(ValueError, match="AWS_ACCESS_KEY_ID"):
         parse(b"RESTIC_PASSWORD=a", "s3:http://127.0.0.1/b")

@@ -71,6 +71,7 @@ def test_a_bucket_in_the_servers_name_is_moved_behind_it(start, server):
         ("http://10.0.0.1:9000/prod", "s3:http://10.0.0.1:9000/prod"),
         ("s3:https://s3.test/", "s3:https://s3.test/BUCKET"),
         ("s3:https://s3.test/my prod", "s3:https://s3.test/BUCKET"),
+        ("s3:httpd.test/prod", "s3:https://httpd.test/prod"),
         ("s3://prod", "s3:https://HOST/prod"),
         ("s3://prod/a/b", "s3:https://HOST/prod/a/b"),
         ("S3://prod/a", "s3:https://HOST/prod/a"),
