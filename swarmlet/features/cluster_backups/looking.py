@@ -13,22 +13,22 @@ from swarmlet.features.volumes.node.restic import Repository, WrongPassword
 _TIMEOUT: Final = 30.0
 
 
-class Found(enum.Enum):
+class Sighting(enum.Enum):
     #: No repository has answered. That may refuse a request, but never justifies a write.
     NOTHING = enum.auto()
     REPOSITORY = enum.auto()
     OTHER_PASSWORD = enum.auto()
 
 
-async def look_for_repository(location: str, secret: bytes, cache: Path) -> Found:
+async def look_for_repository(location: str, secret: bytes, cache: Path) -> Sighting:
     """What answers at a location. Raises FailedPrecondition if this machine lacks restic."""
     repository = Repository(location, secret, cache)
     with trio.move_on_after(_TIMEOUT):
         try:
             await repository.backups()
         except WrongPassword:
-            return Found.OTHER_PASSWORD
+            return Sighting.OTHER_PASSWORD
         except FailedPrecondition:
-            return Found.NOTHING
-        return Found.REPOSITORY
-    return Found.NOTHING
+            return Sighting.NOTHING
+        return Sighting.REPOSITORY
+    return Sighting.NOTHING

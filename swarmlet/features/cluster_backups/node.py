@@ -17,7 +17,7 @@ from swarmlet.control.cluster_backups import contents, succession, timing
 from swarmlet.control.volumes import checks
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
-from swarmlet.features.cluster_backups.looking import Found, look_for_repository
+from swarmlet.features.cluster_backups.looking import Sighting, look_for_repository
 from swarmlet.features.cluster_backups.repository import ClusterRepository, WrongBackupPassword
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.node import files
@@ -148,10 +148,10 @@ class BackupPlace(NodePart):
         flaw = places.flaw_of(new.place)
         if flaw or request.doubt or request.earlier_secret or enclosing_place(new.place):
             found = await look_for_repository(new.cluster_repository, new.secret, cache)
-            if found is Found.OTHER_PASSWORD and request.earlier_secret:
+            if found is Sighting.OTHER_PASSWORD and request.earlier_secret:
                 earlier = replace(request, secret=request.earlier_secret)
                 return _requested_settings(self._view(), earlier)
-            if found is Found.NOTHING:
+            if found is Sighting.NOTHING:
                 await _require_no_mistake(new, request.doubt, cache)
         return new
 
@@ -315,7 +315,7 @@ async def _require_no_mistake(new: ClusterBackups, doubt: str, cache: Path) -> N
         raise InvalidInput(doubt)
     meant = enclosing_place(new.place)
     # The name alone proves nothing: /mnt/backups/cluster is a good place.
-    if meant and await look_for_repository(new.place, new.secret, cache) is not Found.NOTHING:
+    if meant and await look_for_repository(new.place, new.secret, cache) is not Sighting.NOTHING:
         raise InvalidInput(
             f"{new.place} is a repository, and the new backups would lie inside it",
             advice=f"for the backups that it belongs to, name {meant}; else name an empty place",
