@@ -22,7 +22,7 @@ from swarmlet.runtime.clock import SECOND, Instant, Nanos
 
 
 #: The query for all problems that this release knows; the number is the newest format of the log.
-ALL_PROBLEMS: Final = "problems=2&format=9"
+ALL_PROBLEMS: Final = "problems=2&format=10"
 
 #: Length of the prefix of a digest or a task ID that is displayed.
 MARK_LENGTH: Final = 7
