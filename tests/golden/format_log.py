@@ -6,6 +6,7 @@ It records random logs, and stories with what random commands do not reach.
 import gzip
 import hashlib
 from collections.abc import Iterator
+from itertools import product
 from pathlib import Path
 
 import msgspec
@@ -14,9 +15,39 @@ from hypothesis import strategies as st
 from msgspec import inspect
 from msgspec.structs import replace
 from swarmlet.control.access import verdict
+from swarmlet.control.recovery import beginning
+from swarmlet.control.updater import with_new_spec
+from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
+from swarmlet.model.https.certificates import HostCertificate, IssuedCertificate
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.model.objects import Author, NodeState, Service, Task, TaskState
+from swarmlet.model.objects import (
+    Author,
+    HostShutdown,
+    NodeCause,
+    NodeState,
+    NodeStatus,
+    Service,
+    StartFindings,
+    StoredImage,
+    Task,
+    TaskCause,
+    TaskState,
+)
+from swarmlet.model.recovery import Recovery, Survivor, VolumeGap
 from swarmlet.model.specs import PortConfig, Role, ServiceSpec, UpdateConfig
+from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
+    BackupRecord,
+    BackupSpec,
+    EarlierBackup,
+    OperationKind,
+    OperationResult,
+    SourceKind,
+    VolumeGroup,
+    VolumeOperation,
+    VolumeSource,
+)
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, fsm, snapshot
 from swarmlet.state.access import grants_of
@@ -25,11 +56,25 @@ from swarmlet.state.commands import (
     AnnotateTasks,
     AnyCommand,
     Batch,
+    BeginDeployment,
+    ChangeNodes,
     ChangeTasks,
     DeleteService,
+    NodeChange,
+    NoteClusterBackup,
+    NoteVolumeData,
     Outcome,
+    PutCertificate,
+    PutCluster,
+    PutImage,
     PutNetwork,
+    PutRecovery,
     PutService,
+    ReplaceVolumeGroups,
+    RequestClusterBackup,
+    SetClusterBackups,
+    SetDeploymentState,
+    SetStopped,
     TaskAnnotation,
     TaskChange,
     decode,
@@ -38,8 +83,16 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import Store
 
-from tests.fakes.deployers import current_node, shop_spec, two_stacks, volume
-from tests.fakes.world import World, a_network, a_node, a_service
+from tests.fakes.deployers import (
+    DIGEST,
+    current_node,
+    grant,
+    shop_spec,
+    two_stacks,
+    volume,
+    withdraw_all,
+)
+from tests.fakes.world import START, World, a_network, a_node, a_service
 from tests.property.commands import commands, instants, resolved
 
 #: Log entries, each with the digest of the state after it.
@@ -180,6 +233,200 @@ def deploying() -> Log:
     return world.log
 
 
+def backing_up() -> Log:
+    """The cluster saves its state, changes its place, is lost, and is recovered as a rehearsal."""
+    world = Recording()
+    store = world.store
+    world.history_limit(1)
+    world.nodes(current_node("m1", Role.MANAGER, labels={"disk": "fast"}))
+    world.service(a_service("web"))
+    world.service(a_service("resting"))
+    world.run()
+    world.ok(SetStopped(id="resting", is_stopped=True))
+    settings = ClusterBackups(
+        place="/backups",
+        secret=b"RESTIC_PASSWORD=admin\n",
+        volumes_secret=b"RESTIC_PASSWORD=nodes\n",
+        cluster_repository_id="c1",
+        volumes_repository_id="v1",
+    )
+    saved = BackupProgress(
+        saved_at=world.now, backup_id="b1", images=2, contents="digest", answered=1, warning="full"
+    )
+    failed = replace(saved, error="no answer", failed_at=world.now, failures=2)
+    for command in (
+        RequestClusterBackup(number=1),  # the backups are off
+        SetClusterBackups(settings=settings),
+        *(RequestClusterBackup(number=number) for number in (1, 1, 2)),
+        NoteClusterBackup(repository_id="c1", progress=saved),
+        NoteClusterBackup(repository_id="c1", progress=failed),
+        SetClusterBackups(settings=replace(settings, schedule="@hourly", keep="48,7d")),
+        SetClusterBackups(settings=replace(settings, place="/new", cluster_repository_id="c2")),
+        NoteClusterBackup(repository_id="c1", progress=saved),  # of the earlier place
+        SetClusterBackups(settings=None),
+        SetClusterBackups(settings=settings),
+    ):
+        world.pass_time(1)
+        world.do(command)
+
+    begun = Recovery(
+        source="/copy",
+        backup_id="b1",
+        taken_at=saved.saved_at,
+        began_at=world.now,
+        cluster_id="c",
+        survivors=(Survivor(id="m1", hostname="host-m1", services=("web",)),),
+    )
+    world.ok(*beginning.begin(store, begun, settings.reached_at("/copy", settings.secret)))
+    rehearsal = replace(store.cluster, is_rehearsal=True)
+    world.ok(PutCluster(cluster=rehearsal, expect=store.cluster.version))
+    tried = replace(
+        store.recovery,
+        request_id="r1",
+        has_tried_images=True,
+        image_error="a blob is missing",
+        gaps={"data": VolumeGap("it has no backup", "restore it by hand")},
+    )
+    world.ok(PutRecovery(recovery=tried))
+    world.do(PutRecovery(recovery=tried))  # its version is outdated now
+    world.pass_time(1)
+    for is_stopped in (True, False):  # the first takes the service out of the recovery's hands
+        world.ok(SetStopped(id="web", is_stopped=is_stopped))
+        world.run()
+    return world.log
+
+
+def keeping_volumes() -> Log:
+    """A volume is written without a group, gets one by default, and is saved, lost and restored."""
+    world = Recording()
+    store = world.store
+    world.history_limit(1)
+    world.nodes(current_node("n0"), current_node("n1"))
+
+    def deploy(image: str) -> Service:
+        return Service(id="db", spec=shop_spec("db", container=volume("data") | {"Image": image}))
+
+    def write(name: str, **fields: object) -> list[Outcome]:
+        old = store.volumes.get(name)
+        new = replace(old or VolumeGroup(names=(name,), primary="n0"), **fields)
+        expect = {name: old.version} if old else {}
+        return world.do(ReplaceVolumeGroups(expect=expect, groups=(new,), event="it has changed"))
+
+    world.service(deploy("app:1"))
+    world.run()
+    world.ok(NoteVolumeData(name="data", found_on=("n1",)))
+    world.ok(NoteVolumeData(name="data", gone_from=("n1",)))
+    moving = replace(store.cluster, volume_policy="move")
+    world.ok(PutCluster(cluster=moving, expect=store.cluster.version))
+    write("data", owners=(("db", 1),), by_default=True, new_since={"data": world.now})
+    world.update(deploy("app:2"))
+    world.finish("db")
+
+    place = "/backups/volumes"
+    saved = OperationResult(
+        kind=OperationKind.BACKUP, target="n0", at=world.now, message="saved", data_at=world.now
+    )
+    earlier = EarlierBackup(
+        name="data", repository=place, backup_id="b0", data_at=START, was_removed=True
+    )
+    record = BackupRecord(repository=place, repository_id="v1", backup_id="b1", data_at=world.now)
+    write("data", backups=(record,), results=(saved,), earlier_backup=earlier, apart=("web",))
+    write("data", refusal=replace(saved, message="no room", request_id="r1", failures=1))
+    world.node_state("n0", NodeState.DOWN)
+    world.run()
+    sources = (
+        VolumeSource(kind=SourceKind.VOLUME, node_id="n1", data_at=START, size=1 << 20),
+        VolumeSource(kind=SourceKind.COPY, node_id="n1", lacks="logs"),
+        VolumeSource(kind=SourceKind.BACKUP, repository=place, backup_id="b1", is_unreadable=True),
+    )
+    write("data", found=sources, lost_at=world.now)
+
+    # Each kind of operation meets each other one at the same repository.
+    backup = BackupSpec(repository=place, secret_id=CLUSTER_KEY, discards=True)
+    kinds = (OperationKind.RESTORE, OperationKind.VERIFY, OperationKind.BACKUP)
+    for pair in product(kinds, repeat=2):
+        for name, kind in zip(("data", "logs"), pair, strict=True):
+            operation = VolumeOperation(kind=kind, target="n1", names=(name,), backup=backup)
+            write(name, operation=operation)
+        for name in ("data", "logs"):
+            write(name, operation=None)
+    write("data", primary="n1", found=(), lost_at=Instant(0))
+    world.run()
+    return world.log
+
+
+def failing() -> Log:
+    """Statuses have causes, a replica stands by, and a deployment fails after its success."""
+    world = Recording()
+    store = world.store
+    world.nodes(a_node("n0"), a_node("n1"))
+    rolls_back = UpdateConfig(parallelism=1, failure_action="rollback")
+    world.service(a_service("web", replicas=2, update=rolls_back))
+    world.service(a_service("huge", replicas=1, cpus=100))
+    world.run()
+    first, second = (task.id for task in world.wanted())
+    findings = StartFindings(other_writer="box", unapplied="a limit")
+    world.report(first, TaskState.RUNNING, listens=(80, 5432), findings=findings)
+    world.report(second, TaskState.RUNNING, listens=(80,), stands_by=True)
+    world.report(second, TaskState.RUNNING, listens=(80, 5432))
+    world.report(first, TaskState.FAILED, cause=TaskCause.UNHEALTHY, stopped_by_hand=True)
+    world.pass_time(20)
+    world.run()
+    world.fates["app:2"] = TaskState.FAILED
+    new = a_service("web", replicas=2, image="app:2", update=rolls_back)
+    updating = with_new_spec(world.found(), new.spec, store, world.now)
+    world.ok(PutService(service=updating, expect=world.found().version, author=ADMIN))
+    world.finish("web")
+    away = NodeStatus(
+        state=NodeState.DOWN, shutdown=HostShutdown.REBOOT, cause=NodeCause.SHUT_DOWN, awaited=True
+    )
+    world.ok(ChangeNodes(changes=(NodeChange(id="n1", status=away),)))
+    world.run()
+
+    world.ok(BeginDeployment(stack="shop", deployment=Deployment(id="d1")))
+    world.ok(SetDeploymentState(stack="shop", id="d1", state=DeploymentState.SUCCEEDED))
+    version = store.deployments["shop"][-1].version
+    world.ok(BeginDeployment(stack="shop", deployment=Deployment(id="d2")))
+    failure = SetDeploymentState(
+        stack="shop",
+        id="d1",
+        state=DeploymentState.FAILED,
+        failed_service="shop_web",
+        plain_message="a task has failed",
+    )
+    world.do(failure)  # as a client reports it, without a version
+    world.ok(replace(failure, expect=version))
+    return world.log
+
+
+def sharing() -> Log:
+    """Routes, ports, grants and images get what format 9 has added, when it is raised."""
+    world = Recording()
+    store = world.store
+    route = {"swarmlet.http.hosts": "shop.test", "swarmlet.http.port": "80"}
+    route |= {"swarmlet.http.redirect-paths": "/old=/new", "swarmlet.http.error-page": "Später"}
+    world.level = formats.V0_4
+    world.nodes(current_node("m1", Role.MANAGER), current_node("w1"))
+    world.ok(PutNetwork(network=a_network("ingress")), *two_stacks())
+    world.service(Service(id="shop_web", spec=shop_spec(labels=route)))
+    world.level = FORMAT
+    world.ok()
+    ports = tuple(PortConfig(target_port=port, published_port=port) for port in (8080, 8081))
+    private = {"swarmlet.publish.address": "8081=127.0.0.1"}
+    world.service(a_service("admin", replicas=1, ports=ports, labels=private))
+    world.do(PutService(service=a_service("rival", ports=ports), expect=0))
+    world.run()
+    for stack in ("pr-*", "pr-1"):
+        world.ok(grant(store, "--host preview.test", stack))
+    world.ok(withdraw_all(store, "pr-1"))
+    image = StoredImage(id=f"app@{DIGEST}", blobs={DIGEST: 1}, tags=("1",), architectures=("arm",))
+    for stacks in (("shop",), ("blog",), ("shop",), ()):
+        world.ok(PutImage(image=replace(image, open_to=stacks, built_for=stacks)))
+    copy = IssuedCertificate(source="internal", key="k", chain="c", is_copy=True)
+    world.ok(PutCertificate(host="shop.test", certificate=HostCertificate(served=copy), expect=0))
+    return world.log
+
+
 def _parts(info: inspect.Type) -> list[inspect.Type]:
     several = (*getattr(info, "types", ()), *getattr(info, "item_types", ()))
     single = (getattr(info, name, None) for name in ("item_type", "key_type", "value_type"))
@@ -233,7 +480,8 @@ def forms() -> set[str]:
 
 if __name__ == "__main__":
     fields = {name: struct.__struct_fields__ for name, struct in replicated_structs().items()}
-    logs = [publishing(), serving(), deploying(), *random_logs()]
+    stories = (publishing, serving, deploying, backing_up, keeping_volumes, failing, sharing)
+    logs = [*(story() for story in stories), *random_logs()]
     record = {"logs": logs, "fields": fields, "forms": sorted(forms())}
     path = Path(__file__).with_name(f"format-{FORMAT}.msgpack.gz")
     with path.open("xb") as file:  # the record of a released format never changes
