@@ -1,8 +1,8 @@
 """Records the files that the last release stores: ``sudo python -m tests.golden.stored_files``.
 
 The release's daemons and its command line fill a playground with objects of every kind. The record
-has both state directories, a volume's stamp, a backup, and what the release's API said about them.
-All keys in it were made for this record.
+has both state directories, a volume's stamp, a backup, the place of the cluster's backups, and what
+the release's API said about them. All keys in it were made for this record.
 """
 
 import base64
@@ -22,6 +22,7 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 from swarmlet.runtime.clock import wall_clock
 from swarmlet.state.snapshot import read_backup
 
+from tests.e2e import registry
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
 from tests.fakes.images import image_blobs, oci_archive, tar_of
 from tests.releases import RELEASES, unpacked, version_of
@@ -32,6 +33,8 @@ SECRET = "sesame"
 NOWHERE = "https://127.0.0.1:9/"
 #: The lines that a removed task has printed.
 LINES = ("first line", "second line")
+#: The content of the file ``note`` in the volume ``notes``, which is saved with the cluster.
+NOTE = "buy milk"
 
 #: The requests whose answers follow from the replicated state alone.
 STATE_PATHS = (
@@ -39,7 +42,7 @@ STATE_PATHS = (
     *("/swarmlet/certificates", "/swarmlet/certificates/root", "/swarmlet/clients"),
     *("/swarmlet/grants", "/swarmlet/images", "/swarmlet/jobs", "/swarmlet/notifications"),
     *("/swarmlet/services/shop_web/history", "/swarmlet/stacks/shop/deployments"),
-    "/swarmlet/web-sessions",
+    *("/swarmlet/web-sessions", "/swarmlet/cluster-backups"),
 )
 
 STACK = """
@@ -140,6 +143,37 @@ def fill_volumes_and_images(cluster: Cluster, swarmlet, folder: Path) -> None:
     swarmlet("image", "push", "--input=image.tar", "kept:1")
 
 
+def fill_pulled_images(cluster: Cluster, swarmlet, folder: Path) -> None:
+    """Have the worker pull from the store and from a registry.
+
+    The images have no program, so that the record stays small. Their tasks fail once.
+    """
+    once = ("-d", "--restart-condition=none", "--constraint=node.role==worker")
+    pulled = cluster.playground.layout.host("w1").state_dir / "pulled-images.json"
+    (folder / "layer.tar").write_bytes(tar_of({"word": b"pulled"}))
+    with registry.running(cluster.playground.record.gateway, folder) as public:
+        image = f"{public.address}/public:1"
+        cluster.engine("m1", "import", str(folder / "layer.tar"), image)
+        cluster.engine("m1", "push", image)
+        swarmlet("service", "create", *once, "--name=public", "--no-resolve-image", image, "none")
+        eventually(pulled.exists, "the registry's image is pulled")
+        swarmlet("service", "create", *once, "--name=kept", "kept:1", "none")
+        eventually(lambda: len(json.loads(pulled.read_text())["images"]) == 2, "both are pulled")
+
+
+def fill_cluster_backups(cluster: Cluster, swarmlet, folder: Path) -> None:
+    """Save the state, the stored images and a volume that has no settings."""
+    create(swarmlet, "resting", "--stop-signal=KILL")
+    swarmlet("stop", "resting")
+    writer = ("sh", "-c", f"printf '{NOTE}' >/notes/note; echo written; exec sleep 1d")
+    create(swarmlet, "notes", "--mount=src=notes,dst=/notes", command=writer)
+    cluster.wait_running("notes", 1)
+    eventually(lambda: "written" in swarmlet("service", "logs", "notes"), "the note is written")
+    (folder / "backup.env").write_text(f"RESTIC_PASSWORD={PASSPHRASE}\n")
+    terms = ("--env-file=backup.env", "--schedule=0 5 1 1 *", "--keep=3,7d")
+    swarmlet("backup", "enable", *terms, str(folder / "place"))
+
+
 def fill_access_and_problems(cluster: Cluster, swarmlet) -> None:
     rights = ("--role=deployer", "--stack=shop", "--deploy-only")
     swarmlet("client", "create", "ci", *rights, "--credential")
@@ -189,7 +223,9 @@ def record(folder: Path) -> bytes:
         fill_services(swarmlet, folder)
         fill_logs(cluster, swarmlet)
         fill_volumes_and_images(cluster, swarmlet, folder)
+        fill_pulled_images(cluster, swarmlet, folder)
         fill_access_and_problems(cluster, swarmlet)
+        fill_cluster_backups(cluster, swarmlet, folder)
         answers = eventually(partial(back_up, cluster, swarmlet, folder), "the state is steady")
         (folder / "answers.json").write_text(json.dumps(answers))
         volume = cluster.engine("w1", "volume", "inspect", "--format={{.Mountpoint}}", "data")
@@ -197,7 +233,7 @@ def record(folder: Path) -> bytes:
         playground.stop_daemon(*cluster.hosts)
         for host in cluster.hosts:
             tar.add(playground.layout.host(host).state_dir, host, filter=without_code)
-        for name in ("backup", "answers.json"):
+        for name in ("backup", "place", "answers.json"):
             tar.add(folder / name, name)
     return archive.getvalue()
 

@@ -5,6 +5,7 @@ releases before 0.3.0.
 """
 
 import json
+import shutil
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -14,6 +15,7 @@ import pytest
 from swarmlet.agent.last_leader import LastLeader
 from swarmlet.agent.logs import files as log_files
 from swarmlet.agent.networks.records import ForwardingFile
+from swarmlet.agent.tasks.pulled_images import PulledImages
 from swarmlet.agent.tasks.store import TaskStorage
 from swarmlet.agent.volumes import stamps
 from swarmlet.agent.volumes.ledger import VolumeLedger
@@ -25,23 +27,37 @@ from swarmlet.consensus.disk import FileDisk
 from swarmlet.engine.connection import unix_connector
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.features.cluster_backups.repository import ClusterRepository
+from swarmlet.features.dashboard import peak_files
 from swarmlet.features.https.proxy.certificate_file import CertificateFile
+from swarmlet.features.recovery import opening
+from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.manager.replica import Replica
+from swarmlet.model.cluster_backups import layout
 from swarmlet.model.logs.lines import REQUESTS
+from swarmlet.model.recovery import RecoveryRequest
 from swarmlet.node.state_dir import StateDir
 from swarmlet.obs.audit_entry import AuditQuery
+from swarmlet.runtime.clock import wall_clock
 from swarmlet.security import backups
 from swarmlet.state import claims, snapshot
+from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.snapshot import read_backup
 
 from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import fake_engine
-from tests.golden.stored_files import LINES, PASSPHRASE, SECRET, record_of
+from tests.fakes.images import digest_of
+from tests.golden.stored_files import LINES, NOTE, PASSPHRASE, SECRET, record_of
 from tests.unit.api.http_client import ask
 
-VERSIONS = ("0.3.0", "0.4.0")
+VERSIONS = ("0.3.0", "0.4.0", "0.5.0")
+
+#: The admin's backup.env for the place of the cluster's backups.
+ADMIN_SECRET = f"RESTIC_PASSWORD={PASSPHRASE}\n".encode()
 
 since_0_4 = pytest.mark.parametrize("stored", VERSIONS[1:], indirect=True)
+since_0_5 = pytest.mark.parametrize("stored", VERSIONS[2:], indirect=True)
+needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
 each_host = pytest.mark.parametrize("host", ["m1", "w1"])
 
 
@@ -189,3 +205,87 @@ async def test_a_volume_keeps_its_stamp_its_fencing_tokens_and_its_protection(st
     ledger, written = VolumeLedger(path), json.loads(path.read_text())
     assert (ledger.attempts, ledger.protected) == (written["attempts"], {"data"})
     assert_whole(json.dumps(written["pauses"]).encode(), ledger.pauses, msgspec.json)
+
+
+@since_0_5
+def test_the_state_keeps_what_format_9_has_added(stored, state):
+    store = read_backup(state)
+    assert list(store.stopped) == [store.service_by_name("resting").id]
+    assert store.cluster.volume_policy == "move"
+    settings = store.cluster_backups
+    assert settings.password == PASSPHRASE
+    assert (settings.schedule, settings.keep) == ("0 5 1 1 *", "3,7d")
+    assert progress_of(store).backup_id
+    notes = store.volumes.get("notes")
+    assert notes.by_default
+    assert notes.backup_record(settings.volumes_repository).data_at
+
+
+@since_0_5
+@each_host
+def test_a_node_keeps_its_peaks(stored, host):
+    folder, windows = StateDir(stored / host).peaks, []
+    for path in folder.iterdir():
+        header, *lines = path.read_bytes().split(b"\n")
+        read = peak_files.decode_lines(peak_files.read_lines(folder, int(header.split()[-1])))
+        for line, window in zip(lines, read, strict=True):
+            assert_whole(line.partition(b" ")[2], window, msgspec.json)
+        windows += read
+    assert any(service.memory for window in windows for service in window.services)
+
+
+@since_0_5
+def test_a_node_knows_which_images_the_cluster_has_pulled(stored):
+    path = StateDir(stored / "w1").pulled_images
+    images, written = PulledImages(path).images, json.loads(path.read_text())["images"]
+    assert images.keys() == written.keys()
+    assert_whole(json.dumps(written).encode(), images, msgspec.json)
+    assert any(tag.endswith("/public:1") for image in images.values() for tag in image.tags)
+
+
+@since_0_5
+@needs_restic
+async def test_a_place_keeps_its_state_its_manifest_and_its_images(stored, state, tmp_path):
+    store = read_backup(state)
+    repository = ClusterRepository(str(stored / "place"), ADMIN_SECRET, tmp_path / "cache")
+    saved = (await repository.states())[-1]
+    assert (saved.id, saved.cluster_id) == (progress_of(store).backup_id, store.cluster.id)
+
+    raw = await repository._read(saved.id, layout.MANIFEST_FILE)
+    manifest = msgspec.json.decode(raw, type=layout.BackupManifest)
+    assert_whole(raw, manifest, msgspec.json)
+    assert (manifest.format, manifest.generation) == (1, saved.generation)
+    assert {volume.name for volume in manifest.volumes} == {"data", "notes"}
+    assert {image.snapshot for image in manifest.images} == set(saved.images.values())
+
+    blobs, folder = store.images.resolve("kept:1").blobs, tmp_path / "blobs"
+    folder.mkdir()
+    await repository.restore_image(saved.images[layout.image_key(blobs)], folder)
+    assert {p.name: digest_of(p.read_bytes()) for p in folder.iterdir()} == {d: d for d in blobs}
+
+
+@since_0_5
+@needs_restic
+async def test_the_nodes_password_restores_a_volume_from_a_place(stored, state, tmp_path):
+    store = read_backup(state)
+    location = layout.volumes_repository(str(stored / "place"))
+    repository = Repository(location, store.cluster_backups.volumes_secret, tmp_path / "cache")
+    backup = (await repository.backups())[-1]
+    assert store.volumes.get("notes").is_latest(backup.id)
+    assert (backup.names, backup.size) == (("notes",), len(NOTE))
+    assert backup.cluster_id == store.cluster.id
+    await repository.restore(backup, backup.names, tmp_path)
+    assert (tmp_path / "notes/_data/note").read_text() == NOTE
+
+
+@since_0_5
+@needs_restic
+async def test_a_recovery_begins_from_a_copy_of_a_place(stored, state):
+    place = str(stored / "place")
+    request = RecoveryRequest(source=place, secret=ADMIN_SECRET)
+    found = await opening.describe(await opening.open_backup(request, wall_clock()))
+    assert found.services == len(list(read_backup(state).services()))
+    assert found.images
+    assert found.missing_images == ()
+    [notes] = [volume for volume in found.volumes if volume.names == ("notes",)]
+    assert (notes.repository, notes.problem) == (layout.volumes_repository(place), "")
