@@ -1,4 +1,4 @@
-"""``setup --restore`` takes the files and the restic repositories that each release has written."""
+"""``setup --restore`` takes the files, repositories and places that each release has written."""
 
 import shutil
 import sys
@@ -6,14 +6,20 @@ from pathlib import Path
 
 import pytest
 from swarmlet.playground.playground import PlaygroundOptions
+from swarmlet.state import formats
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
-from tests.releases import RELEASES, unpacked
+from tests.releases import FORMATS, RELEASES, unpacked
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1800)]
 
 #: 0.1.0 did not save volumes.
 WITH_VOLUMES = RELEASES[1:]
+
+#: These have ``backup enable``.
+WITH_PLACE = tuple(release for release in RELEASES if FORMATS[release] >= formats.V0_5)
+
+PASSWORD = "of the place"
 
 SERVER = ("httpd", "-f", "-p", "80", "-h", "/run/secrets")
 
@@ -39,7 +45,20 @@ def back_up_and_lose(make_playground, release: str, folder: Path) -> None:
         playground.run("m1", *program, "volume", "backup", "data")
     words = f"--passphrase-file={folder}/words"
     playground.run("m1", *program, "system", "backup", words, f"{folder}/{release}.swarm")
+    if release in WITH_PLACE:
+        fill_place(cluster, program, release, folder)
     playground.down()
+
+
+def fill_place(cluster: Cluster, program: tuple[str, ...], release: str, folder: Path) -> None:
+    """Have a release save the cluster into a place, with one more volume that has no settings."""
+    cluster.create("notes", "--mount=src=notes,dst=/notes", "--stop-signal=KILL")
+    cluster.wait_running("notes", 1)
+    cluster.engine("m1", "run", "--rm", "-v", "notes:/d", IMAGE, "touch", f"/d/{release}")
+    eventually(lambda: cluster.get("m1", "/swarmlet/volumes/notes").get("Node"), "it has a node")
+    (folder / "backup.env").write_text(f"RESTIC_PASSWORD={PASSWORD}\n")
+    words = (f"--env-file={folder}/backup.env", f"{folder}/{release}.place")
+    cluster.playground.run("m1", *program, "backup", "enable", *words)
 
 
 def test_the_backups_of_each_release_come_back_on_a_new_machine(
@@ -57,10 +76,19 @@ def test_the_backups_of_each_release_come_back_on_a_new_machine(
     shutil.copytree(folder, laptop.playground.layout.data_dir / "shared-backups/saved")
     laptop.shell("a", f"mkdir -p {tmp_path} && ln -s /srv/backups/saved {folder}")
     visit = f"curl -fsS --max-time 20 --noproxy '*' {laptop.playground.host('a').address}:8080"
-    for release in RELEASES:
-        source = (f"--restore={folder}/{release}.swarm", f"--passphrase-file={folder}/words")
+
+    def restore(release: str, *source: str) -> None:
         assert "its services run" in laptop.run("setup", *source, "--skip-traffic-check", "root@a")
         assert laptop.shell("a", visit) == f"secret of {release}"
         if release in WITH_VOLUMES:
             assert laptop.run("exec", "web", "ls", "/data").split() == [release]
-        laptop.shell("a", "swarmlet leave --force --yes && docker volume rm -f data")
+
+    leave = "swarmlet leave --force --yes && docker volume rm -f data notes"
+    for release in RELEASES:
+        restore(release, f"--restore={folder}/{release}.swarm", f"--passphrase-file={folder}/words")
+        laptop.shell("a", leave)
+    laptop.environ["RESTIC_PASSWORD"] = PASSWORD
+    for release in WITH_PLACE:
+        restore(release, f"--restore={folder}/{release}.place")
+        assert laptop.run("exec", "notes", "ls", "/notes").split() == [release]
+        laptop.shell("a", leave)

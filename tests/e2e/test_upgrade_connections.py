@@ -1,6 +1,7 @@
-"""Open connections across an upgrade, which renames all chains and sets in nftables.
+"""Open connections across an upgrade.
 
-Releases up to 0.2 also use other bits of the connection mark.
+Releases up to 0.4 have other names for all chains and sets in nftables. Those up to 0.2 also use
+other bits of the connection mark.
 """
 
 import re
@@ -12,11 +13,12 @@ from pathlib import Path
 import pytest
 from swarmlet.net.kernel.reload_guard import GUARD_SCRIPT
 from swarmlet.playground.playground import PlaygroundOptions
+from swarmlet.state import formats
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 from tests.e2e.test_upgrades import LAUNCH
 from tests.e2e.visitor import Visitors
-from tests.releases import RELEASES, TODAY, unpacked
+from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
 pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
@@ -29,6 +31,7 @@ SERVER = ("sh", "-c", "echo page >/index.html; httpd -p 80 -h /; exec nc -ll -p 
 @pytest.mark.parametrize("commit", RELEASES, ids=lambda commit: commit[:7])
 def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_path, commit):
     released = unpacked(commit, tmp_path)
+    is_before_0_5 = FORMATS[commit] < formats.V0_5
     for host in HOSTS:
         (tmp_path / host).write_text(str(released))
     argv = ("sh", "-c", LAUNCH, str(tmp_path), sys.executable, "-m", "swarmlet", "daemon")
@@ -49,7 +52,7 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_p
             for family in ("ip", "bridge")
         )
         names = re.findall(r"^\s*(?:chain|set|map) (\S+) {", tables, re.MULTILINE)
-        if code is not TODAY:
+        if code is released and is_before_0_5:
             return {name.startswith("swl_") for name in names} == {False}
         rules = playground.run(host, "ip", "rule").stdout
         has_new_routing = "6991:" in rules and "7001:" not in rules
@@ -65,8 +68,8 @@ def test_no_connection_is_lost_in_an_upgrade_or_downgrade(make_playground, tmp_p
             open_more_and_use_all()
             for host, code in (("w1", TODAY), ("w1", released), ("m1", TODAY), ("w1", TODAY)):
                 (tmp_path / host).write_text(str(code))
-                if code is released:
-                    # Released versions lack the guard, so the kernel may refuse a client.
+                if code is released and is_before_0_5:
+                    # These releases lack the guard, so the kernel may refuse a client.
                     playground.run(host, "nft", GUARD_SCRIPT)
                 cluster.bounce_daemon(host)
                 eventually(partial(has_rules_of, host, code), "the rules changed")

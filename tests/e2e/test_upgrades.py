@@ -14,6 +14,7 @@ from swarmlet import __version__
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.model.constraints import normalize_architecture
 from swarmlet.playground.playground import PlaygroundOptions
+from swarmlet.state import formats
 from swarmlet.state.commands import FORMAT
 
 from tests.e2e.chaos import audit
@@ -269,16 +270,18 @@ def test_a_volume_moved_before_an_upgrade_keeps_its_data_and_moves_again(mixed):
     assert read_in_task(cluster, "m2", "db", "/data/f") == "rows\n"
 
 
-@last_release
-def test_an_upgraded_cluster_names_a_service_at_risk_and_protects_it_without_a_restart(mixed):
+@upgraded_from(formats.V0_4)
+def test_a_volume_without_settings_is_protected_or_named_as_a_risk_after_an_upgrade(mixed):
+    """A cluster from before 0.5 must choose its default policy, which restarts nothing."""
     mixed.upgrade(*HOSTS)
     cluster = mixed.cluster
     cluster.create("notes", "--mount=src=notes,dst=/notes", "--stop-signal=KILL")
     [before] = cluster.wait_running("notes", 1)
-    assert "notes can start on another" in cluster.swarmlet("m1", "status", check=False).stderr
+    if mixed.format < formats.V0_5:
+        assert "notes can start on another" in cluster.swarmlet("m1", "status", check=False).stderr
+        choice = ("m1", "update", "--default-volume-policy", "move")
+        eventually(lambda: not cluster.swarmlet(*choice, check=False).returncode, "it may choose")
 
-    choice = ("m1", "update", "--default-volume-policy", "move")
-    eventually(lambda: not cluster.swarmlet(*choice, check=False).returncode, "the format is new")
     eventually(lambda: cluster.get("m1", "/swarmlet/volumes/notes")["Node"], "it has a node")
     assert "an empty volume" not in cluster.swarmlet("m1", "status", check=False).stderr
     assert [task["ID"] for task in cluster.wait_running("notes", 1)] == [before["ID"]]
