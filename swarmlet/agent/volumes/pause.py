@@ -99,8 +99,8 @@ class ContainerPauser:
     async def paused(self, names: Collection[str], seconds: float) -> AsyncGenerator[int | None]:
         """Pause all containers that write to the volumes, for the duration of the block.
 
-        Yields a process group that is killed before the thaw. Raises PauseExpired after
-        ``seconds``.
+        Yields the ID of the guard process, or None if no such container runs. Raises PauseExpired
+        after ``seconds``.
         """
         async with self._lock:
             freezers = {
@@ -109,8 +109,8 @@ class ContainerPauser:
                 if container["State"] == "running" and convert.can_write(container, names)
             }
             if freezers:
-                async with self._recorded(freezers), _guard(freezers.values(), seconds) as group:
-                    yield group
+                async with self._recorded(freezers), _guard(freezers.values(), seconds) as guard:
+                    yield guard
                 return
         yield None
 

@@ -1,8 +1,7 @@
 """A program that freezes cgroups until its input ends or it times out, then thaws them.
 
 It outlives a daemon that crashes or hangs. Arguments: seconds, and each cgroup's ``freezer.state``
-(v1) or ``cgroup.freeze`` (v2). Before the thaw it kills its process group, whose programs rely on
-the pause.
+(v1) or ``cgroup.freeze`` (v2).
 """
 
 import os
@@ -63,7 +62,6 @@ def main(seconds: float, freezers: list[Path]) -> int:
     except OSError as exc:
         sys.exit(str(exc))
     finally:
-        os.killpg(os.getpid(), signal.SIGTERM)
         for freezer in freezers:
             thaw(freezer)
 

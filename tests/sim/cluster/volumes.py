@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import clones, files, quiesce, transfer
+from swarmlet.features.volumes.node import clones, files, quiesce, stage, transfer
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.security import backups
 
@@ -100,6 +100,7 @@ class Volumes:
             (quiesce, "has_reflinks", lambda _: here().name in {"n1", "n3"}),
             (clones.FolderCloner, "prepare", lambda _: None),
             (clones.FolderCloner, "finish", lambda own, clone: shutil.copytree(own._source, clone)),
+            (stage.Stage, "add_placeholders", _without_placeholders),
             (transfer, "_run_on", lambda stream, program: program(stream)),
             (pause, "_guard", _paused),
             (pause.ContainerPauser, "_find_freezer", _freezer),
@@ -127,6 +128,11 @@ class Volumes:
         else:
             assert program in {"cp", "xargs"}, program
         return b""
+
+
+def _without_placeholders(own, _saved) -> None:
+    """Have all files copied: the stand-in for restic takes none from a parent."""
+    own.target.mkdir(parents=True)
 
 
 def _remove(paths: list[str]) -> None:
@@ -174,7 +180,7 @@ async def _paused(freezers, seconds: float):
     paused.update(containers)
     try:
         with trio.move_on_after(seconds) as limit:
-            yield None
+            yield 1
     finally:
         paused.difference_update(containers)
     if limit.cancelled_caught:

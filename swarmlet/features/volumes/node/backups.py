@@ -64,8 +64,9 @@ class VolumeBackups:
     async def back_up(self, request: BackUpVolumes) -> VolumeReply:
         """Back up volumes, first running the service's pre-backup command if a task is running."""
         spec = request.backup
-        if request.is_scheduled and spec.pause:
-            await self._quiescer.refuse_futile_pause(request.names, request.max_pause, "backup")
+        if spec.pause:
+            purpose = "archive" if is_archive(spec.repository) else "backup"
+            await self._quiescer.refuse_futile_pause(request.names, request.max_pause, purpose)
         write = self._to_archive if is_archive(spec.repository) else self._to_repository
         reply = await write(request)
         if spec.command and not request.container:
@@ -94,21 +95,14 @@ class VolumeBackups:
         await partial.unlink(missing_ok=True)
         await partial.touch(durable.OWNER_ONLY, exist_ok=False)
 
-        async def write(folders: Collection[Path], allowed: Collection[int] = ()) -> None:
+        async def write(folders: Collection[Path], allowed: Collection[int]) -> None:
             argv = (*TAR, "--create", "--sparse", f"--file={partial}")
             async with files.keeping_reserve(Path(path.parent)):
                 cwd = next(iter(folders)).parents[1]
                 await files.run(*argv, *files.relative_folders(folders), cwd=cwd, allowed=allowed)
 
         try:
-            if request.backup.pause:
-                clone = await self._quiescer.can_clone(request.names)
-                async with self._quiescer.quiesce(
-                    request.names, request.max_pause, purpose="backup", clone=clone
-                ) as quiesced:
-                    await write(quiesced.folders.values())
-            else:  # tar ends with 1 if files changed, and with 2 if it could not read some
-                await write([await self._storage.folder(name) for name in request.names], [1])
+            pause = await self._capture.archive(request, write, Path(path.parent))
             await files.run("sync", str(partial))
             await partial.rename(path)
             await files.run("sync", str(path.parent))
@@ -118,6 +112,7 @@ class VolumeBackups:
         return VolumeReply(
             message=f"backed up to {path}",
             warnings=command.warnings,
+            pause=pause,
             has_failed_part=command.has_failed_part,
         )
 

@@ -1,21 +1,53 @@
-"""Saves the files of volumes into a restic snapshot, as they were at one instant."""
+"""Saves the files of volumes into a restic snapshot or a tar file, as they were at one instant.
 
-from collections.abc import Sequence
+Paused tasks never wait for a repository or a network: files are cloned or copied on the node's
+disk, and saved from there when the tasks run again (docs/design/volumes.md#pauses).
+"""
+
+import os
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Collection,
+    Generator,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 import trio
 
 from swarmlet.agent.volumes.pause import ContainerPauser
+from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
+from swarmlet.features.volumes.node.files import FileScan
+from swarmlet.features.volumes.node.quiesce import WITHOUT_COPY, QuiescedFiles, VolumeQuiescer
 from swarmlet.features.volumes.node.restic import INCOMPLETE, Backup, Repository
+from swarmlet.features.volumes.node.stage import Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.requests import BackUpVolumes
 from swarmlet.runtime.clock import SECOND, Instant
 
 #: Attempts at a backup without a pause, during which files may vanish under restic.
 _LIVE_PASSES: Final = 3
+
+#: tar's exit status if files have changed while it read them. It is 2 if it could not read some.
+_TAR_CHANGED: Final = 1
+
+#: Inodes that a stage leaves free, as it leaves ``files.RESERVE`` bytes.
+_SPARE_INODES: Final = 1000
+
+#: What ``stat --file-system`` calls the file systems that need no network. It calls ext4 ext2/ext3.
+_LOCAL: Final = frozenset({"ext2/ext3", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlayfs"})
+
+#: Writes folders into a tar file. It takes the exit statuses that are no failure.
+WriteArchive = Callable[[Collection[Path], Collection[int]], Awaitable[None]]
 
 
 class Captured(NamedTuple):
@@ -50,41 +82,105 @@ class VolumeCapture:
         With ``rereads``, restic reads every file, so that it saves again what the store has lost.
         """
         names = request.names
-        seconds = request.max_pause
         after = earlier[-1].rank if earlier else Instant(0)
-        if request.backup.pause and await self._quiescer.can_clone(names):
-            async with self._quiescer.quiesce(
-                names, seconds, purpose="backup", clone=True
-            ) as quiesced:
-                clones = quiesced.folders.values()
-                return Captured(await repository.save("unchecked", clones, parent="", after=after))
-        folders = [await self._storage.folder(name) for name in names]
+        save = partial(repository.save, after=after)
+        if request.backup.pause:
+            async with self._cloned(request, "backup") as clones:
+                if clones:
+                    ident = await save("unchecked", clones.folders.values(), parent="")
+                    return Captured(ident, pause=clones.pause)
+        volumes = {name: await self._storage.folder(name) for name in names}
+        folders = list(volumes.values())
         parent = "" if rereads else await self._trusted_parent(folders, earlier)
         began_at = files.file_clock()
-        before = {name: await files.scan(f) for name, f in zip(names, folders, strict=True)}
-        await files.flush(folders[0])
+        before = await _scan_and_flush(volumes)
         if not request.backup.pause:
             ident = await _save_live(repository, folders, parent, after)
             return Captured(ident, (began_at, files.file_clock()))
+
         # The first pass runs while tasks do, so the pause covers only what changed since.
-        parent = await repository.save(
-            "warm-up", folders, parent=parent, after=after, allowed=[INCOMPLETE]
-        )
-        settled = {name: scan.settled for name, scan in before.items()}
-        async with self._quiescer.quiesce(
-            names, seconds, purpose="backup", clone=False, signatures=settled
-        ) as quiesced:
-            for name, folder in quiesced.folders.items():
-                await files.renew_ctimes(folder, quiesced.scans[name].changed)
-                quiesced.scans[name] = await files.scan(folder)
-            ident = await repository.save(
-                "unchecked",
-                folders,
-                parent=parent,
-                after=after,
-                process_group=quiesced.process_group,
+        warm_up = await save("warm-up", folders, parent=parent, allowed=[INCOMPLETE])
+        read = (began_at, files.file_clock())
+        if await _is_unchanged(volumes, before):
+            # Files that nothing writes are of one instant without a pause, and need no room.
+            with _unless_incomplete():
+                ident = await save("unchecked", folders, parent=warm_up)
+                if await _is_unchanged(volumes, before):
+                    return Captured(ident, read)
+
+        await _require_room_for_changes(volumes, before)
+        async with self._stages(volumes) as stages:
+            copies = [stage.target for stage in stages.values()]
+            for name, stage in stages.items():
+                await files.in_own_thread(partial(stage.add_placeholders, before[name].settled))
+            # Only to this pass do placeholders pass for files by their size and mtime. A file
+            # that changes can keep both, so the last pass must compare inodes and ctimes again.
+            unread = await _count_placeholders(stages)
+            parent = await save("warm-up", copies, parent=warm_up, unread=unread, any_inode=True)
+            pause = await self._quiescer.fill(stages, request.max_pause, "backup")
+            unread = await _count_placeholders(stages)
+            ident = await save("unchecked", copies, parent=parent, unread=unread, warm_up=warm_up)
+        return Captured(ident, read, pause)
+
+    async def archive(self, request: BackUpVolumes, write: WriteArchive, place: Path) -> int:
+        """Write a tar file into the folder ``place``. Returns the pause in nanoseconds."""
+        names = request.names
+        seconds = request.max_pause
+        volumes = {name: await self._storage.folder(name) for name in names}
+        if not request.backup.pause:
+            await write(volumes.values(), [_TAR_CHANGED])
+            return 0
+        async with self._cloned(request, "archive") as clones:
+            if clones:
+                await write(clones.folders.values(), ())
+                return clones.pause
+
+        before = await _scan_and_flush(volumes)
+        folder = volumes[names[0]]
+        size = sum(scan.changed_size for scan in before.values())
+        if (await trio.Path(place).stat()).st_dev == (await trio.Path(folder).stat()).st_dev:
+            size *= 2  # the tar file needs as much again
+        if not await _lack_of_room(folder, size, _count_entries(before.values())):
+            async with self._stages(volumes) as stages:
+                pause = await self._quiescer.fill(stages, seconds, "archive")
+                await write([stage.target for stage in stages.values()], ())
+            return pause
+
+        # Without room for a copy, tar reads the volumes. A first try shows how long it takes.
+        started_at = trio.current_time()
+        await write(volumes.values(), [_TAR_CHANGED])
+        needed = trio.current_time() - started_at
+        if await _is_unchanged(volumes, before):
+            return 0
+        if not await _is_local(place):
+            raise FailedPrecondition(
+                f"the node's disk has no room for a copy of the volume, and paused tasks must not "
+                f"wait for the network behind {place}; back up to a folder there instead of a tar "
+                f"file, which needs room only for the files that change"
             )
-        return Captured(ident, (began_at, files.file_clock()))
+        await self._quiescer.refuse_long_pause(names, needed, seconds)
+        async with self._quiescer.quiesce(names, seconds, purpose="archive", clone=False) as paused:
+            await write(volumes.values(), ())
+        return paused.pause
+
+    @asynccontextmanager
+    async def _cloned(
+        self, request: BackUpVolumes, purpose: str
+    ) -> AsyncGenerator[QuiescedFiles | None]:
+        """Yield clones of the volumes, or None if there can be none. No task is paused then."""
+        names = request.names
+        if await self._quiescer.can_clone(names):
+            pause = self._quiescer.quiesce(names, request.max_pause, purpose=purpose, clone=True)
+            async with pause as quiesced:
+                if quiesced.is_clone:
+                    yield quiesced
+                    return
+        yield None
+
+    @asynccontextmanager
+    async def _stages(self, volumes: Mapping[str, Path]) -> AsyncGenerator[dict[str, Stage]]:
+        async with self._storage.work_folder() as work, files.keeping_reserve(work):
+            yield {name: Stage(f, work / name / f.name) for name, f in volumes.items()}
 
     async def _trusted_parent(self, folders: Sequence[Path], earlier: Sequence[Backup]) -> str:
         """The ID of the backup to pass as restic's ``--parent``, or "" to read all files again.
@@ -101,7 +197,7 @@ class VolumeCapture:
             async with self._pauser.between_pauses():  # else a copy would see it as a write
                 for folder, paths in changed.items():
                     await files.renew_ctimes(folder, paths)
-            await trio.sleep(files.SETTLE_TIME / SECOND)  # else they are read in the pause
+            await trio.sleep(files.SETTLE_TIME / SECOND)  # else they count as changing
         return parent.id
 
 
@@ -110,9 +206,70 @@ async def _save_live(
 ) -> str:
     """Back up without a pause, retrying until one pass can read every file that it finds."""
     for _ in range(_LIVE_PASSES - 1):
-        try:
+        with _unless_incomplete():
             return await repository.save("unchecked", folders, parent=parent, after=after)
-        except files.ProgramFailed as exc:
-            if exc.status != INCOMPLETE:
-                raise
     return await repository.save("unchecked", folders, parent=parent, after=after)
+
+
+@contextmanager
+def _unless_incomplete() -> Generator[None]:
+    """Give up a pass in which restic could not read a file, which may have vanished."""
+    try:
+        yield
+    except files.ProgramFailed as exc:
+        if exc.status != INCOMPLETE:
+            raise
+
+
+async def _scan_and_flush(volumes: Mapping[str, Path]) -> dict[str, FileScan]:
+    """Scan volumes. From then on, each write changes a settled signature, also one by mmap."""
+    scans = {name: await files.scan(folder) for name, folder in volumes.items()}
+    await files.flush(next(iter(volumes.values())))
+    return scans
+
+
+async def _is_unchanged(volumes: Mapping[str, Path], before: Mapping[str, FileScan]) -> bool:
+    """Whether it is certain that nothing has written to volumes since their scans."""
+    for name, folder in volumes.items():
+        scan = await files.scan(folder, before[name].settled)
+        # Only the fingerprint shows a file that was removed from the top folder.
+        if scan.changed or scan.fingerprint != before[name].fingerprint:
+            return False
+    return True
+
+
+async def _count_placeholders(stages: Mapping[str, Stage]) -> int:
+    return sum([await files.in_own_thread(stage.count_placeholders) for stage in stages.values()])
+
+
+def _count_entries(scans: Iterable[FileScan]) -> int:
+    return sum(len(scan.changed) + len(scan.unchanged) for scan in scans)
+
+
+async def _require_room_for_changes(
+    volumes: Mapping[str, Path], before: Mapping[str, FileScan]
+) -> None:
+    scans = [await files.scan(folder, before[name].settled) for name, folder in volumes.items()]
+    size = sum(scan.changed_size for scan in scans)
+    if lack := await _lack_of_room(next(iter(volumes.values())), size, _count_entries(scans)):
+        raise FailedPrecondition(
+            f"the files that keep changing are copied on the node first, but its disk {lack}, so "
+            f"the tasks were not paused; make room, {WITHOUT_COPY}"
+        )
+
+
+async def _lack_of_room(folder: Path, size: int, entries: int) -> str:
+    """Says what a folder's disk lacks for so many bytes and entries; "" if nothing."""
+    free = await files.free_space(folder)
+    if free < size + files.RESERVE:
+        return f"has {format_bytes(free)} free and needs {format_bytes(size + files.RESERVE)}"
+    disk = await trio.to_thread.run_sync(os.statvfs, folder)
+    has_inode_limit = disk.f_files > 0  # btrfs has none
+    if has_inode_limit and disk.f_favail < entries + _SPARE_INODES:
+        return f"has {disk.f_favail} free inodes and needs {entries + _SPARE_INODES}"
+    return ""
+
+
+async def _is_local(folder: Path) -> bool:
+    kind = await files.run("stat", "--file-system", "--format=%T", folder)
+    return kind.decode().strip() in _LOCAL

@@ -1,7 +1,8 @@
-"""Provides the files of volumes as of one instant, by pausing containers and by cloning."""
+"""Provides the files of volumes as of one instant: it pauses containers, and clones or copies."""
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -14,8 +15,10 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.clones import FolderCloner, has_reflinks
 from swarmlet.features.volumes.node.files import FileScan
+from swarmlet.features.volumes.node.stage import Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
-from swarmlet.model.volumes.labels import MAX_PAUSE
+from swarmlet.model.volumes.labels import COMMAND, MAX_PAUSE, PAUSE, POLICY
+from swarmlet.runtime.clock import SECOND
 
 log = structlog.get_logger(__name__)
 
@@ -27,19 +30,29 @@ LARGE_FILE: Final = 64 << 10
 _FIRST_COOLDOWN: Final = 3600.0
 _LONGEST_COOLDOWN: Final = 86_400.0
 
-PAUSE_ADVICE: Final = f"raise {MAX_PAUSE.name}, or keep the engine's volumes on XFS or btrfs"
+#: Limit of passes while tasks run, and the seconds below which a pass is the last.
+LIVE_PASSES: Final = 3
+SHORT_PASS: Final = 2.0
+
+# Any setting ends the default policy, and the next drain would stop the service.
+_KEEP_POLICY: Final = f"(with a service's first volume setting, also set {POLICY.name}=move)"
+_CLONE: Final = "keep the engine's volumes on XFS or btrfs"
+PAUSE_ADVICE: Final = f"{_CLONE}, or raise {MAX_PAUSE.name} {_KEEP_POLICY}"
+WITHOUT_COPY: Final = (
+    f"{_CLONE}, or back up a dump, with {COMMAND.name} and {PAUSE.name}=false {_KEEP_POLICY}"
+)
 
 
-class QuiescedFiles(NamedTuple):
-    """A point-in-time view of volumes: for each, a folder that does not change, and its file scan.
-
-    Programs that need the containers to stay paused run in ``process_group``. A caller that changes
-    file times during the pause must update ``scans``.
-    """
+@dataclass
+class QuiescedFiles:
+    """A point-in-time view of volumes: for each, a folder that does not change, and its scan."""
 
     folders: dict[str, Path]
     scans: dict[str, FileScan]
-    process_group: int | None = None
+    #: The tasks run again. Otherwise the folders are the volumes, and the pause lasts.
+    is_clone: bool = False
+    #: For how long tasks were paused, in nanoseconds. It is set when they run again.
+    pause: int = 0
 
 
 class _Overruns(NamedTuple):
@@ -91,6 +104,28 @@ class VolumeQuiescer:
                 f"are not paused for a while; {PAUSE_ADVICE}"
             )
 
+    async def refuse_long_pause(self, names: Sequence[str], needed: float, seconds: float) -> None:
+        """Raise FailedPrecondition if tasks run, and their pause is expected to time out."""
+        if needed > seconds and await self._storage.writers(names):
+            raise FailedPrecondition(
+                f"a pause would take about {needed:.1f} s and may last {seconds:g} s, so the tasks "
+                f"were not paused; raise {MAX_PAUSE.name}, {WITHOUT_COPY}"
+            )
+
+    async def fill(self, stages: Mapping[str, Stage], seconds: float, purpose: str) -> int:
+        """Give stages the files of one instant. Returns the pause's length in nanoseconds."""
+        names = list(stages)
+        needed = 0.0
+        for _ in range(LIVE_PASSES):
+            needed = sum([await _live_pass(stage) for stage in stages.values()])
+            if needed < min(SHORT_PASS, seconds / 2):
+                break
+        await self.refuse_long_pause(names, needed, seconds)
+        async with self.quiesce(names, seconds, purpose=purpose, clone=False) as quiesced:
+            for stage in stages.values():
+                await files.in_own_thread(stage.finish)
+        return quiesced.pause
+
     @asynccontextmanager
     async def quiesce(
         self,
@@ -113,20 +148,24 @@ class VolumeQuiescer:
                 work = await stack.enter_async_context(self._storage.work_folder())
                 cloners = await _prepare_clones(folders, work)
             pause = self._paused(names, seconds, purpose) if seconds else nullcontext()
-            async with pause as group:
+            async with pause as guard:
+                began_at = trio.current_time()
                 known = signatures or {}
                 scans = {n: await files.scan(f, known.get(n, ())) for n, f in folders.items()}
                 clones = await self._clone(folders, cloners, work) if work else None
+                quiesced = QuiescedFiles(clones or folders, scans, is_clone=bool(clones))
                 if clones is None:  # the caller reads the volumes themselves, during the pause
-                    yield QuiescedFiles(folders, scans, group)
+                    yield quiesced
                 # A process on the host is not paused. If it wrote, the files are of no one instant.
                 for name, folder in folders.items():
                     await files.require_unchanged(folder, scans[name])
+            if guard is not None:  # else no task was running
+                quiesced.pause = round((trio.current_time() - began_at) * SECOND)
             if work and clones:
                 # The tasks run again. Each of their writes now takes new space, and could fill
                 # the disk.
                 async with files.keeping_reserve(work):
-                    yield QuiescedFiles(clones, scans)
+                    yield quiesced
 
     @asynccontextmanager
     async def _paused(
@@ -134,8 +173,8 @@ class VolumeQuiescer:
     ) -> AsyncGenerator[int | None]:
         key = (names[0], purpose)
         try:
-            async with self._pauser.paused(names, seconds) as group:
-                yield group
+            async with self._pauser.paused(names, seconds) as guard:
+                yield guard
         except PauseExpired:
             last = self._overruns.get(key)
             number = last.number if last and last.limit == seconds else 0
@@ -157,6 +196,20 @@ class VolumeQuiescer:
             self._uncloneable.update(folders)
             return None
         return clones
+
+
+async def _live_pass(stage: Stage) -> float:
+    """Update a stage while tasks run. Returns the seconds that the same would take in a pause."""
+    started_at = trio.current_time()
+    scan = await files.scan(stage.source)
+    scanning = trio.current_time() - started_at
+    # A write to a mapped page that is dirty already sets no ctime. So a signature counts only
+    # after a flush, for which the pause has no time.
+    await files.flush(stage.source)
+    started_at = trio.current_time()
+    await files.in_own_thread(partial(stage.update, scan.settled))
+    copying = trio.current_time() - started_at
+    return scanning + copying + scanning  # a pause begins and ends with a scan
 
 
 async def _prepare_clones(folders: dict[str, Path], work: Path) -> dict[str, FolderCloner]:

@@ -353,25 +353,36 @@ class Repository:
 
     # --- writing --------------------------------------------------------------------------------
 
-    async def save(
+    async def save(  # noqa: PLR0913
         self,
         kind: str,
         folders: Collection[Path],
         *,
         parent: str,
         after: Instant,
+        any_inode: bool = False,
+        unread: int | None = None,
+        warm_up: str = "",
         **options: Any,  # noqa: ANN401 - those of files.run
     ) -> str:
         """Make a snapshot with a time later than ``after``, and return its short ID.
 
-        Files count as unchanged if their size, inode and ctime are those in ``parent``.
+        Files count as unchanged if their size, inode and ctime are those in ``parent``; with
+        ``any_inode``, if their size and mtime are. Exactly ``unread`` files must count so.
+        ``warm_up`` is the snapshot that takes the place of this one as a parent, while it exists.
         """
+        # A snapshot of a copy has other inodes than the volume, so all files would be read again.
+        warm_ups = {i for s in self._snapshots if s.id == parent for i in s.values("parent")}
+        parent = next((s.id for s in self._snapshots if s.id[:8] in warm_ups), parent)
         now = clock.wall_clock()
         postdating = time_options(after, now)
         tags = [*self.marks, f"made:{now}"] if postdating else self.marks
+        if warm_up:
+            tags = [*tags, f"parent:{warm_up[:8]}"]
         output = await self.run(
             *("backup", "--json", "--quiet"),
             f"--parent={parent}" if parent else "--force",
+            *(["--ignore-inode"] if any_inode else []),
             *postdating,
             *(f"--tag={tag}" for tag in tags),
             *(f"--tag={kind}:{folder.parent.name}" for folder in folders),
@@ -380,6 +391,12 @@ class Repository:
             **options,
         )
         summary = SnapshotSummary.of(output)
+        skipped = msgspec.json.decode(output.splitlines()[-1]).get("files_unmodified", 0)
+        if unread not in {None, skipped}:  # it would have saved a placeholder's zeros
+            raise FailedPrecondition(
+                f"restic has taken {skipped} files from its first pass instead of {unread}; "
+                "perhaps it could not read one"
+            )
         self._lasting_tags = [*tags, f"size:{summary.total_bytes_processed}"]
         return summary.snapshot_id
 

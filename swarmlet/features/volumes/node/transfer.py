@@ -19,7 +19,12 @@ from swarmlet.errors import FailedPrecondition, NotAllowed
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep, require_success
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.files import FileScan
-from swarmlet.features.volumes.node.quiesce import PAUSE_ADVICE, VolumeQuiescer
+from swarmlet.features.volumes.node.quiesce import (
+    LIVE_PASSES,
+    PAUSE_ADVICE,
+    SHORT_PASS,
+    VolumeQuiescer,
+)
 from swarmlet.features.volumes.node.storage import INCOMING, VolumeStorage
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.volumes.requests import ReceiveVolumes, SendVolumes, VolumeReply
@@ -27,10 +32,6 @@ from swarmlet.rpc import bulk
 from swarmlet.rpc.core.messages import Peer
 from swarmlet.rpc.nodes import NodeCalls
 from swarmlet.rpc.tls_stream import TlsStream
-
-#: Limit of passes while tasks run, and the seconds below which a pass is the last.
-_LIVE_PASSES: Final = 3
-_SHORT_PASS: Final = 2.0
 
 #: Idle timeout of a transfer, in seconds. The target may be rewriting a huge file.
 _IDLE_TIMEOUT: Final = 600.0
@@ -182,9 +183,9 @@ class VolumeSender:
         if not limit:  # a move: check now, before its tasks are stopped in vain
             await self._storage.require_only_tasks(names)
         is_pause_short = bool(limit) and await self._quiescer.can_clone(names)
-        short_pass = min(_SHORT_PASS, limit / 2) if limit else _SHORT_PASS
+        short_pass = min(SHORT_PASS, limit / 2) if limit else SHORT_PASS
         sending = 0.0
-        for _ in range(1 if is_pause_short else _LIVE_PASSES):
+        for _ in range(1 if is_pause_short else LIVE_PASSES):
             started_at = trio.current_time()
             sending = 0.0
             for name in names:

@@ -531,7 +531,7 @@ async def test_an_archive_with_unread_files_or_with_changes_during_a_pause_is_no
     assert not node.archive.exists()
 
 
-async def test_after_repeated_pause_timeouts_only_scheduled_backups_are_refused(node):
+async def test_after_repeated_pause_timeouts_all_backups_with_a_pause_are_refused(node):
     backup = BackupSpec(repository=str(node.archive), pause=True)
     fields = {"backup": backup, "secret": b"", "container": "", "max_pause": 60}
     node.engine.users = [{"Id": "c", "State": "running", "Mounts": []}]
@@ -539,9 +539,10 @@ async def test_after_repeated_pause_timeouts_only_scheduled_backups_are_refused(
         for _ in range(2):
             with pytest.raises(PauseExpired):
                 await node.handle(rpc.BackUpVolumes, is_scheduled=True, **fields)
-    with pytest.raises(FailedPrecondition, match="not paused for a while"):
-        await node.handle(rpc.BackUpVolumes, is_scheduled=True, **fields)
-    await node.handle(rpc.BackUpVolumes, **fields)
+    for is_scheduled in (True, False):
+        with pytest.raises(FailedPrecondition, match="not paused for a while"):
+            await node.handle(rpc.BackUpVolumes, is_scheduled=is_scheduled, **fields)
+    await node.handle(rpc.BackUpVolumes, **fields | {"max_pause": 120})
 
 
 async def test_a_restore_is_refused_if_a_plain_container_starts_while_it_unpacks(node, monkeypatch):

@@ -1,0 +1,131 @@
+"""The local copy that a backup reads in place of a volume."""
+
+import os
+import shutil
+from functools import partial
+from random import Random
+from unittest import mock
+
+import pytest
+from swarmlet.features.volumes.node import files, stage
+
+from tests.unit.features.volumes.test_server import change, contents, fill, put
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
+
+
+@pytest.fixture
+def copy(tmp_path, monkeypatch):
+    monkeypatch.setattr(files, "SETTLE_TIME", -1)
+    put(tmp_path / "volume/file", "one")
+    return stage.Stage(tmp_path / "volume", tmp_path / "copy")
+
+
+async def settle(copy):
+    """The signatures of the source, which any later write changes."""
+    settled = (await files.scan(copy.source)).settled
+    newest = max(path.lstat().st_ctime_ns for path in copy.source.rglob("*"))
+    probe = copy.source.with_name("probe")
+    probe.touch()
+    while probe.stat().st_ctime_ns <= newest:
+        probe.touch()
+    return settled
+
+
+async def update(copy):
+    await files.in_own_thread(partial(copy.update, await settle(copy)))
+
+
+async def add_placeholders(copy):
+    await files.in_own_thread(partial(copy.add_placeholders, await settle(copy)))
+
+
+def mtimes(root):
+    return {path.relative_to(root): path.lstat().st_mtime_ns for path in [root, *root.rglob("*")]}
+
+
+async def test_a_stage_has_the_links_owners_attributes_and_times_of_its_volume(copy):
+    fill(copy.source)
+    await update(copy)
+    change(copy.source)
+    os.removexattr(copy.source / "file", "user.note")
+    await files.in_own_thread(copy.finish)
+    assert contents(copy.target) == contents(copy.source)
+    assert mtimes(copy.target) == mtimes(copy.source)
+    assert (copy.target / "sparse").stat().st_blocks == 0
+
+
+async def test_only_the_files_that_change_take_room(copy):
+    (copy.source / "cold").write_bytes(b"x" * (1 << 20))
+    await add_placeholders(copy)
+    put(copy.source / "file", "two")
+    await files.in_own_thread(copy.finish)
+    cold = (copy.target / "cold").stat()
+    assert (cold.st_size, cold.st_blocks) == (1 << 20, 0)
+    assert (copy.target / "file").read_text() == "two"
+    assert await files.in_own_thread(copy.count_placeholders) == 1
+
+
+async def test_the_last_update_writes_only_what_differs_and_also_new_holes(copy):
+    size = 16 * stage._BLOCK
+    (large := copy.source / "large").write_bytes(b"x" * size)
+    await update(copy)
+    os.truncate(large, size - stage._BLOCK)
+    os.truncate(large, size)
+    with mock.patch.object(os, "pwrite", wraps=os.pwrite) as pwrite:
+        await files.in_own_thread(copy.finish)
+    assert (pwrite.call_count, (copy.target / "large").read_bytes()) == (1, large.read_bytes())
+
+
+async def test_a_placeholder_whose_second_name_moves_with_its_folder_gets_its_content(copy):
+    (copy.source / "a").mkdir()
+    (copy.source / "a/link").hardlink_to(copy.source / "file")
+    await add_placeholders(copy)
+    (copy.source / "a").rename(copy.source / "b")
+    await files.in_own_thread(copy.finish)
+    assert contents(copy.target) == contents(copy.source)
+    assert await files.in_own_thread(copy.count_placeholders) == 0
+
+
+async def test_a_link_in_place_of_a_folder_leads_no_removal_out_of_the_stage(copy, tmp_path):
+    put(tmp_path / "outside/inner", "kept")
+    put(copy.source / "folder/inner", "x")
+    await update(copy)
+    shutil.rmtree(copy.source / "folder")
+    (copy.source / "folder").symlink_to(tmp_path / "outside")
+    await files.in_own_thread(copy.finish)
+    assert (tmp_path / "outside/inner").read_text() == "kept"
+
+
+async def test_a_file_that_cannot_be_copied_fails_only_the_last_update(copy):
+    with mock.patch.object(stage, "_copy_content", side_effect=FileNotFoundError(2, "gone")):
+        await update(copy)
+        with pytest.raises(FileNotFoundError):
+            await files.in_own_thread(copy.finish)
+
+
+@pytest.mark.parametrize("seed", range(10))
+async def test_a_stage_follows_random_changes(copy, seed):
+    rng = Random(seed)
+
+    def any_path():
+        return copy.source.joinpath(*rng.choices("abc", k=rng.randint(1, 2)))
+
+    steps = (
+        lambda: any_path().write_text(rng.choice("xyz") * rng.randint(0, 2)),
+        lambda: any_path().mkdir(),
+        lambda: any_path().rename(any_path()),
+        lambda: any_path().hardlink_to(any_path()),
+        lambda: any_path().symlink_to("/nowhere/at/all"),
+        lambda: any_path().unlink(),
+        lambda: shutil.rmtree(any_path()),
+    )
+    for _ in range(15):
+        for step in rng.choices(steps, k=20):
+            try:
+                step()
+            except OSError:
+                continue
+        await update(copy)
+        assert contents(copy.target) == contents(copy.source)
+        assert mtimes(copy.target) == mtimes(copy.source)
