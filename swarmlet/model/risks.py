@@ -15,6 +15,7 @@ class RiskKind(enum.StrEnum):
     """The kinds of risks, in the order in which lists show them."""
 
     NO_BACKUP = "no-backup"
+    LONG_PAUSE = "long-pause"
     NO_RECEIVER = "no-receiver"
     NO_HEARTBEAT = "no-heartbeat"
     EMPTY_VOLUME = "empty-volume"

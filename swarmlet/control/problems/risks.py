@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from swarmlet.control.sidecars.status import suits_group
-from swarmlet.control.volumes import default_policy, settings
+from swarmlet.control.volumes import default_policy, notes, settings
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model import budgets
 from swarmlet.model.access.roles import Caller
@@ -28,10 +28,14 @@ from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import volumes
 from swarmlet.state.cluster_backups import progress_of
+from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 
 #: The most names in one line.
 _NAMED: Final = 3
+
+#: From this share of its limit on, a pause is a risk: the data can still triple.
+_LONG_PAUSE: Final = 1 / 3
 
 _ENABLE_BACKUPS: Final = "swarmlet backup enable PLACE"
 _BACK_UP_ALL: Final = "swarmlet backup now"
@@ -85,6 +89,7 @@ def find_risks(view: StoreView, caller: Caller, now: Instant) -> Iterator[Risk |
 
     found = (
         _no_backup(view, data, is_admin=caller.is_admin),
+        _long_pause(view, data),
         _nobody_told(view, now) if caller.is_admin else None,
         _empty_volume(may_start_empty),
         _one_disk(view, data),
@@ -108,6 +113,14 @@ def _update(service: Service, options: str) -> str:
     command = f"swarmlet service update {options} {service.spec.name}"
     # The next deployment undoes a change by hand.
     return f"now, and then in its stack file: {command}" if stack_of(service.spec) else command
+
+
+def _with_policy(view: StoreView, data: _Data, options: str) -> str:
+    """Options for ``service update`` that leave the policy of a volume as it is."""
+    if labels.POLICY.name in data.labels:
+        return options
+    # Any setting ends the default policy, and the next drain would stop the service.
+    return f"{labels.POLICY.flag} {volumes.group_policy(view, data.group)} {options}"
 
 
 # --- backups --------------------------------------------------------------------------------------
@@ -157,6 +170,40 @@ def _state_without_backup(view: StoreView) -> str:
     if len(managers) == 1:
         return f"{cost}, and would be lost with {managers[0].display_name}"
     return cost
+
+
+def _long_pause(view: StoreView, data: Sequence[_Data]) -> Risk | None:
+    shares = [(_share_of_pause_limit(view, each), each) for each in data]
+    long = sorted((pair for pair in shares if pair[0] >= _LONG_PAUSE), key=lambda pair: -pair[0])
+    if not long:
+        return None
+    worst, *others = (each for _, each in long)
+    title = (
+        f"the last backup of {worst.group.title} paused its tasks for "
+        f"{notes.pause_of_limit(view, worst.group)}, and backups fail beyond that"
+    )
+    if others:
+        title += f"; {_volumes(others, 'is', 'are')} near the limit too"
+    return Risk(kind=RiskKind.LONG_PAUSE, title=title, advice=_pause_advice(view, worst))
+
+
+def _share_of_pause_limit(view: StoreView, data: _Data) -> float:
+    if labels.REPOSITORY.name not in data.labels or not labels.PAUSE.get(data.labels, True):
+        return 0  # its next backup pauses nothing
+    return data.group.backup_pause / notes.pause_limit(view, data.group)
+
+
+def _pause_advice(view: StoreView, data: _Data) -> str:
+    # A command that the service has already may be no dump, so the user always has to name one.
+    options = _with_policy(view, data, f"{labels.COMMAND.flag} DUMP --no-backup-pause")
+    if len(data.owners) == 1:
+        update = _update(data.owners[0], options)
+    else:  # only the user knows which of them is the database
+        update = f"swarmlet service update {options} SERVICE"
+    return (
+        f"keep the volumes of {node_name(view, data.group.primary)} on XFS or btrfs, or let a "
+        f"command write a dump into the volume: {update}"
+    )
 
 
 # --- messages -------------------------------------------------------------------------------------
@@ -242,11 +289,7 @@ def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
 
 
 def _set_copies(view: StoreView, data: _Data, copies: int) -> str:
-    options = f"{labels.COPIES.flag} {copies}"
-    if labels.POLICY.name not in data.labels:
-        # Any setting ends the default policy, and the next drain would stop the service.
-        options = f"{labels.POLICY.flag} {volumes.group_policy(view, data.group)} {options}"
-    return _update(data.owners[0], options)
+    return _update(data.owners[0], _with_policy(view, data, f"{labels.COPIES.flag} {copies}"))
 
 
 def _could_have_copy(view: StoreView, data: _Data, node: Node) -> bool:

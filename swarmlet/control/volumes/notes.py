@@ -22,7 +22,7 @@ from swarmlet.model.volumes.records import (
     VolumeOperation,
 )
 from swarmlet.model.volumes.reports import DrainWait
-from swarmlet.runtime.clock import Instant, format_time
+from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state import formats, volumes
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
@@ -191,6 +191,8 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
     done = (result for result in group.results if result.message and not result.failures)
     for result in filter(None, (*done, group.refusal)):
         yield f"{result.message} ({format_time(result.at)})"
+    if group.backup_pause:
+        yield f"the last backup paused the tasks for {pause_of_limit(view, group)}"
     yield from map(str, protection.problems(view, group))
     schedule = labels.SCHEDULE.read(volumes.group_labels(view, group))
     if schedule and group.scheduled_at and not view.is_rehearsal:
@@ -199,6 +201,17 @@ def group_lines(view: StoreView, group: VolumeGroup) -> Iterator[str]:
             yield "no next backup: the schedule is never due"
         else:
             yield f"next backup at {schedule.format_time(due)}"
+
+
+def pause_limit(view: StoreView, group: VolumeGroup) -> int:
+    """For how long a copy or a backup may pause the tasks of a group, in nanoseconds."""
+    return labels.MAX_PAUSE.get(volumes.group_labels(view, group), labels.DEFAULT_MAX_PAUSE)
+
+
+def pause_of_limit(view: StoreView, group: VolumeGroup) -> str:
+    """The pause of a group's last backup, beside its limit."""
+    pause = max(group.backup_pause / SECOND, 0.1)
+    return f"{pause:.1f} s of at most {pause_limit(view, group) / SECOND:g} s"
 
 
 def operation_line(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> str:
