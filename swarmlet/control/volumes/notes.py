@@ -45,6 +45,7 @@ _PHASES: Final = {
 _PREPARATIONS: Final = {
     OperationKind.FAILOVER: "pulling images",
     OperationKind.VERIFY: "restoring the backup",
+    OperationKind.CHECK: "reading the repository",
 }
 
 

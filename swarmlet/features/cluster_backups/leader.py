@@ -56,7 +56,6 @@ class StateSaver(LeaderTask):
         self._replica = leader.replica
         self._proposer = leader.proposer
         self._now = leader.now
-        self._generation = leader.generation
         self._node = node
         self._wakeup = Wakeup()
         #: When the state is next compared with its last backup, and whether it differed then.
@@ -103,7 +102,9 @@ class StateSaver(LeaderTask):
             settings = view.cluster_backups
             if trio.current_time() >= self._compare_at:
                 self._compare_at = math.inf
-                self._has_changed = digest(view, self._generation) != progress_of(view).contents
+                self._has_changed = (
+                    digest(view, self._leader.generation) != progress_of(view).contents
+                )
             wait = timing.time_until_backup(view, self._now(), has_changed=self._has_changed)
             if settings is None or wait is None:
                 await self._wakeup.wait_until(self._compare_at)
@@ -129,7 +130,7 @@ class StateSaver(LeaderTask):
             return
         states = await self._present_states(settings)
         if not isinstance(states, str):
-            succession.require_own_place(self._replica.view, self._generation, states)
+            succession.require_own_place(self._replica.view, self._leader.generation, states)
         elif settings.is_for_volumes(repository):  # another repository must not fail with this one
             raise FailedPrecondition(states)
 
@@ -183,7 +184,7 @@ class StateSaver(LeaderTask):
             repository = place.repository(settings.place, settings.secret)
             repository.lost_hosts = checks.lost_hosts(view, began_at)
             await repository.open_known(settings.cluster_repository_id)
-            succession.require_own_place(view, self._generation, await repository.states())
+            succession.require_own_place(view, self._leader.generation, await repository.states())
             found = await damage.check(repository, order, place.work_folder)
         except FAILURES as exc:
             error = describe(exc)

@@ -10,7 +10,7 @@ from pathlib import Path
 import trio
 from swarmlet.agent.volumes import pause
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import clones, files, quiesce, stage, transfer
+from swarmlet.features.volumes.node import clones, files, quiesce, stage, transfer, vacancy
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.security import backups
 
@@ -92,6 +92,7 @@ class Volumes:
             *((os, name, partial(_sync, getattr(os, name))) for name in ("fsync", "fdatasync")),
             (backups, "_COST", {"n": 2, "r": 1, "p": 1}),
             (files, "run", self._run),
+            (vacancy, "clear_for_new_repository", returning(None)),
             (files, "require_program", lambda _: None),
             (files, "free_space", returning(1 << 40)),
             (files, "_SPACE_CHECK", 5.0),

@@ -113,6 +113,7 @@ class SnapshotSummary(msgspec.Struct):
     snapshot_id: str
     total_files_processed: int = 0
     total_bytes_processed: int = 0
+    files_unmodified: int = 0
 
     @classmethod
     def of(cls, output: bytes) -> "SnapshotSummary":
@@ -229,8 +230,7 @@ class Repository:
         return await self._run_once(*argv, **options)
 
     async def _run_once(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
-        if options.get("process_group") is None:  # else paused tasks would wait for its end
-            options["deliver_cancel"] = _interrupt
+        options["deliver_cancel"] = _interrupt
         if "--no-lock" in argv:  # it only reads, so it leaves nothing behind when it is killed
             options["is_hopeless"] = restic_output.is_hopeless
         try:
@@ -353,7 +353,7 @@ class Repository:
 
     # --- writing --------------------------------------------------------------------------------
 
-    async def save(  # noqa: PLR0913
+    async def save(  # noqa: PLR0913 - options by keyword
         self,
         kind: str,
         folders: Collection[Path],
@@ -391,7 +391,7 @@ class Repository:
             **options,
         )
         summary = SnapshotSummary.of(output)
-        skipped = msgspec.json.decode(output.splitlines()[-1]).get("files_unmodified", 0)
+        skipped = summary.files_unmodified
         if unread not in {None, skipped}:  # it would have saved a placeholder's zeros
             raise FailedPrecondition(
                 f"restic has taken {skipped} files from its first pass instead of {unread}; "

@@ -151,7 +151,7 @@ def explain(errors: str, ending: str) -> str:
     if refusal := _UNTRUSTED.search(errors):
         message = f"the S3 server's certificate is not trusted ({refusal[0]})"
         if "unknown authority" in refusal[0]:
-            message += "; if it has a private CA, add its certificate (PEM) to the backup's secret"
+            message += "; if it has a private CA, add the CA's certificate (PEM) to the secret"
         return message
     if "unsupported repository version" in errors:
         return (

@@ -39,7 +39,7 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
 )
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.quantities import quote_input
-from swarmlet.model.volumes import labels, places
+from swarmlet.model.volumes import choice, labels, places
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -52,6 +52,7 @@ from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state import formats
 from swarmlet.state.lookup import find_node, node_name
+from swarmlet.state.repositories import check_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import tasks_of
 
@@ -243,8 +244,8 @@ async def move_volume(call: ApiCall) -> ApiResponse:
                 user_requests.require_no_anchor(view, group, target)
             return user_requests.move(view, group, target, ident)
         source = find_node(view, body.source).id
-        choice = user_requests.DataChoice(source, listings.get(source, ()), body.force)
-        moved = user_requests.move_from(view, group, target, choice, ident)
+        chosen = user_requests.DataChoice(source, listings.get(source, ()), body.force)
+        moved = user_requests.move_from(view, group, target, chosen, ident)
         if not body.keep_others:
             return moved
         return replace(moved, stale=tuple(s for s in moved.stale if s in group.stale))
@@ -328,6 +329,8 @@ async def list_backups(call: ApiCall) -> ApiResponse:
     group = call.backend.view().volumes.get(name) or VolumeGroup(names=(name,))
     backups = await _read_backups(call, reader, name, backup, _LIST_TIMEOUT)
     verified_at = rfc3339(group.verified_at) if group.verified_id else ""
+    record = group.backup_record(backup.repository)
+    check = check_of(call.backend.view(), backup.repository, record.repository_id if record else "")
     entries = [
         {
             "ID": listed.id,
@@ -336,8 +339,10 @@ async def list_backups(call: ApiCall) -> ApiResponse:
             "Size": listed.size,
             "OfNewVolume": listed.is_of_new_volume,
             "VerifiedAt": verified_at if listed.id == group.verified_id else "",
+            "Failure": listed.failure or "",
+            "Damaged": check.is_lost(listed.id),
         }
-        for listed in backups
+        for listed in choice.with_refuted(backups, [group.failed_id])
     ]
     return ApiResponse({"Repository": backup.repository, "Backups": entries})
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.control.cluster_backups import contents, timing
 from swarmlet.model.autoscaling import CURRENT_LABEL
+from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.cluster_backups.settings import BackupProgress
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.runtime.clock import SECOND
@@ -101,9 +102,22 @@ def test_a_failed_or_overdue_backup_is_a_problem(world):
 def test_many_deployments_in_a_day_do_not_expire_the_backups_of_earlier_days():
     nights = [day * DAY for day in range(1, 21)]
     deployments = [21 * DAY + n * SECOND for n in range(50)]
-    expired = timing.expired(replace(BACKUPS, keep="14"), nights + deployments)
+    expired = expired_states(replace(BACKUPS, keep="14"), nights + deployments)
     assert expired == [*range(7), *range(20, 56)]
-    assert timing.expired(replace(BACKUPS, keep="0"), nights) == []
+    assert expired_states(replace(BACKUPS, keep="0"), nights) == []
+
+
+def expired_states(settings, times, by_hand=()):
+    states = [SavedState(str(n), at, "c", {}, 0, n in by_hand) for n, at in enumerate(times)]
+    return [int(ident) for ident in timing.expired(settings, states, times[-1])]
+
+
+def test_by_default_the_states_of_48_hours_stay_and_one_by_hand_for_a_week():
+    hours = [hour * DAY // 24 for hour in range(24 * 10)]
+    kept = set(range(len(hours))) - set(expired_states(BACKUPS, hours, by_hand={60, 80}))
+    assert kept >= {80, *range(192, 240)}
+    assert kept.isdisjoint({60, 190})
+    assert 200 in expired_states(replace(BACKUPS, is_keep_set=True), hours, by_hand={200})
 
 
 def test_secrets_and_services_are_changes_but_autoscaling_is_none(world):

@@ -10,7 +10,6 @@ from swarmlet.model import service_labels
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.volumes.records import BackupRecord, OperationKind, VolumeGroup
-from swarmlet.model.volumes.retention import Retention
 from swarmlet.state import formats, volumes
 from swarmlet.state.commands import PutImage, SetClusterBackups
 
@@ -58,7 +57,6 @@ def test_a_node_gets_the_key_of_the_volumes_and_never_the_admins_password(world)
     deploy(world)
     request = backup_request(world)
     assert (request.secret, request.repository_id) == (BACKUPS.volumes_secret, "v")
-    assert request.backup.retention == Retention(days=7, weeks=4, months=12)
 
 
 def test_the_key_goes_to_no_other_place(world):

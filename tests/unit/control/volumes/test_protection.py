@@ -444,6 +444,7 @@ def test_stamps_and_backup_records_of_a_group_are_dropped_in_format_6():
         "new_since",
         "backups",
         "data_at",
+        "attempt",
         "verified_id",
         "verified_at",
     }

@@ -122,15 +122,16 @@ def test_no_backup_begins_while_a_refused_one_may_still_be_creating_its_reposito
     assert world.group("other").backups
 
 
-def test_a_backup_with_a_failed_part_is_a_problem_and_waits_for_its_schedule(monkeypatch):
+def test_a_backup_with_a_failed_part_is_a_problem_and_is_tried_three_times(monkeypatch):
     world = backed_up()
     answer = world.answer
     with monkeypatch.context() as patch:
         patch.setattr(world, "answer", lambda c, r: answer(c, replace(r, has_failed_part=True)))
         saved = len(world.backups)
         wait(world, 3600)
-        wait(world, 1200)
-        assert len(world.backups) == saved + 1
+        for _ in range(5):
+            wait(world, 500)
+        assert len(world.backups) == saved + 3
         assert "backup on node host-n1 failed" in "".join(listed_reasons(world))
     wait(world, 3600)
     assert listed_reasons(world) == []

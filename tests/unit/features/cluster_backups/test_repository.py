@@ -61,7 +61,7 @@ async def test_an_image_goes_with_the_last_state_that_needs_it(repository, tmp_p
     third = await save(repository, b"3", after=(await repository.states())[-1].taken_at)
     await repository.forget_states([first])
     assert [state.id for state in await repository.states()] == [second, third]
-    assert {s.id for s in await repository._list_snapshots()} == {both, second, third}
+    assert {s.id for s in await repository.snapshots()} == {both, second, third}
 
 
 async def test_a_cancelled_removal_leaves_no_lock(repository, tmp_path):

@@ -17,7 +17,7 @@ from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.volumes.messages import VOLUME, error_reply
 from swarmlet.features.volumes.node import files
-from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.restic import Repository, WrongPassword
 from swarmlet.features.volumes.node.restores import read_backups
 from swarmlet.manager.loops import feed_changes
 from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
@@ -174,7 +174,7 @@ async def test_the_admins_password_opens_both_repositories_and_that_of_nodes_onl
     async def opens(location, secret):
         try:
             return bool(await Repository(location, secret, cluster.root).open(create=False))
-        except files.ProgramFailed:
+        except WrongPassword:
             return False
 
     locations = (settings.cluster_repository, settings.volumes_repository)
@@ -366,9 +366,9 @@ async def test_managers_that_a_forced_cluster_has_left_out_save_nothing(cluster)
     await cluster.enable()
     cluster.lead()
     first = await cluster.back_up()
-    cluster.saver._generation = 1
+    cluster.saver._leader = cluster.saver._leader._replace(generation=1)
     assert (await cluster.back_up()).contents != first.contents
-    cluster.saver._generation = 0
+    cluster.saver._leader = cluster.saver._leader._replace(generation=0)
     assert "has taken over" in (await cluster.back_up()).error
 
 

@@ -408,7 +408,7 @@ async def test_a_cancelled_restic_removes_its_lock(node, tmp_path):
     os.truncate(holes, 16 << 30)
     with holes.open("rb", buffering=0) as source:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(lambda: repository._run("backup", "--stdin", stdin=source))
+            nursery.start_soon(lambda: repository.run("backup", "--stdin", stdin=source))
             while not source.tell():  # noqa: ASYNC110 - restic shares the offset
                 await trio.sleep(0.01)
             assert list(locks.iterdir())

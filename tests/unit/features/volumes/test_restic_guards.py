@@ -146,7 +146,7 @@ async def test_switching_to_a_repository_with_older_backups_expires_none_of_them
 async def test_a_restore_with_restic_does_not_start_on_a_nearly_full_disk(
     repository, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(files, "run", mock.AsyncMock(return_value=b"--sparse"))
+    monkeypatch.setattr(files, "run", mock.AsyncMock(return_value=b" --sparse "))
     monkeypatch.setattr(files, "RESERVE", 1 << 60)
     with pytest.raises(FailedPrecondition, match="it would leave less than"):
         await repository.restore(restic.Backup("a", 0, ("data",), None), ["data"], tmp_path)
