@@ -24,7 +24,7 @@ def create_repository(folder: Path, password: str) -> bytes:
     for name in ("data", "index", "keys", "locks", "snapshots"):
         (folder / name).mkdir(parents=True, exist_ok=True)
     add_key(folder, key, password)
-    config = {"version": 2, "id": os.urandom(32).hex(), "chunker_polynomial": CHUNKER_POLYNOMIAL}
+    config = {"version": 1, "id": os.urandom(32).hex(), "chunker_polynomial": CHUNKER_POLYNOMIAL}
     (folder / "config").write_bytes(_seal(key, config))
     return key
 

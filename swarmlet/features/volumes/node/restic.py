@@ -229,13 +229,13 @@ class Repository:
         await self._remove_abandoned_locks()
         return await self._run_once(*argv, **options)
 
-    async def _run_once(self, *argv: str, silence: float = IDLE_TIMEOUT, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
-        options["deliver_cancel"] = _interrupt
+    async def _run_once(self, *argv: str, **options: Any) -> bytes:  # noqa: ANN401 - those of files.run
+        options = {"silence": IDLE_TIMEOUT, "deliver_cancel": _interrupt, **options}
         if "--no-lock" in argv:  # it only reads, so it leaves nothing behind when it is killed
             options["is_hopeless"] = restic_output.is_hopeless
         try:
             with self._process_options() as shared:
-                return await files.run("restic", *argv, silence=silence, **shared, **options)
+                return await files.run("restic", *argv, **shared, **options)
         except files.ProgramFailed as exc:
             raise _explained(exc) from exc
         except (trio.Cancelled, BaseExceptionGroup):  # the watchdog has a nursery
