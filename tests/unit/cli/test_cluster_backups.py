@@ -175,3 +175,54 @@ def test_ls_has_a_line_for_the_state_and_for_each_volume(cli):
 @pytest.mark.usefixtures("cluster")
 def test_disable_asks_first(cli):
     assert cli("backup", "disable").status == 7
+
+
+@pytest.fixture
+def newer(api, cluster):
+    """Managers that carry out a backup of everything by themselves."""
+    last = {"Message": "backed up as 4f2a91c7", "Failed": False, "Index": 7}
+    cluster.volume = volume("data", IsAwaited=False, Last=last)
+    cluster.repository = {"Repository": PLACE, "IsAwaited": False}
+    cluster.repository |= {"Obstacle": "", "Problem": "", "Advice": "wait"}
+    cluster.overview |= {"TakesFullBackups": True, "Volumes": [cluster.volume]}
+    cluster.overview["Repositories"] = [cluster.repository]
+    api.on(f"POST {PATH}/now", {"Number": 1, "Index": 7})
+    api.on("POST /swarmlet/volumes/data/backup", lambda _: pytest.fail("that is the leader's"))
+    api.on(f"POST {PATH}/check", lambda request: cluster.sent.append(request.body) or {})
+    return cluster
+
+
+@pytest.mark.parametrize(
+    ("last", "status", "words"),
+    [
+        ({}, 0, "volume data: backed up as 4f2a91c7"),
+        ({"Failed": True, "Message": "the store refuses"}, 1, "volume data: the store refuses"),
+        ({"Index": 6}, 1, "volume data: its backup was cancelled"),
+    ],
+)
+def test_now_takes_only_a_backup_that_began_after_it_for_a_success(cli, newer, last, status, words):
+    newer.volume["Last"] |= last
+    result = cli("backup", "now")
+    assert (result.status, words in result.err) == (status, True)
+
+
+@pytest.mark.parametrize(
+    ("fields", "status", "words"),
+    [
+        ({}, 0, "no file is missing"),
+        ({"Problem": "backups are damaged"}, 1, "backups are damaged; wait"),
+        ({"IsAwaited": True, "Obstacle": "no node is up"}, 1, "not checked, because no node is up"),
+    ],
+)
+def test_check_succeeds_only_if_each_repository_has_passed(cli, newer, fields, status, words):
+    newer.repository |= fields
+    result = cli("backup", "check")
+    assert (result.status, words in result.err) == (status, True)
+
+
+def test_damaged_backups_are_forgotten_only_with_consent(cli, newer):
+    newer.repository["Problem"] = "backups are damaged"
+    assert cli("backup", "check", "--forget-damaged").status != 0
+    assert newer.sent == []
+    cli("backup", "check", "--forget-damaged", "--yes")
+    assert newer.sent == [{"ForgetDamaged": True}]

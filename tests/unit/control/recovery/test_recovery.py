@@ -498,3 +498,16 @@ def test_a_cluster_that_saves_no_state_for_lack_of_an_image_has_a_problem():
     world.note(has_tried_images=True, image_error="the bucket is silent")
     assert "the bucket is silent" in world.chores()[0]
     assert "state is not backed up" in problems(world)["images"].reason
+
+
+def test_a_backup_that_has_failed_its_verification_waits_for_a_persons_choice():
+    world = LostCluster()
+    world.deploy(with_volumes("db", "data"))
+    world.back_up()
+    world.back_up()
+    world.ok(operations.write(replace(world.group(), failed_id="2")))
+    world.recover()
+    (chore,) = world.chores()
+    assert "has failed its verification" in chore
+    assert "--node NODE --backup 1; to take it anyway" in chore
+    assert (world.data(), world.runs()) == ({}, set())

@@ -1,6 +1,7 @@
 """Turning the backups on, and the leader's backups of the state, with real restic."""
 
 import json
+import os
 import shutil
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,7 +11,7 @@ from unittest import mock
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.control.cluster_backups import timing
+from swarmlet.control.cluster_backups import health, timing
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.cluster_backups.leader import StateSaver
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
@@ -29,6 +30,7 @@ from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.commands import (
     FORMAT,
     PutImage,
+    PutRepositoryCheck,
     PutSecret,
     PutService,
     RequestClusterBackup,
@@ -399,3 +401,36 @@ async def test_only_a_clusters_own_states_expire(cluster, monkeypatch):
 def only_on_request(view, _now, **_):
     progress = progress_of(view)
     return 0 if progress.requested > progress.answered else None
+
+
+def largest_pack(cluster):
+    return max(Path(cluster.place).glob("cluster/data/*/*"), key=lambda path: path.stat().st_size)
+
+
+async def test_an_image_whose_data_the_store_has_lost_is_saved_again_with_the_next_state(cluster):
+    layer = os.urandom(100_000)
+    (cluster.root / DIGEST).write_bytes(layer)
+    await cluster.enable()
+    await cluster.deploy_image()
+    cluster.lead()
+    await cluster.back_up()
+    largest_pack(cluster).unlink()
+    assert (await cluster.back_up()).error == ""
+    repository = cluster.repository().with_cache(cluster.root / "new machine")
+    (ident,) = (await repository.states())[-1].images.values()
+    (cluster.root / "back").mkdir()
+    await repository.restore_image(ident, cluster.root / "back")
+    assert (cluster.root / "back" / DIGEST).read_bytes() == layer
+
+
+async def test_the_daily_check_finds_a_damaged_state_and_saves_a_whole_one(cluster):
+    await cluster.enable()
+    cluster.lead()
+    damaged = await cluster.wait(lambda progress: progress.answered)
+    largest_pack(cluster).unlink()
+    due = replace(health.states_check(cluster.view), scheduled_at=0)
+    await cluster.rig.proposer.propose(PutRepositoryCheck(check=due))
+    healed = await cluster.wait(lambda progress: progress.backup_id != damaged.backup_id)
+    (problem,) = health.repository_problems(cluster.view)
+    assert damaged.backup_id[:8] in problem.reason
+    assert await cluster.repository().read_state(healed.backup_id)

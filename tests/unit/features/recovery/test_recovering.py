@@ -264,3 +264,17 @@ async def test_no_state_is_saved_while_an_image_fails_to_load(api, backend, plac
     await place.save()
     await cluster.load()
     assert not timing.is_paused(cluster.view)
+
+
+async def test_a_damaged_state_is_not_replaced_in_silence_but_the_newest_whole_one_is_named(
+    api, backend, place
+):
+    whole = await place.save()
+    before = set(place.folder.glob("cluster/data/*/*"))
+    await place.save()
+    new = set(place.folder.glob("cluster/data/*/*")) - before
+    max(new, key=lambda path: path.stat().st_size).unlink()
+    reply = await ask(api, "POST", "/swarmlet/recovery/survey", place.body())
+    assert reply.status == 400
+    assert f"--backup {whole[:8]}" in str(reply.json)
+    assert (await survey(api, place.body(Backup=whole[:8]))).id == whole
