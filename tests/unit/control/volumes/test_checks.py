@@ -182,6 +182,7 @@ def test_a_failed_verification_is_noted_in_the_repository_and_a_pass_takes_that_
     assert world.orders[-1].refuted == (latest,)
     world.failing = set()
     ask(world, Kind.VERIFY, backup_id=latest)
+    wait(world, 10)
     assert (world.orders[-1].refuted, world.orders[-1].verified) == ((), (latest,))
 
 
