@@ -23,6 +23,7 @@ from tests.unit.state.checked import CheckedWorld
 
 DATA = VolumeGroup(names=("data",), primary="n1")
 MOVE = VolumeOperation(kind=OperationKind.MOVE, target="n2", names=("data",))
+USES_OF_A_REPOSITORY = [OperationKind.BACKUP, OperationKind.RESTORE, OperationKind.VERIFY]
 
 
 def new_world(*groups, level=formats.NEWEST):
@@ -239,6 +240,18 @@ def test_one_group_at_a_time_works_on_a_backup_repository(level, is_exclusive):
     world.ok(over(world, logs))
     second = replace(user, names=("second",)), replace(user, names=("x",), operation=backup_to("/"))
     assert (world.do(over(world, *second)) != [None]) is is_exclusive
+
+
+@pytest.mark.parametrize("level", [formats.V0_5, formats.V0_6])
+@pytest.mark.parametrize("first", USES_OF_A_REPOSITORY)
+@pytest.mark.parametrize("second", USES_OF_A_REPOSITORY)
+def test_only_readers_share_a_repository_and_only_from_format_10_on(level, first, second):
+    def using(name, kind):
+        return replace(DATA, names=(name,), background=replace(backup_to("/repo"), kind=kind))
+
+    world = new_world(using("first", first), level=level)
+    is_accepted = world.do(over(world, using("second", second))) == [None]
+    assert is_accepted == (level == formats.V0_6 and OperationKind.BACKUP not in {first, second})
 
 
 def test_a_volume_group_is_indexed_by_its_nodes_services_and_repositories_until_removed():
