@@ -53,6 +53,10 @@ log = structlog.get_logger(__name__)
 #: Limit of parallel transfers, and of parallel backups. A drain may request dozens.
 PARALLEL: Final = 4
 
+#: Limit of parallel restores, and of parallel downloads for verifications. A recovery requests all
+#: restores at once, and each restic needs 100 MB or more.
+PARALLEL_FETCHES: Final = 3
+
 #: Retry delay in seconds for the removal of leftovers, while the engine is unavailable.
 _SWEEP_RETRY: Final = 10.0
 
@@ -77,6 +81,9 @@ class VolumeServer(NodePart):
         self._running: dict[trio.CancelScope, Sequence[str]] = {}
         self._transfers = trio.CapacityLimiter(PARALLEL)
         self._backup_slots = trio.CapacityLimiter(PARALLEL)
+        # Apart from the others: a service may be down until its restore ends.
+        self._restore_slots = trio.CapacityLimiter(PARALLEL_FETCHES)
+        self._verification_slots = trio.CapacityLimiter(PARALLEL_FETCHES)
         #: The volumes of this node that only ``swarmlet volume rm`` removes.
         self.protected: Collection[str] = self._ledger.protected
         context.nodes.handle(VOLUME, self._answer_manager)
@@ -196,7 +203,7 @@ class VolumeServer(NodePart):
             case VerifyBackup():
                 return await self._restores.verify(request)
             case rpc.FetchVolumes():
-                return await self._restores.fetch(request)
+                return await self._fetch(request)
             case rpc.CheckRepository():
                 async with self._backup_slots:
                     return await self._backups.check(request)
@@ -210,6 +217,12 @@ class VolumeServer(NodePart):
                 return await self._on_primary(request)
             case _:
                 return await self._install_or_remove(request)
+
+    async def _fetch(self, request: rpc.FetchVolumes) -> VolumeReply:
+        slots = self._restore_slots if request.installs else self._verification_slots
+        # A copy of a local volume needs no restic, and must not wait for a silent repository.
+        async with slots if request.backup.repository else nullcontext():
+            return await self._restores.fetch(request)
 
     async def _on_primary(
         self, request: rpc.SendVolumes | rpc.BackUpVolumes | rpc.ProtectVolumes

@@ -246,6 +246,35 @@ async def test_the_last_backup_is_restored_though_an_earlier_one_is_dated_in_the
     assert began_at <= reply.data_at <= wall_clock() < reply.postdated_to
 
 
+async def test_a_node_runs_few_restores_at_once_and_none_waits_for_other_work(pair, nursery):
+    node, begun, may_end = pair.sender, [], trio.Semaphore(0)
+
+    async def work(request):
+        begun.append(request.names[0].rstrip("0123456789"))
+        if begun[-1] != "restore":
+            await trio.sleep_forever()
+        await may_end.acquire()
+        return rpc.VolumeReply()
+
+    async def ask(title, kind, repository="/repo", **fields):
+        """Send ten requests, and return how many have begun."""
+        for number in range(10):
+            common = {"attempt": 0, "backup": BackupSpec(repository=repository), "secret": b""}
+            nursery.start_soon(node.handle, kind(names=(f"{title}{number}",), **common, **fields))
+        await trio.testing.wait_all_tasks_blocked()
+        return begun.count(title)
+
+    node._restores.fetch = node._backups.back_up = work
+    node._storage = mock.AsyncMock()
+    assert await ask("backup", rpc.BackUpVolumes, container="", max_pause=9) == server.PARALLEL
+    assert await ask("verify", rpc.FetchVolumes, installs=False) == server.PARALLEL_FETCHES
+    assert await ask("restore", rpc.FetchVolumes) == server.PARALLEL_FETCHES
+    assert await ask("local", rpc.FetchVolumes, repository="") == 10
+    may_end.release()
+    await trio.testing.wait_all_tasks_blocked()
+    assert begun.count("restore") == server.PARALLEL_FETCHES + 1
+
+
 async def test_a_program_is_ended_before_it_fills_the_disk(tmp_path, monkeypatch):
     free = mock.AsyncMock(side_effect=[files.RESERVE, files.RESERVE, files.RESERVE - 1])
     monkeypatch.setattr(files, "free_space", free)
