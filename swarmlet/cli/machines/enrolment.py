@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from swarmlet import __version__
 from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.errors import BadValue, CliError, DidNotConverge
 from swarmlet.cli.machines import ssh
 from swarmlet.cli.machines.core import network, plan
@@ -31,6 +32,9 @@ from swarmlet.model.paths import is_public
 
 #: Seconds for a node that has joined to be ready and to pass its checks.
 _READY_WITHIN: Final = 60.0
+
+#: The longest pause in seconds between two rounds of these checks, which load the machines.
+_LONGEST_PAUSE: Final = 1.0
 
 #: The checks whose warnings are left out: they are about the moment, or reported in other words.
 _TRANSIENT_CHECKS: Final = frozenset({"advertised", "daemon", "quorum", "swarm-mode"})
@@ -252,6 +256,7 @@ class Enrolment:
         """Wait until all machines are ready nodes and pass doctor's checks; print its warnings."""
         deadline = self.app.monotonic() + _READY_WITHIN
         waiting = list(self.machines)
+        pause = POLL
         while True:
             self._on_each(waiting, Machine.check)
             up = {node.id for node in parse_nodes(read("/nodes")) if node.is_up}
@@ -264,7 +269,8 @@ class Enrolment:
                     f"{waiting[0].name} is not ready after {_READY_WITHIN:g} s",
                     advice="read its log there: journalctl -u swarmletd",
                 )
-            self.app.sleep(1.0)
+            self.app.sleep(pause)
+            pause = min(2 * pause, _LONGEST_PAUSE)
         self._print_warnings()
 
     def check_traffic(

@@ -164,7 +164,8 @@ def begin(first: Machine, request: RecoveryRequest, found: FoundBackup) -> None:
     """Make a machine the only manager of the cluster that was found, with its services stopped."""
     # By its ID: the real cluster beside a rehearsal may have saved a later state meanwhile.
     _post(first, "begin", replace(request, backup=found.id))
-    first.check()
+    # Its checks come later, while the data is loaded.
+    first.node = replace(first.node, is_member=True, is_manager=True)
     first.report("restored the cluster's state")
 
 

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import POLL
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.machines import restore
 from swarmlet.cli.machines.core.plan import is_newer
@@ -53,11 +54,15 @@ def find(app: App, machines: Sequence[Machine], *, is_rehearsal: bool) -> list[M
 
 def _misses_its_managers(app: App, machine: Machine) -> bool:
     # Release 0.1 does not say. Its successor checks it again before the node gives anything up.
-    if is_newer("0.2.0", machine.node.version) or _fails(machine, "membership"):
+    if is_newer("0.2.0", machine.node.version):
         return True
-    app.sleep(_NOTICES_WITHIN)  # its daemon may have been started just now
-    machine.check()
-    return _fails(machine, "membership")
+    deadline = app.monotonic() + _NOTICES_WITHIN  # its daemon may have been started just now
+    while not _fails(machine, "membership"):
+        if app.monotonic() >= deadline:
+            return False
+        app.sleep(POLL)
+        machine.check()
+    return True
 
 
 def _fails(machine: Machine, check: str) -> bool:

@@ -20,11 +20,11 @@ class Host:
         self.check = Mock()
 
 
-def test_only_nodes_without_a_manager_are_survivors():
+def test_only_nodes_without_a_manager_are_survivors(cli):
     """``x`` and ``y`` are what an interrupted run has made."""
     alone, oldest = Host("b", "old", fails="membership"), Host("c", "old", version="0.1.0")
     hosts = [Host("x", "new", is_manager=True), Host("y", "new"), Host("z"), alone, oldest]
-    assert survivors.find(Mock(), hosts, is_rehearsal=False) == [alone, oldest]
+    assert survivors.find(cli.app(), hosts, is_rehearsal=False) == [alone, oldest]
 
 
 @pytest.mark.parametrize(
@@ -35,16 +35,17 @@ def test_only_nodes_without_a_manager_are_survivors():
         (Host("a", "old", fails="quorum", is_manager=True), False, "--force-new-cluster"),
     ],
 )
-def test_a_node_of_a_cluster_that_may_go_on_is_refused(host, is_rehearsal, advice):
+def test_a_node_of_a_cluster_that_may_go_on_is_refused(cli, host, is_rehearsal, advice):
     with pytest.raises(CliError) as refusal:
-        survivors.find(Mock(), [Host("x"), host], is_rehearsal=is_rehearsal)
+        survivors.find(cli.app(), [Host("x"), host], is_rehearsal=is_rehearsal)
     assert advice in refusal.value.advice
 
 
-def test_a_daemon_that_has_just_started_gets_time_to_miss_its_managers():
+def test_a_daemon_that_has_just_started_gets_time_to_miss_its_managers(cli):
     host = Host("b", "old")
-    host.check = lambda: setattr(host, "node", Host("b", "old", fails="membership").node)
-    assert survivors.find(Mock(), [host], is_rehearsal=False) == [host]
+    answers = [host.node, host.node, Host("b", "old", fails="membership").node]
+    host.check = lambda: setattr(host, "node", answers.pop(0))
+    assert survivors.find(cli.app(), [host], is_rehearsal=False) == [host]
 
 
 def test_a_survivor_of_another_cluster_is_refused():
