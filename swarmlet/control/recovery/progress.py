@@ -53,6 +53,15 @@ def startable(view: StoreView) -> list[Service]:
     ]
 
 
+def awaited_starts(view: StoreView) -> Iterator[tuple[Service, str]]:
+    """Each service whose volumes are being loaded and whose images are back, with their node."""
+    for group in filter(needs.is_loading, volumes.lost_groups(view)):
+        for op in group.operations:
+            for service in volumes.users_of(view, group):
+                if not needs.missing_images_of(view, service):
+                    yield service, op.target
+
+
 def require_data(view: StoreView, service: Service) -> None:
     """Refuse to start a service without the data that it had on the lost machines."""
     if view.recovery is None or not is_stopped_since_loss(view, service):

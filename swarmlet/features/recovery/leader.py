@@ -14,10 +14,13 @@ from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.recovery.lists import READ_FAILURES, read_lists, temporary_cache
 from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.messages import PrefetchImages
 from swarmlet.features.volumes.node import files
+from swarmlet.manager.core.assignments import service_assignment
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.objects import StoredImage
+from swarmlet.rpc.core.messages import Assignment
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state.commands import AnyCommand, ChangeImages, ImageChange, PutRecovery, SetStopped
@@ -39,7 +42,10 @@ class RecoveryLeader(LeaderTask):
         self._replica = leader.replica
         self._proposer = leader.proposer
         self._node = node
-        self._changed = Wakeup()
+        self._may_start = Wakeup()
+        self._may_restore = Wakeup()
+        #: The images that nodes were asked to pull, each with the node's ID.
+        self._prefetched: set[tuple[str, str]] = set()
         self._images_wanted = Wakeup()
 
     def observe(self, view: StoreView, change: ChangeSet) -> None:
@@ -50,12 +56,15 @@ class RecoveryLeader(LeaderTask):
             self._images_wanted.set()
         is_of_recovery = change.of(view.recoveries) or change.of(view.images)
         if is_of_recovery or change.volumes or change.nodes or change.services:
-            self._changed.set()
+            self._may_start.set()
+            self._may_restore.set()
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._load_images)
             nursery.start_soon(self._load_volumes)
+            # By itself, or a silent repository would hold up the stacks that have their data.
+            nursery.start_soon(self._bring_up_services, nursery)
 
     async def _propose(self, *commands: AnyCommand) -> bool:
         with suppress(SwarmletError):
@@ -63,19 +72,45 @@ class RecoveryLeader(LeaderTask):
             return True
         return False
 
-    # --- volumes and services -------------------------------------------------------------------
+    # --- services -------------------------------------------------------------------------------
 
-    async def _load_volumes(self) -> None:
+    async def _bring_up_services(self, nursery: trio.Nursery) -> None:
         while True:
-            await self._changed.take()
-            if not (await self._start_services() and await self._request_restores()):
-                self._changed.set()
+            await self._may_start.take()
+            if not await self._start_services():
+                self._may_start.set()
+            self._start_prefetches(nursery)
             await trio.sleep(_PAUSE)
 
     async def _start_services(self) -> bool:
         services = progress.startable(self._replica.view)
         commands = [SetStopped(id=service.id, is_stopped=False) for service in services]
         return not commands or await self._propose(*commands)
+
+    def _start_prefetches(self, nursery: trio.Nursery) -> None:
+        """Have nodes pull the images of services while they load the volumes of these."""
+        view = self._replica.view
+        for service, node_id in progress.awaited_starts(view):
+            task = service_assignment(view, service, 1, node_id)
+            if task.image_source and task.image_source.cached:
+                continue  # the store gives its copy only to a task, so the registry would be asked
+            key = (task.spec.container.image, node_id)
+            if key not in self._prefetched:
+                self._prefetched.add(key)
+                nursery.start_soon(self._prefetch, task)
+
+    async def _prefetch(self, task: Assignment) -> None:
+        with suppress(SwarmletError):  # the service's task pulls again, and reports the error
+            await VolumeClient(self._node.nodes).call(task.node_id, PrefetchImages((task,)))
+
+    # --- volumes --------------------------------------------------------------------------------
+
+    async def _load_volumes(self) -> None:
+        while True:
+            await self._may_restore.take()
+            if not await self._request_restores():
+                self._may_restore.set()
+            await trio.sleep(_PAUSE)
 
     async def _request_restores(self) -> bool:
         """Read the repositories of the volumes that are due, and decide. False asks for more."""

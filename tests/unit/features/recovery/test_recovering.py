@@ -10,17 +10,20 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.control.cluster_backups import timing
+from swarmlet.control.volumes import operations
+from swarmlet.errors import Unavailable
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.images.blobs import BlobStore
 from swarmlet.features.images.node import NodeImages
-from swarmlet.features.recovery import leader
+from swarmlet.features.recovery import leader, surveyed
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.manager.loops import feed_changes
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.images.manifests import digest_of
 from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
-from swarmlet.model.recovery import FoundBackup
+from swarmlet.model.recovery import FoundBackup, RecoveryRequest
+from swarmlet.model.volumes.records import OperationKind, VolumeOperation
 from swarmlet.runtime.polling import poll_until
 from swarmlet.security import backups
 from swarmlet.state import commands, snapshot
@@ -33,6 +36,7 @@ from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_network, a_service
 from tests.unit.api.http_client import ask
 from tests.unit.control.recovery.lost_cluster import LostCluster
+from tests.unit.control.recovery.test_recovery import changed
 from tests.unit.manager.rig import Rig
 
 pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
@@ -171,6 +175,42 @@ async def test_a_repository_that_is_named_for_its_place_gets_the_place_as_advice
     assert f"name the place: {place.folder}" in str(reply.json)
 
 
+async def test_a_restore_takes_the_state_that_its_survey_has_read_but_only_once(
+    api, backend, place
+):
+    await place.save()
+    found = await survey(api, place.body())
+    shutil.rmtree(place.folder)
+    body = place.body(Backup=found.id, ListenAddr="0.0.0.0:2377", AdvertiseAddr="192.0.2.1")
+    assert (await begin(api, backend, body)).recovery.backup_id == found.id
+    assert (await ask(api, "POST", "/swarmlet/recovery/begin", body)).status != 200
+
+
+@pytest.mark.parametrize(
+    "fields", [{"secret": b"RESTIC_PASSWORD=nodes"}, {"Backup": ""}, {"Encrypt": True}]
+)
+async def test_another_request_does_not_get_the_state_of_a_survey(api, backend, place, fields):
+    await place.save()
+    found = await survey(api, place.body())
+    shutil.rmtree(place.folder)
+    body = place.body(**{"Backup": found.id} | fields)
+    reply = await ask(api, "POST", "/swarmlet/recovery/begin", body)
+    assert "no backups of a cluster were found" in reply.json["message"]
+    assert backend.restored is None
+
+
+async def test_the_state_of_a_survey_is_forgotten_if_no_restore_follows(autojump_clock):
+    daemon, opened = object(), mock.Mock()
+    request = RecoveryRequest(source="/place", backup=opened.chosen.id)
+    for _ in range(2):  # the second one must not end with the first
+        surveyed.keep(daemon, request, opened)
+        await trio.sleep(surveyed.KEPT_FOR - 1)
+    assert surveyed.take(daemon, request) is opened
+    surveyed.keep(daemon, request, opened)
+    await trio.sleep(surveyed.KEPT_FOR + 1)
+    assert surveyed.take(daemon, request) is None
+
+
 async def test_half_a_copy_of_the_place_is_refused(api, place):
     await place.save()
     shutil.rmtree(place.folder / "volumes")
@@ -278,3 +318,41 @@ async def test_a_damaged_state_is_not_replaced_in_silence_but_the_newest_whole_o
     assert reply.status == 400
     assert f"--backup {whole[:8]}" in str(reply.json)
     assert (await survey(api, place.body(Backup=whole[:8]))).id == whole
+
+
+async def test_a_silent_repository_holds_up_no_service_that_has_its_data(
+    api, backend, place, nursery, monkeypatch
+):
+    place.world.deploy(changed(a_service("site", image=PUSHED.id), stack="site"))
+    await place.save()
+    cluster = Recovering(await begin(api, backend, place.body()), place.root, nursery)
+
+    async def never_answer(*_):
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(leader, "read_lists", never_answer)
+    await cluster.load()
+    with trio.fail_after(120):
+        await poll_until(lambda: "site" not in cluster.view.stopped, period=0.02)
+    assert "db" in cluster.view.stopped
+
+
+async def test_a_node_pulls_the_images_of_services_while_their_volumes_load(
+    api, backend, place, nursery, monkeypatch
+):
+    for name, image in (("files", PUSHED), ("mirrored", PRIVATE)):
+        service = changed(with_volumes(name, name), stack="shop", image=image.id)
+        place.world.deploy(service)
+    await place.save()
+    cluster = Recovering(await begin(api, backend, place.body()), place.root, nursery)
+    call = mock.AsyncMock(side_effect=Unavailable("the pull has failed"))
+    monkeypatch.setattr(leader.VolumeClient, "call", call)
+    await cluster.load()
+    for name in ("mirrored", "files"):
+        op = VolumeOperation(kind=OperationKind.RESTORE, target="m1", names=(name,))
+        loading = replace(cluster.view.volumes.get(name), background=op)
+        await cluster.rig.proposer.propose(operations.write(loading))
+    with trio.fail_after(120):
+        await poll_until(lambda: call.called, period=0.02)
+    [(node_id, request)] = [each.args for each in call.call_args_list]
+    assert (node_id, [task.service_id for task in request.tasks]) == ("m1", ["files"])
