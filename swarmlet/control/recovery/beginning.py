@@ -79,6 +79,7 @@ def _at_rest(view: StoreView, group: VolumeGroup, backups: ClusterBackups | None
         results=tuple(result for result in group.results if not result.failures),
         # An overdue backup would begin before the service has run, and let older ones expire.
         scheduled_at=Instant(0),
+        owed_since=0,
         backups=records,
     )
 

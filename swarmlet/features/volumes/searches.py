@@ -140,6 +140,9 @@ class DataSearch:
         spec = settings.usual_backup_spec(view, group) if group.primary else None
         if spec is None or is_unneeded(view, group):
             return
+        recovery = view.recovery
+        if recovery and recovery.has_lost(group.primary) and group.id not in recovery.gaps:
+            return  # the recovery reads the list once for all volumes, and needs the processor
         if sources.is_sought(view, group):
             await self._find_latest(group, spec)
         elif settings.is_backed_up_to(view, group, spec.repository):
