@@ -16,7 +16,6 @@ from swarmlet.api.routing import ADMIN, routes
 from swarmlet.control.recovery import beginning, progress
 from swarmlet.errors import InvalidInput, NotFound
 from swarmlet.features.base import Feature
-from swarmlet.features.recovery import surveyed
 from swarmlet.model.recovery import RecoveryRequest, RecoveryStatus
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.lazy import LazyModule, load
@@ -28,34 +27,26 @@ else:  # it needs the state machine, which workers do not load
     opening = LazyModule("swarmlet.features.recovery.opening")
 
 
-async def _read_request(call: ApiCall) -> RecoveryRequest:
+async def _open(call: ApiCall) -> tuple[RecoveryRequest, opening.OpenedBackup]:
     request = bodies.decode_body(await read_state_body(call), RecoveryRequest)
     try:
         for subnet in request.subnets:
             IPv4Network(subnet)
     except ValueError as exc:
         raise InvalidInput(f"invalid Subnets: {exc}") from None
-    return request
-
-
-async def _open(call: ApiCall, request: RecoveryRequest) -> opening.OpenedBackup:
     await load(opening)
-    return await opening.open_backup(request, call.backend.now())
+    return request, await opening.open_backup(request, call.backend.now())
 
 
 async def survey(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/recovery/survey``: what a backup would bring back. It changes nothing."""
-    request = await _read_request(call)
-    opened = await _open(call, request)
-    found = await opening.describe(opened)
-    surveyed.keep(call.backend.lifecycle, request, opened)
-    return ApiResponse(found)
+    _, opened = await _open(call)
+    return ApiResponse(await opening.describe(opened))
 
 
 async def begin(call: ApiCall) -> ApiResponse:
     """``POST /swarmlet/recovery/begin``: restore a cluster here, with all services stopped."""
-    request = await _read_request(call)
-    opened = surveyed.take(call.backend.lifecycle, request) or await _open(call, request)
+    request, opened = await _open(call)
     restore = RestoreRequest(
         state=opening.encode_state(opened),
         listen_addr=request.listen_addr,

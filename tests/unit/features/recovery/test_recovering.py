@@ -15,14 +15,14 @@ from swarmlet.errors import Unavailable
 from swarmlet.features.cluster_backups.repository import ClusterRepository
 from swarmlet.features.images.blobs import BlobStore
 from swarmlet.features.images.node import NodeImages
-from swarmlet.features.recovery import leader, surveyed
+from swarmlet.features.recovery import leader
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.manager.loops import feed_changes
 from swarmlet.model.cluster_backups import layout
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.images.manifests import digest_of
 from swarmlet.model.objects import NodeState, NodeStatus, StoredImage
-from swarmlet.model.recovery import FoundBackup, RecoveryRequest
+from swarmlet.model.recovery import FoundBackup
 from swarmlet.model.volumes.records import OperationKind, VolumeOperation
 from swarmlet.runtime.polling import poll_until
 from swarmlet.security import backups
@@ -173,42 +173,6 @@ async def test_a_repository_that_is_named_for_its_place_gets_the_place_as_advice
     body = place.body(Source=f"{place.folder}/cluster")
     reply = await ask(api, "POST", "/swarmlet/recovery/survey", body)
     assert f"name the place: {place.folder}" in str(reply.json)
-
-
-async def test_a_restore_takes_the_state_that_its_survey_has_read_but_only_once(
-    api, backend, place
-):
-    await place.save()
-    found = await survey(api, place.body())
-    shutil.rmtree(place.folder)
-    body = place.body(Backup=found.id, ListenAddr="0.0.0.0:2377", AdvertiseAddr="192.0.2.1")
-    assert (await begin(api, backend, body)).recovery.backup_id == found.id
-    assert (await ask(api, "POST", "/swarmlet/recovery/begin", body)).status != 200
-
-
-@pytest.mark.parametrize(
-    "fields", [{"secret": b"RESTIC_PASSWORD=nodes"}, {"Backup": ""}, {"Encrypt": True}]
-)
-async def test_another_request_does_not_get_the_state_of_a_survey(api, backend, place, fields):
-    await place.save()
-    found = await survey(api, place.body())
-    shutil.rmtree(place.folder)
-    body = place.body(**{"Backup": found.id} | fields)
-    reply = await ask(api, "POST", "/swarmlet/recovery/begin", body)
-    assert "no backups of a cluster were found" in reply.json["message"]
-    assert backend.restored is None
-
-
-async def test_the_state_of_a_survey_is_forgotten_if_no_restore_follows(autojump_clock):
-    daemon, opened = object(), mock.Mock()
-    request = RecoveryRequest(source="/place", backup=opened.chosen.id)
-    for _ in range(2):  # the second one must not end with the first
-        surveyed.keep(daemon, request, opened)
-        await trio.sleep(surveyed.KEPT_FOR - 1)
-    assert surveyed.take(daemon, request) is opened
-    surveyed.keep(daemon, request, opened)
-    await trio.sleep(surveyed.KEPT_FOR + 1)
-    assert surveyed.take(daemon, request) is None
 
 
 async def test_half_a_copy_of_the_place_is_refused(api, place):
