@@ -95,6 +95,9 @@ class Restic:
     def _check(self, *_) -> None:
         """Find nothing: this model loses no files."""
 
+    def _prune(self, *_) -> None:
+        """Do nothing: a snapshot of this model has its data itself."""
+
     def _list(self, *_) -> None:
         """List nothing."""
 

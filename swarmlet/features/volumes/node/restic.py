@@ -63,7 +63,7 @@ IDLE_TIMEOUT: Final = 300.0
 _UNLOCK_TIME: Final = 5.0
 
 #: The commands that lock a repository exclusively, and the seconds to remove what they have left.
-_EXCLUSIVE: Final = frozenset({"tag", "forget", "rebuild-index", "repair"})
+_EXCLUSIVE: Final = frozenset({"tag", "forget", "prune", "rebuild-index", "repair"})
 _CLEANUP_TIME: Final = 20.0
 
 #: Files of at least this size are made sparse after a restore.
@@ -446,11 +446,15 @@ class Repository:
 
     async def remove(self, idents: Collection[str], *, prunes: bool) -> None:
         """Remove snapshots; with ``prunes``, also the data that no other snapshot needs."""
+        if not idents:
+            return
+        # Not "forget --prune": restic 0.18 then deletes the data of a snapshot that it has failed
+        # to remove, and that is still listed as a backup.
+        await self.run("forget", *idents)
         # A machine that counts as lost may only be cut off, and still prune without its lock. Each
         # of two prunes would delete what the other has just written.
-        options = ["--prune"] if prunes and not self.lost_hosts else []
-        if idents:
-            await self.run("forget", *options, *idents)
+        if prunes and not self.lost_hosts:
+            await self.run("prune")
 
     # --- reading --------------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@ import datetime as dt
 import json
 import os
 import subprocess
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from unittest import mock
 
 import pytest
@@ -20,7 +20,7 @@ from swarmlet.runtime.clock import SECOND
 
 from tests.fakes.s3 import Fault, Misbehaviour, serving
 from tests.unit.features.volumes.store_rig import SECRET, Rig, contents
-from tests.unit.features.volumes.test_backups import needs_restic
+from tests.unit.features.volumes.test_backups import needs_restic, with_restic
 
 pytestmark = needs_restic
 
@@ -38,10 +38,17 @@ REQUESTS = [
     ),
 ]
 FAULTS = [
-    pytest.param(misbehaviour, method, part, id=f"{misbehaviour}-{method}-{part}")
+    (misbehaviour, method, part, "from the start")
     for method, part in REQUESTS
     for misbehaviour in (REFUSES, FAILS, STALLS, CUTS, LOSES)
     if misbehaviour is not LOSES or method in {"GET", "PUT"}
+]
+# A fault from the start ends the backup before its prune, which deletes what it does not see used.
+FAULTS += [
+    (misbehaviour, method, part, "from the prune")
+    for method in ("LIST", "GET")
+    for part in ("snapshots", "index", "data")
+    for misbehaviour in (REFUSES, CUTS)
 ]
 
 
@@ -97,9 +104,9 @@ async def add_backup(rig, name):
 # --- every request, every fault -------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("misbehaviour", "method", "part"), FAULTS)
+@pytest.mark.parametrize(("misbehaviour", "method", "part", "when"), FAULTS)
 async def test_each_good_backup_restores_after_a_fault_or_a_check_names_it(
-    empty, misbehaviour, method, part
+    empty, misbehaviour, method, part, when
 ):
     rig = empty
     rig.create_repository()
@@ -111,9 +118,19 @@ async def test_each_good_backup_restores_after_a_fault_or_a_check_names_it(
     rig.drop_cache()
     is_loss = misbehaviour is LOSES
     fault = Fault(misbehaviour, method, part, times=1 if is_loss else float("inf"))
-    with rig.failing(fault), suppress(FailedPrecondition):
+
+    async def fail_from_the_prune(argv, run):
+        if argv[0] == "prune":
+            rig.drop_cache()
+            rig.store.faults.append(fault)
+        return await run()
+
+    failing = rig.failing(fault) if when == "from the start" else rig.failing()
+    hook = with_restic(fail_from_the_prune) if when == "from the prune" else nullcontext()
+    with failing, hook, suppress(FailedPrecondition):
         await rig.back_up(keep=2)
-        del rig.good[oldest]
+    if not (rig.folder / "snapshots" / oldest).exists() and oldest[:8] not in rig.last.kept:
+        del rig.good[oldest]  # it has expired
 
     if is_loss and part in {"config", "keys"} and fault.hits:
         with pytest.raises(FailedPrecondition):  # the cluster lists that as a problem
@@ -232,6 +249,19 @@ async def test_a_backup_whose_data_is_gone_is_named_until_a_user_gives_it_up(rig
     assert [(backup.id, backup.names) for backup in damage.backups] == [(damaged[:8], ("data",))]
     assert await rig.check(to_forget=(damaged[:8], first[:8])) is None
     assert await rig.restores(first)
+
+
+@pytest.mark.parametrize("part", ["index", "data"])
+async def test_a_repair_while_the_store_refuses_reads_costs_no_other_backup(rig, part):
+    first = rig.last.backup_id
+    before = rig.files("index")
+    await add_backup(rig, "second")
+    for path in rig.files("index") - before:
+        path.unlink()
+    with rig.failing(Fault(REFUSES, "GET", part)), suppress(FailedPrecondition):
+        await rig.check()
+    assert await rig.restores(first)
+    assert await rig.check() is None
 
 
 async def test_a_file_that_comes_back_ends_the_damage(rig):
