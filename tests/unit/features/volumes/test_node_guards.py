@@ -19,6 +19,7 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
 from swarmlet.features.volumes.node import expiry, files, quiesce, restic
+from swarmlet.features.volumes.node.stage import Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
@@ -560,14 +561,13 @@ async def test_a_restore_is_refused_if_a_plain_container_starts_while_it_unpacks
 
 
 async def test_a_backup_fails_if_the_host_writes_during_its_pause(node, monkeypatch):
-    run = files.run
+    finish = Stage.finish
 
-    async def run_and_write(*argv, **options):
-        output = await run(*argv, **options)
+    def finish_and_write(stage):
+        finish(stage)
         node.file.write_text("written by the host")
-        return output
 
-    monkeypatch.setattr(files, "run", run_and_write)
+    monkeypatch.setattr(Stage, "finish", finish_and_write)
     with pytest.raises(FailedPrecondition, match="files changed"):
         await node.back_up(pause=True)
     assert not node.archive.exists()
