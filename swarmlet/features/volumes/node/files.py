@@ -45,11 +45,13 @@ def file_clock() -> int:
     return time.time_ns()
 
 
-class FileScan:
-    """The files of a folder that changed since an earlier scan, found by their signatures.
+def signature_of(path: bytes, status: os.stat_result) -> int:
+    """A hash of a file's path, inode, size and ctime, which unlike mtime cannot be set back."""
+    return hash((path, status.st_ino, status.st_size, status.st_ctime_ns))
 
-    A signature hashes a file's path, inode, size and ctime, which unlike mtime cannot be set back.
-    """
+
+class FileScan:
+    """The files of a folder that changed since an earlier scan, found by their signatures."""
 
     def __init__(self, root: Path, signatures: Iterable[int]) -> None:
         #: Relative paths whose signatures are new, and the disk space that they take.
@@ -63,7 +65,7 @@ class FileScan:
         self.has_files = False
         known = {signature for signature in signatures}  # noqa: C416 - set() would hold the GIL
         for path, status in walk(os.fsencode(root)):
-            signature = hash((path, status.st_ino, status.st_size, status.st_ctime_ns))
+            signature = signature_of(path, status)
             self.fingerprint += signature
             self.modified_at = max(self.modified_at, status.st_mtime_ns)
             self.has_files = self.has_files or not stat.S_ISDIR(status.st_mode)

@@ -372,8 +372,7 @@ class Repository:
         ``warm_up`` is the snapshot that takes the place of this one as a parent, while it exists.
         """
         # A snapshot of a copy has other inodes than the volume, so all files would be read again.
-        warm_ups = {i for s in self._snapshots if s.id == parent for i in s.values("parent")}
-        parent = next((s.id for s in self._snapshots if s.id[:8] in warm_ups), parent)
+        parent = self._first_pass_of(parent) or parent
         now = clock.wall_clock()
         postdating = time_options(after, now)
         tags = [*self.marks, f"made:{now}"] if postdating else self.marks
@@ -399,6 +398,11 @@ class Repository:
             )
         self._lasting_tags = [*tags, f"size:{summary.total_bytes_processed}"]
         return summary.snapshot_id
+
+    def _first_pass_of(self, ident: str) -> str:
+        """The listed snapshot of the volume itself, if a backup was saved from a copy; else ""."""
+        named = {short for s in self._snapshots if s.id == ident for short in s.values("parent")}
+        return next((s.id for s in self._snapshots if s.id[:8] in named), "")
 
     async def confirm(
         self, ident: str, names: Iterable[str], read: tuple[int, int] | None
@@ -430,6 +434,9 @@ class Repository:
     ) -> None:
         """Remove expired backups, and these volumes' snapshots that were never confirmed."""
         kept = {backup.id for backup in backups}.difference(expired)
+        # Without the first pass of the latest backup, the next one would read all files again.
+        latest = [b.id for b in backups if not set(names).isdisjoint(b.names)][-1:]
+        kept.update(filter(None, map(self._first_pass_of, latest)))
         ids = []
         for snapshot in self._snapshots:
             # A note stays as long as its backup, which may not count without it.

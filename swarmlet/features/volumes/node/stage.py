@@ -15,7 +15,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.features.volumes.node.files import walk
+from swarmlet.features.volumes.node.files import signature_of, walk
 
 #: Bytes that are compared at a time, and written if they differ.
 _BLOCK: Final = 128 << 10
@@ -32,11 +32,6 @@ _TOP: Final = b"."
 _UNSETTLED: Final = 0
 
 _Identity = tuple[int, int, int]
-
-
-def _signature(path: bytes, status: os.stat_result) -> int:
-    """The signature that :class:`.files.FileScan` gives to an entry."""
-    return hash((path, status.st_ino, status.st_size, status.st_ctime_ns))
 
 
 class Stage:
@@ -92,7 +87,7 @@ class Stage:
         copied: set[bytes] = set()
         for path, status in walk(os.fsencode(self.source)):
             trio.from_thread.check_cancelled()
-            signature = _signature(path, status)
+            signature = signature_of(path, status)
             is_folder = stat.S_ISDIR(status.st_mode)
             # A name that a task replaces can be listed twice. If it turned from a folder into a
             # link, the files of that folder would be written outside the target.

@@ -11,7 +11,7 @@ import trio
 from swarmlet.agent.volumes.pause import ContainerPauser
 from swarmlet.engine.core import convert
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import capture, clones, files, quiesce, restic
+from swarmlet.features.volumes.node import capture, clones, files, quiesce
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.runtime.clock import SECOND
 
@@ -133,11 +133,11 @@ async def test_a_write_during_the_second_pass_of_a_quiet_volume_leads_to_a_pause
 
 
 async def test_the_next_backup_does_not_read_the_files_that_have_not_changed(node, task):
-    with mock.patch.object(restic.Repository, "forget"):
-        await node.back_up()
+    await node.back_up()
     task.summaries.clear()
     await node.back_up()
     assert [summary["files_unmodified"] for summary in task.summaries] == [1, 1, 1]
+    assert len(list((node.repository / "snapshots").iterdir())) == 3  # with one first pass
 
 
 async def test_a_backup_fails_if_restic_has_read_a_placeholder(node, task):
