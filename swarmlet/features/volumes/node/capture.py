@@ -1,7 +1,7 @@
 """Saves the files of volumes into a restic snapshot or a tar file, as they were at one instant.
 
 Paused tasks never wait for a repository or a network: files are cloned or copied on the node's
-disk, and saved from there when the tasks run again (docs/design/volumes.md#pauses).
+disk, and saved from there when the tasks run again (docs/design/volumes.md).
 """
 
 import os
