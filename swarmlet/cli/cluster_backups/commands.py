@@ -29,7 +29,7 @@ from swarmlet.model.cluster_backups.settings import (
 from swarmlet.model.cron import parse_cron, step_warning
 from swarmlet.model.json_types import Json
 from swarmlet.model.paths import name_first
-from swarmlet.model.volumes import labels
+from swarmlet.model.volumes import backup_secrets
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.clock import SECOND
 from swarmlet.runtime.plain_text import one_line
@@ -157,7 +157,7 @@ def _lacks_backups(overview: Json) -> bool:
 
 
 def _password_warning(secret: bytes) -> str:
-    password = labels.password_in(secret)
+    password = backup_secrets.password_in(secret)
     if 0 < len(password) < _SAFE_LENGTH:
         return "the password is short: whoever can read the place may guess it, and has all secrets"
     return ""
@@ -174,7 +174,9 @@ def _print_what_to_keep(app: App, enabled: Json, env_file: str) -> None:
     elif needs_keys:
         app.note("  - the file with the keys of the S3 server")
     if enabled["PrivateCA"]:
-        app.note(f"  - the certificate of the S3 server's CA, for the line {labels.CA_KEY}=FILE")
+        app.note(
+            f"  - the certificate of the S3 server's CA, for the line {backup_secrets.CA_KEY}=FILE"
+        )
     if enabled["Password"]:
         is_addition = bool(env_file) or needs_keys
         app.note(f"  - this line{', added to that' if is_addition else ', as a file'}:\n")

@@ -6,6 +6,7 @@ from typing import Final
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.errors import CliError, DidNotConverge
+from swarmlet.model.cluster_backups.settings import LEAST_KEPT
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.plain_text import one_line
 
@@ -66,15 +67,18 @@ class BackupWatch:
 
     def await_state(self, number: int) -> None:
         with self._app.note_if_slow("saving the state and the images …"):
-            states = (overview.get("State") for overview in self.overviews())
-            state = next(state for state in states if not state or state["Answered"] >= number)
+            overview = next(each for each in self.overviews() if _has_answered(each, number))
+        state = overview.get("State")
         if not state:
             raise CliError("the cluster's backups were turned off meanwhile")
         if state["Error"]:
             self.fail(STATE, state["Error"])
         else:
             images = f"{state['Images']} stored image{'' if state['Images'] == 1 else 's'}"
-            self._app.note(f"state and {images}: backed up to {state['Repository']}")
+            line = f"state and {images}: backed up to {state['Repository']}"
+            if overview.get("KeepsRecent") is False:
+                line += f"; keep removes it after {LEAST_KEPT} later states at the earliest"
+            self._app.note(line)
 
     def await_checks(self) -> None:
         """Report the result of each repository's check, when all have ended that can."""
@@ -90,6 +94,11 @@ class BackupWatch:
                 self.failed.append(place)
             else:
                 self._app.note(f"{place}: no file is missing, and the data that was read is whole")
+
+
+def _has_answered(overview: Json, number: int) -> bool:
+    """Whether a request for a state has ended, if only because the backups were turned off."""
+    return "State" not in overview or overview["State"]["Answered"] >= number
 
 
 def _is_coming(repository: Json) -> bool:

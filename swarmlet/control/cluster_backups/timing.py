@@ -8,7 +8,12 @@ from msgspec.structs import replace
 from swarmlet.control.cluster_backups.coverage import awaits_backup
 from swarmlet.control.volumes.protection import is_misdated, missed_backup
 from swarmlet.model.cluster_backups.layout import SavedState
-from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups, FullBackup
+from swarmlet.model.cluster_backups.settings import (
+    LEAST_KEPT,
+    BackupProgress,
+    ClusterBackups,
+    FullBackup,
+)
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.volumes.retention import is_recent, parse_retention
 from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
@@ -26,9 +31,6 @@ MIN_GAP: Final = 30 * SECOND
 #: The backoff after a failure triples from FIRST_RETRY up to MAX_RETRY.
 FIRST_RETRY: Final = 10 * SECOND
 MAX_RETRY: Final = 900 * SECOND
-
-#: This many of the latest states stay, whatever ``keep`` says.
-LEAST_KEPT: Final = 10
 
 
 def is_paused(view: StoreView) -> bool:

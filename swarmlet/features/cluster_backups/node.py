@@ -34,8 +34,8 @@ from swarmlet.model.cluster_backups.settings import (
 )
 from swarmlet.model.objects import Node, NodeState
 from swarmlet.model.specs import Role
-from swarmlet.model.volumes import labels, places
-from swarmlet.model.volumes.backup_secrets import exact, is_plain_password
+from swarmlet.model.volumes import backup_secrets, places
+from swarmlet.model.volumes.backup_secrets import exact
 from swarmlet.model.volumes.records import BackupSpec, repository_key
 from swarmlet.model.volumes.requests import ListBackups
 from swarmlet.rpc.nodes import NodeMethod, for_each_node
@@ -128,8 +128,8 @@ class BackupPlace(NodePart):
             await manager.proposer.propose(
                 SetClusterBackups(settings=new), *timing.commands_for(first)
             )
-        password = "" if labels.password_in(exact(request.secret)) else new.password
-        has_ca = labels.CA_KEY in labels.parse_backup_secret(new.secret, new.place)
+        password = "" if backup_secrets.password_in(exact(request.secret)) else new.password
+        has_ca = backup_secrets.CA_KEY in backup_secrets.parse_backup_secret(new.secret, new.place)
         return BackupsEnabled(
             password=password,
             is_new=is_new,
@@ -282,11 +282,13 @@ def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBacku
     assert view.cluster is not None
     old = view.cluster_backups
     if old and repository_key(old.place) == repository_key(request.place):
-        known = labels.parse_backup_secret(exact(old.secret), old.place)
+        known = backup_secrets.parse_backup_secret(exact(old.secret), old.place)
     else:
         known = {PASSWORD: _generated_password(view.cluster.root_ca.key, request.place)}
     try:
-        values = labels.parse_backup_secret(exact(request.secret), request.place, defaults=known)
+        values = backup_secrets.parse_backup_secret(
+            exact(request.secret), request.place, defaults=known
+        )
     except ValueError as exc:
         raise InvalidInput(
             str(exc), advice="name a file with these lines: --env-file FILE"
@@ -297,7 +299,7 @@ def _requested_settings(view: StoreView, request: EnableBackups) -> ClusterBacku
         place=request.place,
         schedule=request.schedule or (old.schedule if old else DEFAULT_SCHEDULE),
         keep=request.keep or (old.keep if old else DEFAULT_KEEP),
-        secret=labels.format_backup_secret(values),
+        secret=backup_secrets.format_backup_secret(values),
     )
 
 
@@ -325,7 +327,7 @@ async def _require_no_mistake(new: ClusterBackups, doubt: str, cache: Path) -> N
 def _require_suitable(view: StoreView, password: str) -> None:
     advice = f"choose another, or leave out the line {PASSWORD}, and one is generated"
     # A shell would drop them, and nobody would type them for plain restic on the worst day.
-    if not is_plain_password(password):
+    if not backup_secrets.is_plain_password(password):
         raise InvalidInput(
             "the password has quotes or spaces around it, or a character that cannot be typed",
             advice=advice,

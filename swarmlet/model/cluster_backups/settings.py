@@ -17,6 +17,9 @@ DEFAULT_KEEP: Final = "7d,4w,12m"
 #: The value of ``--keep`` that leaves the choice to the cluster again.
 UNSET_KEEP: Final = "default"
 
+#: This many of the latest states stay, whatever ``keep`` says.
+LEAST_KEPT: Final = 10
+
 PASSWORD: Final = backup_secrets.PASSWORD
 
 #: The key of the one row in the tables of settings and of progress.
@@ -87,7 +90,9 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
         ``secret`` has the admin's password. Raises ValueError if it lacks something.
         """
-        volumes_secret = with_password(secret, place, labels.password_in(self.volumes_secret))
+        volumes_secret = with_password(
+            secret, place, backup_secrets.password_in(self.volumes_secret)
+        )
         return replace(self, place=place, secret=secret, volumes_secret=volumes_secret)
 
     def __repr__(self) -> str:
@@ -96,8 +101,8 @@ class ClusterBackups(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_d
 
 def with_password(secret: bytes, place: str, password: str) -> bytes:
     """A backup's secret with its keys and its CA, and this password. Raises ValueError."""
-    values = labels.parse_backup_secret(backup_secrets.exact(secret), place)
-    return labels.format_backup_secret(values | {PASSWORD: password})
+    values = backup_secrets.parse_backup_secret(backup_secrets.exact(secret), place)
+    return backup_secrets.format_backup_secret(values | {PASSWORD: password})
 
 
 class BackupProgress(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):

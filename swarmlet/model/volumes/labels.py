@@ -10,7 +10,7 @@ from swarmlet.model.labels import Label, LabelGroup, one_of
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.quantities import parse_bool, parse_count, parse_duration
 from swarmlet.model.specs import Mount, ServiceSpec, TaskSpec
-from swarmlet.model.volumes import backup_secrets, places
+from swarmlet.model.volumes import places
 from swarmlet.model.volumes.retention import parse_retention
 from swarmlet.runtime.clock import SECOND
 
@@ -30,12 +30,6 @@ VOLUME_NAME: Final = r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,219}"
 
 #: The templates that give a slot the same name on every node and for every task.
 STABLE_TEMPLATE: Final = r"\{\{ *\.(Service\.ID|Service\.Name|Task\.Slot) *\}\}"
-
-# The content of the secret that ``backup.secret`` names.
-CA_KEY: Final = backup_secrets.CA_KEY
-parse_backup_secret: Final = backup_secrets.parse_backup_secret
-format_backup_secret: Final = backup_secrets.format_backup_secret
-password_in: Final = backup_secrets.password_in
 
 _NETWORK_FILE_SYSTEMS: Final = frozenset({"nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs"})
 

@@ -19,7 +19,7 @@ import trio
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features import http_client
-from swarmlet.model.volumes.labels import CA_KEY
+from swarmlet.model.volumes.backup_secrets import CA_KEY
 from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND

@@ -8,6 +8,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model import service_labels
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, Placement, UpdateConfig
+from swarmlet.model.volumes import backup_secrets
 from swarmlet.model.volumes import labels as volume_labels
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.requests import NodeVolume
@@ -294,7 +295,7 @@ def test_invalid_volume_labels_are_refused(source, settings, reason):
 
 
 def test_a_secret_gives_restic_only_credentials():
-    parse = volume_labels.parse_backup_secret
+    parse = backup_secrets.parse_backup_secret
     assert parse(b"\xef\xbb\xbf# x\r\nRESTIC_PASSWORD=a=b\r\n", "/b") == {"RESTIC_PASSWORD": "a=b"}
     with pytest.raises(ValueError, match="line 1 of the secret has RESTIC_PASSWORD_COMMAND"):
         parse(b"RESTIC_PASSWORD_COMMAND=id", "/b")

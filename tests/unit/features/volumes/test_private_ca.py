@@ -8,7 +8,7 @@ import pytest
 import trustme
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import restic
-from swarmlet.model.volumes.labels import CA_KEY, format_backup_secret, parse_backup_secret
+from swarmlet.model.volumes.backup_secrets import CA_KEY, format_backup_secret, parse_backup_secret
 
 from tests.unit.features.volumes.test_backups import needs_restic
 
