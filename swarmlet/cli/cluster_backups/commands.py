@@ -124,7 +124,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
     # Not from the environment: all nodes would get keys that a user has there for something else.
     given = read_env_file(env_file) if env_file else GivenSecret({})
     secret = given.data
-    before = _overview(app)
+    _overview(app)  # an older manager is refused with the way out
     body = {
         "Place": place,
         "Secret": base64.b64encode(secret).decode(),
@@ -145,7 +145,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
         if not detach:
             watch.await_all(enabled["Backup"])
         _conclude(app, watch)
-    elif enabled["IsNew"] or _lacks_backups(before):
+    elif enabled["IsNew"] or _lacks_backups(_overview(app)):
         _back_up_all(app, limit, detach=detach)
     else:  # who changes the schedule, or looks up the password, expects no pause of tasks
         _note_next(app, _overview(app))
@@ -153,7 +153,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
 
 def _lacks_backups(overview: Json) -> bool:
     volumes = (volume for volume in overview["Volumes"] if volume["HasPlace"])
-    return not all(part["BackedUpAt"] for part in (overview["State"], *volumes))
+    return not all(part.get("BackedUpAt") for part in (overview.get("State", {}), *volumes))
 
 
 def _password_warning(secret: bytes) -> str:

@@ -226,3 +226,12 @@ def test_damaged_backups_are_forgotten_only_with_consent(cli, newer):
     assert newer.sent == []
     cli("backup", "check", "--forget-damaged", "--yes")
     assert newer.sent == [{"ForgetDamaged": True}]
+
+
+def test_enable_goes_on_if_an_interrupted_one_has_ended_meanwhile(api, cli, cluster):
+    off = {"Place": "", "Volumes": [], "LeftOut": []}
+    api.on(f"GET {PATH}", lambda _: cluster.overview if cluster.sent else off)
+    cluster.enabled["IsNew"] = False
+    cluster.state["BackedUpAt"] = ""
+    result = cli("backup", "enable", PLACE)
+    assert (result.status, "state and 1 stored image: backed up" in result.err) == (0, True)
