@@ -54,7 +54,8 @@ from swarmlet.model.specs import (
     UpdateConfig,
 )
 from swarmlet.model.stacks import Deployment
-from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
+from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
 from swarmlet.model.web import WebSession
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
@@ -93,6 +94,7 @@ from swarmlet.state.commands import (
     PutNetwork,
     PutNode,
     PutRecovery,
+    PutRepositoryCheck,
     PutSecret,
     PutService,
     PutSilence,
@@ -103,6 +105,7 @@ from swarmlet.state.commands import (
     ReportProblems,
     ReportTasks,
     RequestClusterBackup,
+    RequestVolumeBackups,
     ScaleService,
     SetClusterBackups,
     SetDeploymentState,
@@ -113,6 +116,7 @@ from swarmlet.state.commands import (
     TaskReport,
     UpdateSchedule,
 )
+from swarmlet.state.repositories import check_of
 from swarmlet.state.store import Store
 
 from tests.fakes.world import (
@@ -380,6 +384,36 @@ _change_tasks = st.builds(ChangeTasks, changes=_some(task_changes))
 _report_tasks = st.builds(
     ReportTasks, node_id=node_ids, reports=_some(st.builds(TaskReport, task_ids, statuses))
 )
+_backup_ids = st.sampled_from(["0a", "0b"])
+_repositories = st.sampled_from(["/b/cluster", "/b/volumes"])
+_volume_groups = st.builds(
+    VolumeGroup,
+    names=_some(st.sampled_from("ab")),
+    primary=node_ids,
+    backups=_some(
+        st.builds(
+            BackupRecord,
+            repository=_repositories,
+            repository_id=st.sampled_from("ab"),
+            names=_some(st.sampled_from("ab")),
+            kept=_some(_backup_ids),
+        )
+    ),
+    owed_since=st.integers(0, 2),
+    failed_id=st.just("") | _backup_ids,
+)
+_repository_checks = st.builds(
+    RepositoryCheck,
+    repository=_repositories,
+    repository_id=st.sampled_from("ab"),
+    version=expects,
+    requested=st.integers(0, 2),
+    damage=st.none()
+    | st.builds(
+        Damage, reason=st.just("lost"), backups=_some(st.builds(DamagedBackup, id=_backup_ids))
+    ),
+    given_up=_some(_backup_ids),
+)
 
 #: Any command. Commands that create objects are more likely.
 _NODE_DOWN = ClusterProblem(id="node-down/n", kind=ProblemKind.NODE_DOWN, object="n", reason="")
@@ -475,8 +509,10 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
         st.builds(
             NoteClusterBackup,
             repository_id=st.sampled_from("ab"),
-            progress=st.builds(BackupProgress, answered=expects),
+            progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
         ),
+        st.just(RequestVolumeBackups()),
+        st.builds(PutRepositoryCheck, check=_repository_checks, heals=_some(st.sampled_from("ab"))),
         st.builds(DeleteReceiver, name=st.sampled_from("ab")),
         st.builds(
             PutSilence,
@@ -504,7 +540,7 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
     st.builds(
         ReplaceVolumeGroups,
         expect=st.dictionaries(st.sampled_from("ab"), expects, max_size=1),
-        groups=_some(st.builds(VolumeGroup, names=_some(st.sampled_from("ab")), primary=node_ids)),
+        groups=_some(_volume_groups),
     ),
     st.builds(
         NoteVolumeData,
@@ -556,6 +592,9 @@ def resolved(store: Store, command: AnyCommand) -> AnyCommand:
     if isinstance(command, CreateTasks) and command.spec_version == CURRENT:
         service = store.service(command.service_id)
         changes["spec_version"] = service.spec_version if service else 0
+    if isinstance(command, PutRepositoryCheck) and command.check.version == CURRENT:
+        stored = check_of(store, command.check.repository, command.check.repository_id)
+        changes["check"] = msgspec.structs.replace(command.check, version=stored.version)
     return msgspec.structs.replace(command, **changes)
 
 
