@@ -25,6 +25,7 @@ USERS = (
     world.WITH_OBSERVER,
     world.WITH_STALLS_ALONE,
     world.WITHOUT_SETTINGS,
+    world.WITH_BACKUPS,
 )
 BATCHES = ((0, 1, len(world.THEMES)), (USERS[0][0], 2, len(USERS)))
 

@@ -25,12 +25,13 @@ from swarmlet.control.releases.analysis import ReleaseAnalysis
 from swarmlet.control.schedules.runs import RunReconciler
 from swarmlet.control.sidecars import versions
 from swarmlet.control.stacks import rollback
-from swarmlet.control.volumes import grouping, left_data, planner, protection
-from swarmlet.features.volumes.node import backups, files, restic, server, storage
+from swarmlet.control.volumes import checks, grouping, left_data, planner, protection
+from swarmlet.features.volumes.node import backups, damage, files, restic, server, storage, vacancy
 from swarmlet.manager.core import assignments
 from swarmlet.manager.lineage import LineageGuard
 from swarmlet.model import lineage as lineage_rules
 from swarmlet.model.objects import GroupMember
+from swarmlet.model.volumes import retention
 from swarmlet.node.certificate import CertificateRenewer
 from swarmlet.node.manager_role import RoleManager
 from swarmlet.node.state_dir import StateDir
@@ -48,6 +49,10 @@ _install = CertificateRenewer._install
 
 async def _do_nothing(*_, **__) -> None:
     await trio.lowlevel.checkpoint()
+
+
+async def _find_none(*_) -> set[str]:
+    return set()
 
 
 async def _wait_for_divergence(_roles, manager) -> str:
@@ -202,7 +207,12 @@ ABLATIONS: dict[str, list[tuple[object, str, object]]] = {
     "no-default-policy": [(volume_state, "suits_default", lambda *_: False)],
     "stop-before-successor": [(replacement, "can_hold_successor", lambda *_: False)],
     "stalled-task-is-replaced": [(stalls, "holds_slot", lambda *_: False)],
+    "init-without-a-look": [(vacancy, "clear_for_new_repository", _do_nothing)],
+    "recent-backups-expire": [(retention, "is_recent", lambda *_, **__: False)],
+    "damage-not-traced": [(damage.Inspector, "_unindexed", _find_none)],
+    "damage-not-healed": [(checks, "newly_damaged", lambda *_: None)],
+    "lost-lock-counts": [(checks, "lost_hosts", lambda *_: {})],
     "any-snapshot-is-a-backup": [
-        (restic._Snapshot, "values", _with_unchecked(restic._Snapshot.values))
+        (restic.Snapshot, "values", _with_unchecked(restic.Snapshot.values))
     ],
 }

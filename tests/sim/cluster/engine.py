@@ -96,6 +96,8 @@ class MachineEngine(FakeEngine):
         self._ids = map(int.from_bytes, digests)
         self.root = root
         self.paused: set[str] = set()
+        #: The status with which each command in a container ends.
+        self.exit_code = 0
         (root / "volumes").mkdir(parents=True)
         #: The least and the most time that a database takes to shut down.
         self.shutdown_seconds = (0, 3)
@@ -157,8 +159,8 @@ class MachineEngine(FakeEngine):
             return self.create_volume(body["Name"], body.get("Labels") or {})
         if method == "DELETE" and path.startswith("/volumes/"):
             return self._remove_volume(path.removeprefix("/volumes/"))
-        if path.endswith("/exec") or path.startswith("/exec/"):  # each command passes at once
-            return {"Id": "exec", "Running": False, "ExitCode": 0}
+        if path.endswith("/exec") or path.startswith("/exec/"):  # each command ends at once
+            return {"Id": "exec", "Running": False, "ExitCode": self.exit_code}
         return super()._handle(method, path, query, body)
 
     def create_volume(self, name: str, labels: dict) -> dict:

@@ -14,6 +14,7 @@ import trio
 from swarmlet.consensus.interface import RaftSettings
 
 from tests.sim.cluster.ablations import ABLATIONS
+from tests.sim.cluster.archivist import Archivist
 from tests.sim.cluster.groups import GroupUser
 from tests.sim.cluster.machine import Machine
 from tests.sim.cluster.pipeline import Pipeline
@@ -30,8 +31,8 @@ WAIT_TIMEOUT = 120.0
 class StoryWorld(World):
     """A cluster without random users or faults. The simulated operator starts after the story.
 
-    ``uses`` adds the checks and fakes for "automation", "budgets", "certificates", "pipeline",
-    "policies" or "sidecars". ``raft`` has settings of Raft.
+    ``uses`` adds the checks and fakes for "automation", "backups", "budgets", "certificates",
+    "pipeline", "policies" or "sidecars". ``raft`` has settings of Raft.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class StoryWorld(World):
         self.publisher = Publisher(self) if uses == "certificates" else None
         self.groups = GroupUser(self) if uses == "sidecars" else None
         self.members = VoterUser(self) if uses == "budgets" else None
+        self.archivist = Archivist(self) if uses == "backups" else None
         self.owner = self.newcomer = None
         #: The exception that the story's script has raised.
         self.error: Exception | None = None

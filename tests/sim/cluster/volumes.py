@@ -15,10 +15,12 @@ from swarmlet.model.volumes.records import task_volumes
 from swarmlet.security import backups
 
 from tests.sim.cluster.accounts import Account, is_drained
+from tests.sim.cluster.backups import BackupLedger
 from tests.sim.cluster.edges import here, returning
 from tests.sim.cluster.engine import WRITES, read_writes
 from tests.sim.cluster.machine import PROCESS
-from tests.sim.cluster.restic import Restic, StateRestic
+from tests.sim.cluster.restic import Restic
+from tests.sim.cluster.store import Folder
 
 #: The volumes that services may write to.
 NAMES = ("data", "logs", "other", "rows", "uploads")
@@ -34,7 +36,8 @@ class Volumes:
         #: When the managers have marked each node as down, or removed it; whether it was drained.
         self.lost: dict[str, tuple[float, bool]] = {}
         self.restic = Restic(world)
-        self.state_restic = StateRestic(world)
+        self.state_restic = Restic(world)
+        self.backups = BackupLedger(self)
         self._numbers = count(1)
         self._machines: dict[str, object] = {}
 
@@ -67,6 +70,7 @@ class Volumes:
         self.lost = {node: self.lost.get(node, (now, is_drained(view, node))) for node in lost}
         for account in self.accounts.values():
             account.on_state(view)
+        self.backups.on_state(view)
 
     def lose_unsynced(self, machine) -> None:
         """Drop all unsynced data, and check that the cluster relied on none of it."""
@@ -92,7 +96,7 @@ class Volumes:
             *((os, name, partial(_sync, getattr(os, name))) for name in ("fsync", "fdatasync")),
             (backups, "_COST", {"n": 2, "r": 1, "p": 1}),
             (files, "run", self._run),
-            (vacancy, "clear_for_new_repository", returning(None)),
+            *((vacancy, name, self._folder) for name in ("S3Folder", "_Folder")),
             (files, "require_program", lambda _: None),
             (files, "free_space", returning(1 << 40)),
             (files, "_SPACE_CHECK", 5.0),
@@ -107,6 +111,9 @@ class Volumes:
             (pause.ContainerPauser, "_find_freezer", _freezer),
         ]
 
+    def _folder(self, location: str, *_) -> Folder:
+        return Folder(self.backups.restic_of(location).store)
+
     async def _run(self, *argv, **options) -> bytes:
         program, *arguments = map(str, argv)
         await trio.sleep(self.world.rng.uniform(0.01, 0.3))
@@ -114,8 +121,7 @@ class Volumes:
         if not PROCESS.get().is_alive:
             raise FailedPrecondition("the daemon has ended")
         if program == "restic":
-            is_of_states = options["env"]["RESTIC_REPOSITORY"].endswith("/cluster")
-            restic = self.state_restic if is_of_states else self.restic
+            restic = self.backups.restic_of(options["env"]["RESTIC_REPOSITORY"])
             return await restic.run(*arguments, **options)
         if program == "rm":
             _remove(arguments[arguments.index("--") + 1 :])

@@ -13,6 +13,7 @@ from swarmlet.consensus.interface import RaftSettings
 from swarmlet.runtime.clock import SECOND, Instant
 
 from tests.sim.cluster.admin import Admin
+from tests.sim.cluster.archivist import Archivist
 from tests.sim.cluster.automation import Automation
 from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clock import VirtualClock
@@ -76,7 +77,7 @@ THEMES = (
 )
 
 #: In each cycle of this many seeds, the first ones have the themes, in order.
-CYCLE = 24
+CYCLE = 26
 
 #: The seeds of each cycle in which a pipeline deploys a stack.
 WITH_PIPELINE = (8, 9)
@@ -100,6 +101,9 @@ WITH_OBSERVER = (18, 19)
 #: stalls are the only fault.
 WITH_STALLS_ALONE = (20, 21)
 WITHOUT_SETTINGS = (*WITH_STALLS_ALONE, 22, 23)
+
+#: The seeds of each cycle in which the cluster is backed up to a store that misbehaves.
+WITH_BACKUPS = (24, 25)
 
 #: What an administrator does in a run without faults.
 PLANNED = ("toggle_role", "demote_and_promote", "lead", "rotate_ca", "rotate_tokens", "change_lock")
@@ -140,6 +144,7 @@ RARE_STATES = (
     "volume made anew",
     "volumes lost with a disk",
     "backup verified",
+    "damage reported",
     "fell asleep",
     "woke",
     "grew while paused",
@@ -210,6 +215,9 @@ class World:
             actions, faults = rng.choice(WITH_VOLUMES)
             self._actions += (*actions, *["drain"] * (rng.random() < 0.3))
             self._faults += faults
+        self.archivist = Archivist(self) if seed % CYCLE in WITH_BACKUPS else None
+        if self.archivist:
+            self._has_volumes = False
         if seed % CYCLE in WITH_STALLS_ALONE:
             self._actions, self._faults, self._traps = [], ["no_fault"], ["stall"]
         if self.newcomer:
@@ -325,7 +333,7 @@ class World:
                 self.faults.traps = self._traps
                 may_wait = self._has_volumes and self.rng.random() < 0.8
                 # Copies, backups, failovers and sleep take their time.
-                is_slow = self._has_volumes or self.is_automated or self.newcomer
+                is_slow = self._has_volumes or self.is_automated or self.newcomer or self.archivist
                 seconds = self.seconds * (2 if is_slow else 1)
                 seconds *= 3 if self.owner else 1  # the observer has patience
                 await self.faults.run(self._faults, self.clock.now + seconds, after_copy=may_wait)
@@ -341,7 +349,11 @@ class World:
             await self.automation.check()
         if self.pipeline:
             await self.pipeline.check()
+        if self.archivist:
+            self.archivist.end_faults()
         await check_outcome(self)
+        if self.archivist:
+            await self.archivist.check()
         if self.groups:
             self.groups.check()
         if self.publisher:
@@ -372,7 +384,7 @@ class World:
             nursery.start_soon(self.automation.run)
         elif self.pipeline:
             nursery.start_soon(self.pipeline.run)
-        elif user := self.groups or self.members or self.newcomer:
+        elif user := self.groups or self.members or self.newcomer or self.archivist:
             nursery.start_soon(user.run)
         elif self.owner:
             self.nursery.start_soon(self.owner.watch)

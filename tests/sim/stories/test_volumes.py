@@ -430,7 +430,7 @@ async def test_advice_stops_naming_a_copy_and_a_backup_that_are_gone(world, n1, 
         shutil.rmtree(n1.engine.root / SNAPSHOTS / "data")
     await world.until(lambda: not account.group.copies)
     assert "to start from the latest backup" in await volume_problem(world)
-    world.volumes.restic.snapshots.clear()
+    world.volumes.restic.store.lose("snapshots")
     await trio.sleep(340)
     assert "backup" not in await volume_problem(world)
     n2.power_on()
