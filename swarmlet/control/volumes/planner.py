@@ -856,7 +856,8 @@ class _Planner:
         last = group.result(Kind.BACKUP)
         # A call for a backup does not wait for the backoff of the failures before it.
         is_new_call = group.owed_since > (last.attempt if last else 0)
-        is_due = self._is_on_schedule() or bool(group.owed_since) or self._repeats_saved(last)
+        is_owed = bool(group.owed_since) or self._has_failed_schedule(last)
+        is_due = self._is_on_schedule() or is_owed or self._repeats_saved(last)
         if is_due and (is_new_call or self._may_retry(Kind.BACKUP)):
             return self._new_operation(Kind.BACKUP, group.primary)
         return None
@@ -868,6 +869,13 @@ class _Planner:
         return self._has_passed(
             self._now, schedule.next_after(self._group.scheduled_at) - self._now
         )
+
+    def _has_failed_schedule(self, last: OperationResult | None) -> bool:
+        """Whether a scheduled backup has failed. A new schedule must not put its retry off."""
+        if last is None or not last.failures or last.was_saved or last.request_id:
+            return False
+        # A user who cancels a backup lets the schedule begin anew.
+        return labels.SCHEDULE.name in self._labels and 0 < self._group.scheduled_at < last.at
 
     def _repeats_saved(self, last: OperationResult | None) -> bool:
         if last is None or not last.was_saved or last.failures >= SAVED_TRIES:

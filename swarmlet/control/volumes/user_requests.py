@@ -309,7 +309,7 @@ def cancel(group: VolumeGroup, now: Instant) -> VolumeGroup:
     if group.background and group.background.kind is Kind.VERIFY:
         return operations.skip_verification(group, group.background, now)
     if group.owed_since:
-        return replace(group, owed_since=0)
+        return replace(group, scheduled_at=Instant(0), owed_since=0)
     raise FailedPrecondition(f"{group.title} has no move, backup or restore to cancel")
 
 

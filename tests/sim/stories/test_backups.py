@@ -3,7 +3,7 @@
 import trio
 from swarmlet.state.cluster_backups import progress_of
 
-from tests.sim.cluster.archivist import misbehaving
+from tests.sim.cluster.archivist import NIGHTLY, misbehaving
 from tests.sim.cluster.backups import DAY
 from tests.sim.cluster.keeper import writer_spec
 from tests.sim.cluster.store import KINDS, VERBS
@@ -80,6 +80,16 @@ async def test_a_requested_backup_that_the_store_has_refused_is_made_up(world, n
         assert "the store refuses a request" in await world.archivist.problems()
     await world.until(lambda: latest(world) != first)
     assert "by-hand" in world.volumes.restic.snapshots[latest(world)]["tags"]
+
+
+@story(uses="backups")
+async def test_a_failed_backup_is_made_up_although_its_schedule_has_become_rarer(world, n1):
+    first = await protect(world, n1)
+    with misbehaving(world.volumes.restic.store, "refuses", ("Save", "data")):
+        assert await world.archivist.enable(Schedule="@every 20s")
+        await world.until_logged("volume-operation-failed")
+        assert await world.archivist.enable(Schedule=NIGHTLY)
+    await world.until(lambda: latest(world) != first)
 
 
 @story(managers=3, uses="backups", reaches=("damage reported",))
