@@ -1,6 +1,6 @@
 """What the cluster knows about the health of a backup repository (docs/design/backups.md)."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -94,6 +94,8 @@ class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
     altered: tuple[str, ...] = ()
     #: The short IDs of the backups that must be listed, by their volumes; none for the states.
     expected: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = ()
+    #: Those of them that cannot have expired. See :func:`vanished`.
+    unexpired: tuple[str, ...] = ()
     #: The short IDs of backups to remove if they are still damaged.
     to_forget: tuple[str, ...] = ()
     #: The backups that have failed a verification, and those that have passed one since.
@@ -101,9 +103,15 @@ class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
     verified: tuple[str, ...] = ()
 
 
-def vanished(remembered: Sequence[str], listed: Sequence[str]) -> list[str]:
-    """The remembered backups that a repository no longer lists. Both are given the oldest first."""
+def vanished(
+    remembered: Sequence[str], listed: Sequence[str], unexpired: Collection[str] = ()
+) -> list[str]:
+    """The remembered backups that a repository no longer lists. Both are given the oldest first.
+
+    ``unexpired`` are those that no backup can have removed.
+    """
     present = [ident[:SHORT_ID] for ident in listed]
     if present and present[-1] not in remembered:
-        return []  # the cluster has not learnt of the last backup, nor of what expired with it
+        # The cluster has not learnt of the last backup, nor of what expired with it.
+        remembered = [ident for ident in remembered if ident in unexpired]
     return [ident for ident in remembered if ident not in present]

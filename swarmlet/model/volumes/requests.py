@@ -130,6 +130,8 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     is_by_hand: bool = False
     #: The default retention applies. ``backup`` has none then, so an older node removes nothing.
     keeps_by_default: bool = False
+    #: The backups of ``last`` that cannot have expired. See :func:`.checks.vanished`.
+    unexpired: tuple[str, ...] = ()
     #: The files of the repository that a check has found altered.
     altered: tuple[str, ...] = ()
     #: The names of lost machines, each with the time until which its locks count as abandoned.

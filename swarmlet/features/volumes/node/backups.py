@@ -134,7 +134,7 @@ class VolumeBackups:
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
         since, series_warning = _series_start(request, earlier, last, foreign)
-        vanished = _vanished(last, earlier, names)
+        vanished = _vanished(last, earlier, request)
         found = verdict.damage or (Damage(reason=damage.VANISHED) if vanished else None)
         ended = expiry.Expiry()
         # Bad dumps must not push out the good ones. And what a damaged repository still has may
@@ -265,12 +265,13 @@ def _is_of(backup: Backup, names: Collection[str]) -> bool:
 
 
 def _vanished(
-    last: BackupRecord | None, earlier: Sequence[Backup], names: Collection[str]
+    last: BackupRecord | None, earlier: Sequence[Backup], request: BackUpVolumes
 ) -> list[str]:
     """The short IDs of the backups that the repository should list, and does not."""
-    if last is None or last.names != tuple(names):
+    if last is None or last.names != request.names:
         return []
-    return checks.vanished(last.kept, [b.id for b in earlier if _is_of(b, names)])
+    listed = [b.id for b in earlier if _is_of(b, request.names)]
+    return checks.vanished(last.kept, listed, request.unexpired)
 
 
 def _damage_warning(found: Damage | None, verdict: damage.Verdict) -> str:

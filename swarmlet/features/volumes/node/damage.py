@@ -276,7 +276,7 @@ async def check(repository: Repository, order: CheckOrder, work: WorkFolder) -> 
     gone = [
         DamagedBackup(id=ident, names=names, missed_at=clock.wall_clock())
         for names, remembered in order.expected
-        for ident in checks.vanished(remembered, _series(snapshots, names))
+        for ident in checks.vanished(remembered, _series(snapshots, names), order.unexpired)
         if ident not in order.to_forget
     ]
     if findings is None and not gone:
