@@ -1,6 +1,7 @@
 """When the state is backed up, which of its backups expire, and when their lack is a problem."""
 
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import Final
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from swarmlet.model.cluster_backups.settings import (
     FullBackup,
 )
 from swarmlet.model.problems import ClusterProblem, ProblemKind
+from swarmlet.model.volumes.checks import SHORT_ID, RepositoryCheck
 from swarmlet.model.volumes.retention import is_recent, parse_retention
 from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
 from swarmlet.state import formats
@@ -107,6 +109,20 @@ def expired(settings: ClusterBackups, states: Sequence[SavedState], now: Instant
             settings.keeps_by_default and is_recent(state.taken_at, now, by_hand=state.is_by_hand)
         )
     ]
+
+
+def unexpired(
+    check: RepositoryCheck, remembered: Sequence[str], listed: Sequence[SavedState]
+) -> tuple[str, ...]:
+    """The remembered states that are missed even after a backup that no leader has recorded.
+
+    Else such a backup would end the alarm about them, or keep it from being raised.
+    """
+    unrecorded = sum(
+        1 for _ in takewhile(lambda s: s.id[:SHORT_ID] not in remembered, listed[::-1])
+    )
+    latest = remembered[::-1][: max(LEAST_KEPT - unrecorded, 0)]
+    return tuple(ident for ident in remembered if ident in latest or check.is_lost(ident))
 
 
 def backup_problems(view: StoreView, now: Instant) -> Iterator[ClusterProblem]:

@@ -12,6 +12,7 @@ from swarmlet.control.volumes import settings
 from swarmlet.model.cron import NEVER
 from swarmlet.model.volumes.checks import (
     SHARES,
+    SHORT_ID,
     CheckOrder,
     Damage,
     RepositoryCheck,
@@ -20,6 +21,7 @@ from swarmlet.model.volumes.checks import (
 from swarmlet.model.volumes.records import BackupRecord, VolumeGroup, VolumeOperation
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import VolumeReply
+from swarmlet.model.volumes.retention import is_recent
 from swarmlet.runtime.clock import SECOND, Instant, remaining
 from swarmlet.state import formats
 from swarmlet.state.commands import PutRepositoryCheck
@@ -119,9 +121,27 @@ def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) ->
     verified = {group.verified_id for group, _ in users} - refuted - {""}
     return replace(
         order(check, began_at, expected),
+        unexpired=tuple(i for group, _ in users for i in unexpired(view, group, check, began_at)),
         refuted=tuple(sorted(refuted)),
         verified=tuple(sorted(verified)),
     )
+
+
+def unexpired(
+    view: StoreView, group: VolumeGroup, check: RepositoryCheck, now: Instant
+) -> tuple[str, ...]:
+    """The backups of a group that are missed even after a backup whose reply was lost.
+
+    Else such a backup would end the alarm about them, or keep it from being raised.
+    """
+    record = group.backup_record(check.repository)
+    if record is None:
+        return ()
+    is_spared = settings.keeps_by_default(view, group) and is_recent(
+        record.data_at, now, by_hand=False
+    )
+    latest = record.backup_id[:SHORT_ID] if is_spared else ""
+    return tuple(ident for ident in record.kept if ident == latest or check.is_lost(ident))
 
 
 def still_missed(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str, ...]:

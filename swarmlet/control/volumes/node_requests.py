@@ -180,6 +180,7 @@ def _backup_request(
         cluster_id=view.cluster.id if view.cluster else "",
         is_by_hand=is_by_hand(group, op),
         keeps_by_default=has_default and not check.damage,
+        unexpired=checks.unexpired(view, group, check, op.data_at),
         altered=check.altered,
         lost_hosts=checks.lost_hosts(view, op.data_at),
     )

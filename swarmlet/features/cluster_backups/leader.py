@@ -7,6 +7,7 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from swarmlet.control.cluster_backups import health, succession, timing
 from swarmlet.control.volumes import checks
@@ -176,7 +177,8 @@ class StateSaver(LeaderTask):
         view = self._replica.view
         began = view.index
         began_at = self._now()
-        order = checks.order(check, began_at, [((), progress_of(view).kept)])
+        remembered = progress_of(view).kept
+        order = checks.order(check, began_at, [((), remembered)])
         place = self._node.part(BackupPlace)
         found = None
         error = ""
@@ -184,7 +186,9 @@ class StateSaver(LeaderTask):
             repository = place.repository(settings.place, settings.secret)
             repository.lost_hosts = checks.lost_hosts(view, began_at)
             await repository.open_known(settings.cluster_repository_id)
-            succession.require_own_place(view, self._leader.generation, await repository.states())
+            states = await repository.states()
+            succession.require_own_place(view, self._leader.generation, states)
+            order = replace(order, unexpired=timing.unexpired(check, remembered, states))
             found = await damage.check(repository, order, place.work_folder)
         except FAILURES as exc:
             error = describe(exc)

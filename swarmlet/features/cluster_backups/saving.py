@@ -93,7 +93,7 @@ class StateBackup:
         self._images = {key: ident for state in earlier for key, ident in state.images.items()}
         remembered = checks.still_missed(self._check, self.progress.kept)
         listed = [state.id for state in earlier]
-        missed = vanished(remembered, listed)
+        missed = vanished(remembered, listed, timing.unexpired(self._check, remembered, earlier))
         self._remember([*missed, *listed])
         if missed:
             self.damage = Damage(reason=damage.VANISHED)

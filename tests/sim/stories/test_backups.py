@@ -1,5 +1,7 @@
 """The cluster's backups, with lost leaders and nodes, and a store that misbehaves."""
 
+from functools import partial
+
 import trio
 from swarmlet.state.cluster_backups import progress_of
 
@@ -50,6 +52,11 @@ async def skip(world, machine, time: int) -> None:
     machine.power_on()
     await world.until(world.is_settled)
     await trio.sleep(20)
+
+
+def has_snapshot(restic, tag: str, known: set[str]) -> bool:
+    """Whether a repository has a further snapshot, with this tag among the words of its tags."""
+    return any(tag in str(s["tags"]) for i, s in restic.snapshots.items() if i not in known)
 
 
 def first_pack(restic) -> str:
@@ -203,6 +210,22 @@ async def test_a_backup_that_has_failed_its_verification_is_noted_and_not_restor
     await world.until(lambda: any(f"refutes:{bad}" in s["tags"] for s in snapshots.values()))
     assert await back_up(world) != bad
     assert await world.keeper.request("verify", {"Command": "true"})
+
+
+@story(uses="backups")
+async def test_a_lost_backup_is_missed_although_the_next_one_was_never_recorded(world, n1):
+    await protect(world, n1)
+    for restic, mark in ((world.volumes.restic, "volume:data"), (world.volumes.state_restic, "")):
+        lost = list(restic.snapshots)[-1]
+        restic.store.lose("snapshots", lost)
+        assert await world.archivist.back_up()
+        await world.until(partial(has_snapshot, restic, mark, set(restic.snapshots)), every=0.005)
+        n1.kill()
+        await n1.wait_ended()
+        await world.until(world.is_settled)
+        await until_saved(world)
+        await world.archivist.check_now()
+        assert lost[:8] in await world.archivist.problems()
 
 
 # Days pass.
