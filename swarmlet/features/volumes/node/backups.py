@@ -260,18 +260,19 @@ def _series_start(
 
 
 def _is_of(backup: Backup, names: Collection[str]) -> bool:
-    """Whether a backup has just these volumes. Another group may let any other one expire."""
-    return set(backup.names) == set(names)
+    """Whether a backup has only volumes of this group. Another group may let the others expire."""
+    return set(backup.names) <= set(names)
 
 
 def _vanished(
     last: BackupRecord | None, earlier: Sequence[Backup], request: BackUpVolumes
 ) -> list[str]:
     """The short IDs of the backups that the repository should list, and does not."""
-    if last is None or last.names != request.names:
+    if last is None:
         return []
-    listed = [b.id for b in earlier if _is_of(b, request.names)]
-    return checks.vanished(last.kept, listed, request.unexpired)
+    was_split = not set(last.names) <= set(request.names)
+    remembered = request.unexpired if was_split else last.kept
+    return checks.vanished(remembered, [b.id for b in earlier], request.unexpired)
 
 
 def _damage_warning(found: Damage | None, verdict: damage.Verdict) -> str:

@@ -317,9 +317,9 @@ async def _tidy(
 
 
 def _series(snapshots: Sequence[Snapshot], names: Collection[str]) -> list[str]:
-    """The IDs of the backups of just these volumes, or of the states, the oldest first."""
+    """The IDs of the backups with any of these volumes, or of the states, the oldest first."""
     if names:
-        return [backup.id for backup in backups_among(snapshots) if set(backup.names) == set(names)]
+        return [backup.id for backup in backups_among(snapshots) if set(backup.names) & set(names)]
     states = (snapshot for snapshot in snapshots if snapshot.values(CLUSTER_TAG))
     return [state.id for state in sorted(states, key=lambda state: parse_instant(state.time))]
 
