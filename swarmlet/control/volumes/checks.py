@@ -111,17 +111,21 @@ def order(
 
 def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) -> CheckOrder:
     users = users_of(view, check)
-    expected = [
-        (group.names, record.kept)
-        for group, record in users
-        # The backups of a removed service are its former owner's to remove, with restic.
-        if record.names == group.names and settings.is_backed_up_to(view, group, check.repository)
-    ]
+    expected = []
+    all_unexpired: list[str] = []
+    for group, record in users:
+        if not settings.is_backed_up_to(view, group, check.repository):
+            continue  # the backups of a removed service are its former owner's to remove
+        spared = unexpired(view, group, check, began_at)
+        all_unexpired += spared
+        # After a split, the other group may have let the common backups expire.
+        was_split = not set(record.names) <= set(group.names)
+        expected.append((group.names, spared if was_split else record.kept))
     refuted = {group.failed_id for group, _ in users} - {""}
     verified = {group.verified_id for group, _ in users} - refuted - {""}
     return replace(
         order(check, began_at, expected),
-        unexpired=tuple(i for group, _ in users for i in unexpired(view, group, check, began_at)),
+        unexpired=tuple(all_unexpired),
         refuted=tuple(sorted(refuted)),
         verified=tuple(sorted(verified)),
     )

@@ -228,6 +228,37 @@ async def test_a_lost_backup_is_missed_although_the_next_one_was_never_recorded(
         assert lost[:8] in await world.archivist.problems()
 
 
+@story(uses="backups")
+async def test_the_lost_backup_of_a_volume_is_made_again_after_another_has_joined_it(world, n1):
+    lost, restic = await protect(world, n1), world.volumes.restic
+    world.keeper.spec = writer_spec("store", "data", {})
+    await world.keeper.deploy("writes:1", "data", "logs")
+    await world.until(lambda: world.view.volumes.get("data").names == ("data", "logs"))
+    await world.archivist.check_now()
+    assert await world.archivist.problems() == ""
+    restic.store.lose("snapshots", lost)
+    await world.archivist.check_now()
+    await world.until(lambda: latest(world) in restic.restorable())
+
+
+@story(uses="backups")
+async def test_what_expired_while_two_volumes_were_one_group_is_not_missed_later(world, n1):
+    first, restic = await protect(world, n1), world.volumes.restic
+    world.archivist.ledger.keeps_by_default = False
+    assert await world.archivist.enable(Keep="2")
+    await back_up(world)
+    world.keeper.spec = writer_spec("store", "data", {})
+    await world.keeper.deploy("writes:1", "data", "logs")
+    await trio.sleep(15)
+    assert await world.archivist.back_up()
+    await world.until(lambda: first not in restic.snapshots, every=0.005)
+    with misbehaving(restic.store, "stalls", ("Load", "config")):  # so that it is never recorded
+        await world.keeper.deploy("writes:1", "data")
+        await world.until(lambda: world.view.volumes.get("data").names == ("data",))
+    await world.archivist.check_now()
+    assert first[:8] not in await world.archivist.problems()
+
+
 # Days pass.
 
 
