@@ -155,6 +155,10 @@ class Archivist:
         await self._eventually(28, "backups cannot be turned on", self._is_nightly)
         if not self._has_altered_files():
             await self._expect(28, self._backup_owed)
+        if not any(group.backups for group in self._groups()):
+            # Managers that went back to an older state may rely on no repository, and check none.
+            await self._eventually(28, "no backup begins", self.back_up)
+            await trio.sleep(20.0)
         for _ in range(SHARES):  # each check reads another part of the data
             await self.check_now()
             if not self._has_altered_files(unnamed=True):
