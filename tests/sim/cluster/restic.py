@@ -18,7 +18,7 @@ from tests.sim.cluster.engine import WRITES, read_writes
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.store import KINDS, RequestFailed, Store
 
-EXCLUSIVE = {"tag", "forget", "rebuild-index"}
+EXCLUSIVE = {"tag", "forget", "prune", "rebuild-index"}
 LOCK_LAPSES = 1800 * SECOND
 
 #: So many writes of a volume make a blob, which its later backups share.
@@ -259,10 +259,8 @@ class Restic:
         for snapshot in await self._each_snapshot(call, call.words):
             self.world.volumes.backups.on_forget(self, snapshot)
             await self.store.remove("snapshots", snapshot["id"])
-        if call.flag("prune"):
-            await self._prune()
 
-    async def _prune(self) -> None:
+    async def _prune(self, _call: Call) -> None:
         """Move the blobs that are still needed into one new pack, and remove all others."""
         store, index = self.store, await self._index()
         snapshots = [await self._read("snapshots", i) for i in await store.list("snapshots")]
