@@ -72,7 +72,7 @@ def calls(line: str) -> Iterator[list[str]]:
 
 def parse(words: list[str], *, is_whole: bool) -> None:
     """Parse a command line without running it or opening its files. Raises click's errors."""
-    context = click.Context(root)
+    context = click.Context(root, **root.context_settings)
     while True:
         command = context.command
         values, words, _ = command.make_parser(context).parse_args(words)
