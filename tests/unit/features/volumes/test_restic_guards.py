@@ -91,7 +91,8 @@ async def test_a_repository_that_cannot_be_opened_is_not_created_anew(node, prog
     ("place", "secret"), [("/b ", SECRET), ("/b", b"RESTIC_PASSWORD=$PASSWORD")]
 )
 async def test_a_mistaken_place_or_password_creates_no_repository(program, tmp_path, place, secret):
-    program.errors["cat"] = [files.ProgramFailed("", 1, "unable to open config file")]
+    absence = "unable to open config file: stat /b/config: no such file or directory"
+    program.errors["cat"] = [files.ProgramFailed("", 1, absence)]
     repository = restic.Repository(place, secret, tmp_path)
     with pytest.raises(FailedPrecondition, match="no repository was created"):
         await repository.open(create=True)
