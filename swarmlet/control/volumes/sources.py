@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import settings
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes import earlier_volume
+from swarmlet.model.volumes import choice, earlier_volume
 from swarmlet.model.volumes.records import (
     OperationKind,
     SourceKind,
@@ -120,7 +120,10 @@ def with_backups(
         own = own or backups[-1]
         source = replace(source, data_at=own.data_at, backup_id=own.id)
     elif backups:
-        source = replace(source, data_at=backups[-1].data_at)
+        # A restore also asks for an ID if the latest was reported as failed.
+        good = choice.last_good(choice.with_refuted(backups, [group.failed_id])) or backups[-1]
+        ident = "" if good.id == backups[-1].id else good.id
+        source = replace(source, data_at=good.data_at, backup_id=ident)
     others = (other for other in group.found if other.kind is not SourceKind.BACKUP)
     return replace(group, found=(source, *others))
 

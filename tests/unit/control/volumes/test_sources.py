@@ -72,6 +72,18 @@ def test_a_copy_on_a_down_node_is_named_only_if_it_is_the_newest(newer):
     assert commands(world) == ["swarmlet volume restore data --node host-n3"]
 
 
+def test_the_last_good_backup_is_named_if_the_latest_has_failed_its_verification():
+    world = backed_up()
+    world.node_state("n1", NodeState.DOWN)
+    change_group(world, failed_id="b" * 64)
+    listed = [
+        ListedBackup(id=letter * 64, data_at=world.now + n, names=("data",))
+        for n, letter in enumerate("ab")
+    ]
+    list_backups(world, listed)
+    assert commands(world) == [f"{TO_BACKUP} --backup aaaaaaaa"]
+
+
 def test_the_node_for_a_restore_suits_the_service():
     world = backed_up()
     exclude_node(world, "n2")
