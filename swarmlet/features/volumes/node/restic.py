@@ -217,7 +217,13 @@ class Repository:
         """Run a command of restic; once more if abandoned locks or the password were in its way."""
         try:
             return await self._run_once(*argv, **options)
-        except WrongPassword:
+        except WrongPassword as exc:
+            if await vacancy.lacks_keys(self._location, self._credentials):
+                raise FailedPrecondition(
+                    "the store has lost the files in the repository's folder keys, so no password "
+                    "opens it; bring them back, for example from the bucket's old versions, or "
+                    "name another place"
+                ) from exc
             if self._earlier_password in {"", self._env[PASSWORD]}:
                 raise
             # Releases up to 0.5 have made repositories with the secret's quotes in the password.
@@ -260,7 +266,7 @@ class Repository:
             await self._run_once("unlock", "--remove-all")
 
     async def list_files(self, kind: str) -> list[str]:
-        """The IDs of the repository's ``locks`` or ``packs``."""
+        """The IDs of the repository's ``locks``, ``packs`` or ``snapshots``."""
         return (await self._run_once("list", kind, "--no-lock")).decode().split()
 
     async def supports(self, word: str, *command: str) -> bool:
@@ -310,7 +316,7 @@ class Repository:
 
         That must be ``ident``, unless it is "". With the command ``anew``, a user begins another.
         """
-        advice = f"mount or restore its storage; only if they are lost for good, begin anew: {anew}"
+        advice = f"mount its storage or bring its files back; if they are lost, begin anew: {anew}"
         try:
             found = await self.open(create=False)
         except RepositoryMissing as exc:

@@ -48,13 +48,26 @@ class _Folder:
         await trio.Path(self._root, name).unlink()
 
 
+def _place(location: str, credentials: Mapping[str, str]) -> S3Folder | _Folder:
+    return S3Folder(location, credentials) if location.startswith("s3:") else _Folder(location)
+
+
+async def lacks_keys(location: str, credentials: Mapping[str, str]) -> bool:
+    """Whether a listing shows no key in a repository. restic blames the password for that."""
+    try:
+        names = await _place(location, credentials).names("keys/")
+    except (FailedPrecondition, OSError):
+        return False
+    return not any(map(_FILE_OF_RESTIC.fullmatch, names))
+
+
 async def clear_for_new_repository(location: str, credentials: Mapping[str, str]) -> None:
     """Raise FailedPrecondition unless a complete listing shows no backups in a place.
 
     Keys without anything else are left from a creation that broke off, and are deleted: restic
     would take one of them for the new repository's.
     """
-    place = S3Folder(location, credentials) if location.startswith("s3:") else _Folder(location)
+    place = _place(location, credentials)
 
     async def files_of_restic(start: str) -> list[str]:
         return list(filter(_FILE_OF_RESTIC.fullmatch, await place.names(start)))
