@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.cluster_backups.settings import ROW, BackupProgress
+from swarmlet.model.cluster_backups.settings import ROW, BackupProgress, ClusterBackups
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
@@ -41,7 +41,26 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
     # The old settings may have caused the failures, and a new schedule is not overdue at once.
     progress = replace(progress, scheduled_at=now, error="", failures=0)
     store.put(store.backup_progress, ROW, progress)
+    if store.effective_format >= formats.V0_6:
+        _drop_replaced_backups(store, new)
     return None
+
+
+def _drop_replaced_backups(store: Store, settings: ClusterBackups) -> None:
+    """Forget the volumes' backups in a repository whose place a new one has taken.
+
+    A volume without a service gets no further backup, and would count as backed up for ever.
+    """
+    for group in store.volumes.ordered():
+        record = group.backup_record(settings.volumes_repository)
+        if record is None or record.repository_id in {"", settings.volumes_repository_id}:
+            continue
+        others = tuple(other for other in group.backups if other != record)
+        latest = max((other.data_at for other in others), default=Instant(0))
+        new = replace(group, backups=others, backed_up_at=latest, version=store.index)
+        if record == group.backups[-1]:
+            new = replace(new, verified_id="", verified_at=Instant(0))
+        store.replace_volumes([group], [new])
 
 
 @applies
