@@ -227,7 +227,8 @@ class VolumeWorld(World):
         if isinstance(request, rpc.BackUpVolumes):
             self.backups.append({name: disk.volumes[name] for name in request.names})
             self.backup_requests.append(request)
-            return replace(reply, record=self._latest_record(request), damage=self.damage)
+            record = replace(self._latest_record(request), repository_id=request.repository_id)
+            return replace(reply, record=record, damage=self.damage)
         if isinstance(request, rpc.SendVolumes) and request.final:
             yield from self._send(disk, request)
         return reply

@@ -277,7 +277,7 @@ def check(app: App, timeout: str, *, forget_damaged: bool, yes: bool) -> None:
     app.client.post(f"{PATH}/check", {"ForgetDamaged": forget_damaged and bool(problems)})
     watch.await_checks()
     if watch.failed:
-        raise CliError(f"{name_first(watch.failed)} did not pass the check")
+        raise CliError(f"{name_first(watch.failed)} did not pass the check, or did not get one")
 
 
 # --- ls and disable -------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from swarmlet.control.volumes import settings
 from swarmlet.model.cron import NEVER
 from swarmlet.model.volumes.checks import (
+    MAX_LISTED,
     SHARES,
     SHORT_ID,
     CheckOrder,
@@ -235,7 +236,8 @@ def after_use(
     else:
         altered = tuple(dict.fromkeys(check.altered + found.altered))
         is_news = altered != check.altered
-        check = replace(check, damage=replace(check.damage, altered=altered))
+        backups = tuple(dict.fromkeys(check.damage.backups + found.backups))[-MAX_LISTED:]
+        check = replace(check, damage=replace(check.damage, altered=altered, backups=backups))
     return requested(view, check) if is_news or needs_check else check
 
 

@@ -25,6 +25,7 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.checks import SHORT_ID
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
+    CLUSTER_KEY,
     BackupRecord,
     BackupSpec,
     EarlierBackup,
@@ -198,7 +199,7 @@ def conclude(
             group = as_chosen(group, op.names)
     group = _after_success(group, op, reply, now)
     if op.kind is Kind.BACKUP and op.backup:
-        if is_by_hand(group, op):
+        if is_by_hand(group, op) and not reply.has_failed_part:
             message = "; ".join(filter(None, (message, _expiry_note(view, group, op.backup, now))))
         if _settles_debt(view, group, op):
             group = replace(group, owed_since=0)
@@ -308,7 +309,7 @@ def _use_backup(
         )
         return fail(view, group, op, reason, now)
     warnings = (*_missing_latest(view, group, op, reply), *reply.warnings)
-    group = _with_restored_record(group, op, reply)
+    group = _with_restored_record(view, group, op, reply)
     # In the foreground, so that no copy or move reads the volumes while they are replaced.
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=warnings)
     return write(enter(without_operation(group, op), install))
@@ -331,7 +332,7 @@ def _missing_latest(
 
 
 def _with_restored_record(
-    group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
 ) -> VolumeGroup:
     """Note that a group continues the series of backups from which it is restored.
 
@@ -344,6 +345,9 @@ def _with_restored_record(
     record = group.backup_record(op.backup.repository) or replace(
         reply.record, data_at=reply.data_at
     )
+    if view.cluster_backups and op.backup.secret_id == CLUSTER_KEY and not record.repository_id:
+        # Without its ID, the repository would be checked and reported as a second one.
+        record = replace(record, repository_id=view.cluster_backups.volumes_repository_id)
     # ``since`` is a date in the repository's order, which a wrong clock may have moved.
     is_of_earlier_volume = (reply.postdated_to or reply.data_at) < record.since
     if is_of_earlier_volume:

@@ -229,7 +229,7 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     if has_lost_latest(view, group):
         yield Problem(
             "its latest backup cannot be restored",
-            f"swarmlet volume backups {group.id} lists others",
+            f"swarmlet volume backups {group.id} shows whether an earlier one can",
         )
     yield from _warnings_of_tasks(view, group)
 

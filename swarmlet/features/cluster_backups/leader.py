@@ -17,7 +17,7 @@ from swarmlet.features.cluster_backups.node import BackupPlace
 from swarmlet.features.cluster_backups.saving import FAILURES, StateBackup, describe, digest
 from swarmlet.features.volumes.node import damage
 from swarmlet.manager.leader_task import LeaderContext, LeaderTask
-from swarmlet.model.cluster_backups.layout import SavedState
+from swarmlet.model.cluster_backups.layout import CLUSTER_TAG, SavedState
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.obs.metrics import Metric, MetricSample
@@ -189,7 +189,7 @@ class StateSaver(LeaderTask):
             states = await repository.states()
             succession.require_own_place(view, self._leader.generation, states)
             order = replace(order, unexpired=timing.unexpired(check, remembered, states))
-            found = await damage.check(repository, order, place.work_folder)
+            found = await damage.check(repository, order, place.work_folder, tag=CLUSTER_TAG)
         except FAILURES as exc:
             error = describe(exc)
 

@@ -17,6 +17,9 @@ SHORT_ID: Final = 8
 #: The cluster remembers so many of the latest backups of a volume, and misses no older one.
 MAX_REMEMBERED: Final = 200
 
+#: The cluster stores no more damaged backups and altered files of one repository than this.
+MAX_LISTED: Final = 500
+
 
 class DamagedBackup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A snapshot that cannot be restored. ``names`` are its volumes, if it is a volume's backup."""

@@ -30,7 +30,7 @@ from swarmlet.features.volumes.node.restic import (
 )
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import checks, earlier_volume
-from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage
+from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage, DamagedBackup
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import CLUSTER_KEY, BackupRecord
 from swarmlet.model.volumes.requests import (
@@ -143,6 +143,9 @@ class VolumeBackups:
             ended = await expiry.forget_expired(repository, request, backups, since)
         found = found or ended.damage
         ident = backups[-1].id
+        if found and not verdict.is_whole:  # else it would look whole until the next check
+            own = DamagedBackup(id=ident[:SHORT_ID], names=names, data_at=backups[-1].data_at)
+            found = replace(found, backups=(own,))
         kept = [b.id[:SHORT_ID] for b in backups if _is_of(b, names) and b.id not in ended.expired]
         warnings = (
             *command.warnings,
@@ -176,7 +179,7 @@ class VolumeBackups:
 
     async def _save_whole(
         self, request: BackUpVolumes, repository: Repository, earlier: Sequence[Backup]
-    ) -> tuple[Captured, damage.Verdict]:
+    ) -> tuple[Captured, damage.BackupVerdict]:
         tries: list[Captured] = []
 
         async def save(damaged: Collection[str] | None) -> list[str]:
@@ -275,7 +278,7 @@ def _vanished(
     return checks.vanished(remembered, [b.id for b in earlier], request.unexpired)
 
 
-def _damage_warning(found: Damage | None, verdict: damage.Verdict) -> str:
+def _damage_warning(found: Damage | None, verdict: damage.BackupVerdict) -> str:
     if found is None:
         return "the store had lost data, which is saved again" if verdict.has_healed else ""
     affected = "earlier backups may be damaged" if verdict.is_whole else "this backup is damaged"

@@ -22,10 +22,16 @@ from swarmlet.features.volumes.node.restic import (
     Snapshot,
     backups_among,
 )
-from swarmlet.features.volumes.node.restic_output import Findings
-from swarmlet.model.cluster_backups.layout import CLUSTER_TAG
+from swarmlet.features.volumes.node.restic_output import CheckFindings
 from swarmlet.model.volumes import checks
-from swarmlet.model.volumes.checks import SHARES, SHORT_ID, CheckOrder, Damage, DamagedBackup
+from swarmlet.model.volumes.checks import (
+    MAX_LISTED,
+    SHARES,
+    SHORT_ID,
+    CheckOrder,
+    Damage,
+    DamagedBackup,
+)
 from swarmlet.runtime import clock
 
 #: Gives a new, empty folder for the time of a block.
@@ -36,6 +42,7 @@ WorkFolder = Callable[[], AbstractAsyncContextManager[Path]]
 SaveBackup = Callable[[Collection[str] | None], Awaitable[Sequence[str]]]
 
 VANISHED: Final = "the store has lost the files that list some backups"
+_ALTERED: Final = "the store has altered data"
 
 _ALL_DATA: Final = "--read-data"
 
@@ -45,9 +52,6 @@ _FINEST_SHARES: Final = 256
 #: If packs in more of those shares are to be read again, one run reads all data instead.
 _MAX_RUNS: Final = 8
 
-#: The cluster stores no more damaged backups and altered files of one repository than this.
-_MAX_LISTED: Final = 500
-
 
 class _Match(msgspec.Struct):
     """An entry of ``restic find``."""
@@ -55,7 +59,7 @@ class _Match(msgspec.Struct):
     snapshot: str
 
 
-async def inspect(repository: Repository, *options: str) -> Findings | None:
+async def inspect(repository: Repository, *options: str) -> CheckFindings | None:
     """What ``restic check`` finds wrong; None if nothing. Without ``options``, it reads no data.
 
     Raises FailedPrecondition if the store does not let it come to a verdict.
@@ -70,28 +74,30 @@ async def inspect(repository: Repository, *options: str) -> Findings | None:
     return None
 
 
-def as_damage(findings: Findings) -> Damage:
+def as_damage(findings: CheckFindings) -> Damage:
     """The cluster's record of findings whose effect on backups is not known yet."""
     if findings.missing:
         reason = f"the store has lost {len(findings.missing)} of its files"
     elif findings.altered:
-        reason = "the store has altered data"
+        reason = _ALTERED
     elif findings.has_stale_index:
         reason = "the store has lost data"
     else:
         reason = f"restic check says: {findings.complaint}"
     paths = tuple(f"data/{pack[:2]}/{pack}" for pack in sorted(findings.altered))
-    return Damage(reason=reason, altered=paths[:_MAX_LISTED])
+    return Damage(reason=reason, altered=paths[:MAX_LISTED])
 
 
 def _packs_among(paths: Collection[str]) -> frozenset[str]:
     return frozenset(path.rpartition("/")[2] for path in paths if path.startswith("data/"))
 
 
-def _with_altered(findings: Findings | None, packs: frozenset[str]) -> Findings | None:
+def _with_altered(findings: CheckFindings | None, packs: frozenset[str]) -> CheckFindings | None:
     if not packs:
         return findings
-    findings = findings or Findings(frozenset(), frozenset(), has_stale_index=False, complaint="")
+    findings = findings or CheckFindings(
+        frozenset(), frozenset(), has_stale_index=False, complaint=""
+    )
     return findings._replace(altered=findings.altered | packs)
 
 
@@ -101,7 +107,7 @@ class Inspector:
     def __init__(self, repository: Repository) -> None:
         self.repository = repository
 
-    async def repair(self, altered: Collection[str] = (), *options: str) -> Findings | None:
+    async def repair(self, altered: Collection[str] = (), *options: str) -> CheckFindings | None:
         """Rebuild a stale index, and return what is still wrong. ``altered`` is known to be."""
         repository = self.repository
         findings = await inspect(repository, *options)
@@ -132,7 +138,7 @@ class Inspector:
                 still += as_damage(findings).altered
         return still
 
-    async def damaged(self, idents: Sequence[str], findings: Findings | None) -> set[str]:
+    async def damaged(self, idents: Sequence[str], findings: CheckFindings | None) -> set[str]:
         """Those of some snapshots that cannot be restored, given what is wrong."""
         if findings is None or not idents:
             return set()
@@ -177,7 +183,7 @@ async def inspecting(repository: Repository, work_folder: WorkFolder) -> AsyncGe
 # --- in a backup ----------------------------------------------------------------------------------
 
 
-class Verdict(NamedTuple):
+class BackupVerdict(NamedTuple):
     """What the check after a backup has found."""
 
     #: What is wrong with the repository, although the new backup may be whole.
@@ -192,7 +198,7 @@ async def save_whole(
     save: SaveBackup,
     altered: Collection[str],
     work_folder: WorkFolder,
-) -> Verdict:
+) -> BackupVerdict:
     """Make a backup, check it, and make it again if it lacks something that the store has lost."""
     try:
         idents = await save(None)
@@ -206,7 +212,7 @@ async def save_whole(
     else:
         findings = _with_altered(await inspect(repository), _packs_among(altered))
         if findings is None:
-            return Verdict()
+            return BackupVerdict()
     try:
         async with inspecting(repository, work_folder) as inspector:
             return await _heal(inspector, idents, save, altered)
@@ -216,7 +222,7 @@ async def save_whole(
 
 async def _heal(
     inspector: Inspector, idents: Sequence[str], save: SaveBackup, altered: Collection[str]
-) -> Verdict:
+) -> BackupVerdict:
     findings = await inspector.repair(altered)
     broken = await inspector.damaged(idents, findings)
     # Altered data is still in the index, so a second try for that would pause the tasks in vain.
@@ -225,7 +231,7 @@ async def _heal(
         idents = await save(broken)
         findings = await inspector.repair(altered)
         broken = await inspector.damaged(idents, findings)
-    return Verdict(as_damage(findings) if findings else None, not broken, saves_again)
+    return BackupVerdict(as_damage(findings) if findings else None, not broken, saves_again)
 
 
 # --- in a restore ---------------------------------------------------------------------------------
@@ -259,14 +265,20 @@ async def newest_whole(
 # --- a check of its own ---------------------------------------------------------------------------
 
 
-async def check(repository: Repository, order: CheckOrder, work: WorkFolder) -> Damage | None:
-    """Check a repository, mend its index, and return what remains damaged."""
+async def check(
+    repository: Repository, order: CheckOrder, work: WorkFolder, *, tag: str = ""
+) -> Damage | None:
+    """Check a repository, mend its index, and return what remains damaged.
+
+    ``tag`` is the kind of tag of the backups that ``order`` expects without naming volumes.
+    """
     async with inspecting(repository, work) as inspector:
         repository = inspector.repository
         altered = await inspector.read_again(order.altered)
         options = [f"--read-data-subset={order.share}/{SHARES}"] if order.share else []
         findings = await inspector.repair(altered, *options)
         snapshots = await repository.snapshots()
+        unreadable = await _unreadable_files(repository)
         broken = await inspector.damaged([snapshot.id for snapshot in snapshots], findings)
         if await _tidy(repository, snapshots, broken, order):
             snapshots = await repository.snapshots()
@@ -276,18 +288,24 @@ async def check(repository: Repository, order: CheckOrder, work: WorkFolder) -> 
     gone = [
         DamagedBackup(id=ident, names=names, missed_at=clock.wall_clock())
         for names, remembered in order.expected
-        for ident in checks.vanished(remembered, _series(snapshots, names), order.unexpired)
+        for ident in checks.vanished(remembered, _series(snapshots, names, tag), order.unexpired)
         if ident not in order.to_forget
     ]
     if findings is None and not gone:
         return None
     damage = as_damage(findings) if findings else Damage(reason=VANISHED)
-    unreadable = tuple(f"snapshots/{ident}" for ident in repository.unreadable)
     return Damage(
-        reason=damage.reason,
-        backups=(*gone, *damaged)[-_MAX_LISTED:],
+        reason=_ALTERED if unreadable else damage.reason,
+        backups=(*gone, *damaged)[-MAX_LISTED:],
         altered=damage.altered + unreadable,
     )
+
+
+async def _unreadable_files(repository: Repository) -> tuple[str, ...]:
+    """The paths of the snapshots that the last list has lacked. restic may shorten their IDs."""
+    starts = tuple(repository.unreadable)
+    listed = await repository.list_files("snapshots") if starts else []
+    return tuple(f"snapshots/{ident}" for ident in listed if ident.startswith(starts))
 
 
 async def _tidy(
@@ -316,12 +334,12 @@ async def _tidy(
     return bool(needless)
 
 
-def _series(snapshots: Sequence[Snapshot], names: Collection[str]) -> list[str]:
-    """The IDs of the backups with any of these volumes, or of the states, the oldest first."""
+def _series(snapshots: Sequence[Snapshot], names: Collection[str], tag: str) -> list[str]:
+    """The IDs of the backups with any of these volumes, or else with the tag, the oldest first."""
     if names:
         return [backup.id for backup in backups_among(snapshots) if set(backup.names) & set(names)]
-    states = (snapshot for snapshot in snapshots if snapshot.values(CLUSTER_TAG))
-    return [state.id for state in sorted(states, key=lambda state: parse_instant(state.time))]
+    tagged = (snapshot for snapshot in snapshots if snapshot.values(tag))
+    return [each.id for each in sorted(tagged, key=lambda each: parse_instant(each.time))]
 
 
 def _describe(damaged: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> list[DamagedBackup]:

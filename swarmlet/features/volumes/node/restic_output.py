@@ -110,7 +110,7 @@ def is_list_cut(errors: str) -> bool:
     return "could not load snapshots" in errors
 
 
-class Findings(NamedTuple):
+class CheckFindings(NamedTuple):
     """What a failed ``restic check`` has found. Packs are restic's files of data."""
 
     #: The packs that the index has, and that the store lacks or has with another size.
@@ -123,7 +123,7 @@ class Findings(NamedTuple):
     complaint: str
 
 
-def findings(errors: str) -> Findings | None:
+def findings(errors: str) -> CheckFindings | None:
     """The damage that a failed check has proved; None if the store has only failed to answer."""
     missing = frozenset(_MISSING_PACK.findall(errors))
     altered = frozenset(
@@ -137,7 +137,9 @@ def findings(errors: str) -> Findings | None:
     has_verdict = "repository contains errors" in errors and not has_store_failed(errors)
     if not (has_stale_index or altered or has_verdict):
         return None
-    return Findings(missing, altered, has_stale_index, quote(errors.strip().partition("\n")[0]))
+    return CheckFindings(
+        missing, altered, has_stale_index, quote(errors.strip().partition("\n")[0])
+    )
 
 
 def quote(errors: str) -> str:

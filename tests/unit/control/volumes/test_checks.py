@@ -5,12 +5,14 @@ from msgspec.structs import replace
 from swarmlet.api.access.view import ScopedView
 from swarmlet.control.cluster_backups import coverage, health, timing
 from swarmlet.control.volumes import checks, operations, user_requests
+from swarmlet.control.volumes.settings import usual_backup_spec
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.cron import NEVER
 from swarmlet.model.objects import NodeState
 from swarmlet.model.volumes.checks import Damage, DamagedBackup
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
+from swarmlet.model.volumes.records import VolumeOperation
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.state.commands import DeleteNode, PutRepositoryCheck, SetClusterBackups
 
@@ -97,6 +99,40 @@ def test_damage_that_a_backup_meets_is_a_problem_before_the_check_has_run(world)
     world.hanging = {Kind.CHECK}
     ask(world, Kind.BACKUP)
     assert reasons(world) == ["the store has lost 1 of its files"]
+
+
+def test_a_backup_that_is_damaged_from_the_start_is_named_before_the_next_check(world):
+    world.damage = lost("old")
+    check_now(world)
+    world.damage = lost("new")
+    world.hanging = {Kind.CHECK}
+    ask(world, Kind.BACKUP)
+    check = checks.usual_check(world.store, world.group())
+    assert check.is_lost("old")
+    assert check.is_lost("new")
+
+
+def test_a_repository_is_still_one_after_a_volume_without_a_record_is_restored_from_it(world):
+    before = health.repositories(world.store)
+    world.ok(operations.write(replace(world.group(), backups=())))
+    backup = usual_backup_spec(world.store, world.group())
+    op = VolumeOperation(
+        kind=Kind.RESTORE, target="", names=("data",), request_id="r", backup=backup
+    )
+    world.backups.append({"data": "saved"})
+    world.ok(operations.write(user_requests.restore(world.store, world.group(), op)))
+    world.rest()
+    assert world.group().backups
+    assert [c.key for c in health.repositories(world.store)] == [c.key for c in before]
+
+
+def test_backups_in_a_repository_that_was_replaced_no_longer_count(world):
+    world.ok(SetClusterBackups(settings=replace(YEARLY, schedule="@monthly")))
+    assert world.group().backed_up_at
+    world.ok(SetClusterBackups(settings=replace(YEARLY, volumes_repository_id="anew")))
+    assert (world.group().backups, world.group().backed_up_at) == ((), 0)
+    assert not any(volume.backed_up_at for volume in coverage.volume_coverage(world.store, 0))
+    assert checks.usual_check(world.store, world.group()) is None
 
 
 def test_a_volume_whose_latest_backup_is_damaged_is_not_protected(world):

@@ -280,11 +280,22 @@ async def test_altered_data_stays_damage_until_its_file_is_moved_away(rig):
     assert damage.altered == (str(pack.relative_to(rig.folder)),)
     other_share = share_of(pack) % SHARES + 1
     assert await rig.check(share=other_share, altered=damage.altered) == damage
-    assert (await rig.back_up(altered=damage.altered)).has_failed_part
+    reply = await rig.back_up(altered=damage.altered)
+    assert reply.has_failed_part
+    assert named(reply.damage) == {reply.record.backup_id[:8]}
     pack.unlink()
     reply = await rig.back_up(altered=damage.altered)
     assert await rig.restores(reply.record.backup_id)
     assert await rig.check(altered=damage.altered) is None
+
+
+async def test_a_lost_key_is_not_blamed_on_the_password(rig):
+    for key in (rig.folder / "keys").iterdir():
+        key.unlink()
+    before = rig.files()
+    with pytest.raises(FailedPrecondition, match="lost the files in the repository's folder keys"):
+        await rig.back_up()
+    assert rig.files() == before
 
 
 async def test_a_backup_that_has_vanished_from_the_list_is_named(rig):
@@ -321,7 +332,7 @@ async def test_no_older_backup_is_restored_because_the_latest_cannot_be_listed(r
     with pytest.raises(RepositoryDamaged, match=f"may be the latest.*--backup {first[:8]}"):
         await rig.fetch()
     assert await rig.restores(first)
-    assert (await rig.check()).altered[0].startswith(f"snapshots/{latest[:8]}")
+    assert (await rig.check()).altered == (f"snapshots/{latest}",)
 
 
 async def test_a_list_that_lacks_refused_snapshots_is_an_error(tmp_path, monkeypatch):
