@@ -243,7 +243,7 @@ async def newest_whole(
     failed: str,
     others: Sequence[str],
     work_folder: WorkFolder,
-) -> tuple[Damage, str]:
+) -> tuple[CheckFindings, str]:
     """The damage for which a snapshot could not be read, and the last of ``others`` that is whole.
 
     That is "" if none is. Raises ``failure`` if damage is not its cause. It writes nothing, since
@@ -259,7 +259,7 @@ async def newest_whole(
             raise failure
         broken = await inspector.damaged(others, findings)
     whole = (ident for ident in reversed(others) if ident not in broken)
-    return as_damage(findings), next(whole, "")
+    return findings, next(whole, "")
 
 
 # --- a check of its own ---------------------------------------------------------------------------

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager
+from typing import Final
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import RepositoryDamaged
@@ -9,6 +10,11 @@ from swarmlet.features.volumes.node import damage, files
 from swarmlet.features.volumes.node.restic import Backup, Repository
 from swarmlet.model.volumes import choice
 from swarmlet.model.volumes.checks import Damage
+
+_INDEX_ADVICE: Final = (
+    "the store has lost data, or only the repository's index is damaged; try again after "
+    "swarmlet backup check, or during a recovery after restic rebuild-index"
+)
 
 
 class BackupReader:
@@ -54,16 +60,21 @@ class BackupReader:
                 if other != backup and not other.failure
             }
             try:
-                found, ident = await damage.newest_whole(
+                findings, ident = await damage.newest_whole(
                     self._repository, exc, backup.id, list(others), self._work_folder
                 )
             except (FailedPrecondition, OSError):
                 raise exc from None  # why the search has failed too says less
             title = choice.title_of(backup.listed)
-            way = _way_to(others.get(ident), "is whole")
-            raise RepositoryDamaged(
-                f"backup {title} is damaged: {found.reason}; {way}", found
-            ) from exc
+            found = damage.as_damage(findings)
+            if findings.has_stale_index and not (findings.missing or findings.altered):
+                # All data may still be there, and nobody must give up a backup for this.
+                way = _way_to(others.get(ident), "can be read now")
+                message = f"backup {title} cannot be read: {_INDEX_ADVICE}; {way}"
+            else:
+                way = _way_to(others.get(ident), "is whole")
+                message = f"backup {title} is damaged: {found.reason}; {way}"
+            raise RepositoryDamaged(message, found) from exc
 
 
 def _way_to(backup: Backup | None, quality: str) -> str:

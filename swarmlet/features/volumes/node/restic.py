@@ -220,9 +220,9 @@ class Repository:
         except WrongPassword as exc:
             if await vacancy.lacks_keys(self._location, self._credentials):
                 raise FailedPrecondition(
-                    "the store has lost the files in the repository's folder keys, so no password "
-                    "opens it; bring them back, for example from the bucket's old versions, or "
-                    "name another place"
+                    f"the store has lost the files in {self._location}/keys, so no password opens "
+                    "that repository; bring them back, for example from the bucket's old "
+                    "versions, or name another place"
                 ) from exc
             if self._earlier_password in {"", self._env[PASSWORD]}:
                 raise

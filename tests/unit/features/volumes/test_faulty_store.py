@@ -293,7 +293,7 @@ async def test_a_lost_key_is_not_blamed_on_the_password(rig):
     for key in (rig.folder / "keys").iterdir():
         key.unlink()
     before = rig.files()
-    with pytest.raises(FailedPrecondition, match="lost the files in the repository's folder keys"):
+    with pytest.raises(FailedPrecondition, match=r"lost the files in \S+/keys"):
         await rig.back_up()
     assert rig.files() == before
 
@@ -316,6 +316,17 @@ async def test_a_restore_that_meets_damage_names_the_newest_whole_backup(rig, ha
     with pytest.raises(RepositoryDamaged, match=f"is damaged.*use --backup {whole[:8]}"):
         await rig.fetch()
     assert rig.files() == before
+
+
+@pytest.mark.parametrize("harm", [lambda file: file.unlink(), flip_a_bit], ids=["lost", "altered"])
+async def test_a_restore_that_meets_a_damaged_index_names_the_check_that_mends_it(rig, harm):
+    for file in (rig.folder / "index").iterdir():
+        harm(file)
+    rig.drop_cache()
+    with pytest.raises(RepositoryDamaged, match="try again after swarmlet backup check"):
+        await rig.fetch()
+    assert await rig.check() is None
+    assert await rig.restores(rig.last.backup_id)
 
 
 async def test_a_refused_restore_is_not_called_damage(rig):
