@@ -45,11 +45,12 @@ class VolumeCoverage(NamedTuple):
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
     for group in contents.volumes_with_data(view):
         repository = contents.repository_of(view, group)
+        record = group.backup_record(repository)
         yield VolumeCoverage(
             names=group.names,
             repository=repository,
             # Its last backup may have gone to a file, or to a place that was given up.
-            backed_up_at=group.backed_up_at if group.backup_record(repository) else Instant(0),
+            backed_up_at=(group.backed_up_at or record.data_at) if record else Instant(0),
             has_place=labels.REPOSITORY.name in group_labels(view, group),
             status=_status(view, group, now),
             is_busy=_is_busy(view, group),
@@ -84,6 +85,8 @@ def _is_busy(view: StoreView, group: VolumeGroup) -> bool:
 def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:
     settings = group_labels(view, group)
     if labels.REPOSITORY.name not in settings:
+        if protection.has_lost_latest(view, group):
+            return "damaged"
         if not services_of(view, group):
             return "no service is kept with it"
         return "opted out" if view.cluster_backups else "no place"

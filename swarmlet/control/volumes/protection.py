@@ -192,6 +192,13 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
     """A group's problems that follow from the state, without those of overdue copies or backups."""
     group_labels = volumes.group_labels(view, group)
     wanted_copies = labels.COPIES.get(group_labels, 1) - 1
+    # Also without a service: then no further backup comes, and the volume still looks backed up.
+    if has_lost_latest(view, group):
+        yield Problem(
+            "its latest backup cannot be restored",
+            f"swarmlet volume backups {group.id} shows whether an earlier one can; to make a new "
+            f"one: swarmlet volume backup {group.id}",
+        )
     if volumes.is_unneeded(view, group):
         return
     if group.shared:
@@ -226,11 +233,6 @@ def problems(view: StoreView, group: VolumeGroup) -> Iterator[Problem]:
         yield from writing_services(view, group.names, group.primary, *copy_nodes)
     yield from _copy_problems(view, group, wanted_copies)
     yield from _failed_operations(view, group)
-    if has_lost_latest(view, group):
-        yield Problem(
-            "its latest backup cannot be restored",
-            f"swarmlet volume backups {group.id} shows whether an earlier one can",
-        )
     yield from _warnings_of_tasks(view, group)
 
 
@@ -255,7 +257,7 @@ def has_lost_latest(view: StoreView, group: VolumeGroup) -> bool:
     if not any(check.damage or check.given_up for check in view.repository_checks.values()):
         return False
     record = checks.usual_record(view, group)
-    if record is None or not settings.is_backed_up_to(view, group, record.repository):
+    if record is None:
         return False
     return check_of(view, record.repository, record.repository_id).is_lost(record.backup_id)
 

@@ -14,7 +14,7 @@ from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.records import OperationPhase as Phase
 from swarmlet.model.volumes.records import VolumeOperation
 from swarmlet.model.volumes.retention import Retention
-from swarmlet.state.commands import DeleteNode, PutRepositoryCheck, SetClusterBackups
+from swarmlet.state.commands import DeleteNode, DeleteService, PutRepositoryCheck, SetClusterBackups
 
 from tests.fakes.cluster_backups import BACKUPS, found_with_backups
 from tests.fakes.volumes import VolumeWorld, with_volumes
@@ -142,6 +142,20 @@ def test_a_volume_whose_latest_backup_is_damaged_is_not_protected(world):
     assert "its latest backup cannot be restored" in "".join(listed_reasons(world))
     statuses = {v.names: v.status for v in coverage.volume_coverage(world.store, world.now)}
     assert statuses == {("data",): "damaged", ("pages",): ""}
+
+
+def test_a_lost_backup_of_a_volume_without_a_service_is_a_problem_until_it_has_another(world):
+    world.ok(DeleteService(id="web"))
+    world.rest()
+    world.damage = lost(world.group().backups[0].backup_id)
+    check_now(world)
+    world.damage = None
+    check_now(world, forgets=True)
+    assert "swarmlet volume backup data" in "".join(listed_reasons(world))
+    statuses = {v.names: v.status for v in coverage.volume_coverage(world.store, world.now)}
+    assert statuses[("data",)] == "damaged"
+    ask(world, Kind.BACKUP)
+    assert listed_reasons(world) == []
 
 
 def test_nothing_expires_while_a_repository_is_damaged(world):
