@@ -95,7 +95,7 @@ def _find_out(
 
 
 def _keeps_its_image(service: DesiredService) -> bool:
-    """Such a service keeps its volumes too, so it can be deployed while its registry is away."""
+    """Whether a service's image stays the same. Then its volumes need no new look-up."""
     if service.existing is None:
         return False
     if isinstance(service.digest, registry.PinnedImage):

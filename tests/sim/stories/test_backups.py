@@ -153,7 +153,7 @@ async def test_a_store_that_fails_any_kind_of_request_is_not_called_damaged(worl
 
 
 @story(uses="backups")
-async def test_no_older_backup_is_restored_because_the_store_withholds_the_list(world, n1):
+async def test_a_restore_fails_if_the_store_withholds_the_list_of_backups(world, n1):
     await protect(world, n1)
     for verb in ("List", "Load"):
         with misbehaving(world.volumes.restic.store, "fails", (verb, "snapshots")):

@@ -82,7 +82,7 @@ def leave_room(monkeypatch, size):
 
 @needs_root
 @pytest.mark.parametrize("place", ["repository", "1.tar"])
-async def test_a_backup_has_the_files_of_its_pause_in_which_no_program_runs(
+async def test_a_backup_has_the_files_as_of_the_pause_and_runs_no_program_during_it(
     node, task, place, tmp_path
 ):
     root = node.engine.folder()

@@ -336,7 +336,7 @@ async def test_a_refused_restore_is_not_called_damage(rig):
     assert not isinstance(failure.value, RepositoryDamaged)
 
 
-async def test_no_older_backup_is_restored_because_the_latest_cannot_be_listed(rig):
+async def test_a_restore_is_refused_if_the_latest_backup_cannot_be_listed(rig):
     first = rig.last.backup_id
     latest, _ = await add_backup(rig, "second")
     flip_a_bit(rig.folder / "snapshots" / latest)
