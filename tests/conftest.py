@@ -15,15 +15,13 @@ from hypothesis import HealthCheck, settings
 from swarmlet.errors import RestartNeeded
 from swarmlet.runtime import fallback
 
-from tests.e2e.sharing import sharers_of
-from tests.skips import pytest_sessionfinish  # noqa: F401 (a hook)
-
 _QUIET = (HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.filter_too_much)
 
 # The same examples in each run: a test that fails fails again. ``explore`` looks for new ones.
 settings.register_profile(
     "seeded", max_examples=100, deadline=None, derandomize=True, suppress_health_check=_QUIET
 )
+settings.register_profile("thorough", settings.get_profile("seeded"), max_examples=300)
 settings.register_profile(
     "explore", max_examples=20_000, deadline=None, suppress_health_check=_QUIET
 )
@@ -40,43 +38,6 @@ os.environ["SWARMLET_DEFAULT_ACME_DIRECTORY"] = "internal"
 # Modules and collected tests are millions of objects that never become garbage.
 gc.set_threshold(20_000)
 
-#: Modules that take long. They start first, so that all processes end at about the same time.
-LONGEST = (
-    "tests/e2e/test_setup.py",
-    "tests/e2e/test_tutorial.py",
-    "tests/e2e/test_failures.py",
-    "tests/e2e/access/test_viewer_socket.py",
-    "tests/e2e/test_updates.py",
-    "tests/e2e/test_recovery.py",
-    "tests/e2e/test_stack.py",
-    "tests/e2e/test_membership.py",
-    "tests/e2e/test_leave.py",
-    "tests/e2e/test_events.py",
-    "tests/e2e/test_schedules.py",
-    "tests/e2e/test_survivor.py",
-    "tests/e2e/test_audit.py",
-    "tests/e2e/test_chaos.py",
-    "tests/netns/test_encrypted.py",
-    "tests/e2e/test_swarm_import.py",
-    "tests/netns/test_change.py",
-    "tests/e2e/test_upgrades.py",
-    "tests/e2e/test_services.py",
-    "tests/docker/test_worker.py",
-    "tests/netns/test_changes_add_up.py",
-    "tests/unit/net/test_resolver.py",
-    "tests/unit/tui/test_terminal.py",
-    "tests/e2e/test_released_backups.py",
-)
-
-#: Modules that install swarmlet by ssh. They take turns, because together they starve each other.
-BY_SSH = (
-    "tests/e2e/test_setup.py",
-    "tests/e2e/test_traffic_check.py",
-    "tests/e2e/test_upgrade_by_ssh.py",
-    "tests/e2e/test_reboots.py",
-    "tests/e2e/way_in/test_way_in.py",
-)
-
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
@@ -92,20 +53,6 @@ def pytest_collection():
         except BlockingIOError:
             fcntl.flock(lock, fcntl.LOCK_SH)
         return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(items):
-    """Give each module to one process, with those that share its cluster; the longest go first."""
-    places = {}
-    for item in items:
-        path = item.nodeid.partition("::")[0]
-        group = BY_SSH if path in BY_SSH else sharers_of(path)
-        item.add_marker(pytest.mark.xdist_group(group[0].replace("/", "-")))
-        rank = LONGEST.index(group[0]) if group[0] in LONGEST else len(LONGEST)
-        places[item] = (rank, group[0], group.index(path))
-    yield
-    items.sort(key=places.get)
 
 
 def pytest_collection_finish():

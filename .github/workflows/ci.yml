@@ -24,5 +24,5 @@ jobs:
           # Tests take the earlier releases from the history, and are skipped in a shallow clone.
           fetch-depth: 0
           persist-credentials: false
-      - name: Run the checks and all tests
+      - name: Run the checks and the first two tiers of tests
         run: sudo .ci/run

@@ -15,8 +15,6 @@ import pytest
 from swarmlet.api.core import messages
 
 pytestmark = [
-    pytest.mark.docker,
-    pytest.mark.slow,
     pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
     pytest.mark.skipif(
         not all(map(shutil.which, ("docker", "dockerd", "unshare", "busybox"))),

@@ -22,8 +22,6 @@ from tests.docker.host import EngineHost
 from tests.netns.driven import Driven
 from tests.netns.rig import eventually
 
-pytestmark = [pytest.mark.docker, pytest.mark.slow]
-
 MANY = 24
 
 QUESTION = b"GET / HTTP/1.0\r\n\r\n"

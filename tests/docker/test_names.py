@@ -13,8 +13,6 @@ from swarmlet.net.dns.files import TABLE, NameTable
 
 from tests.unit.net.records import network, service, tables, task
 
-pytestmark = pytest.mark.docker
-
 NAMES = NameTable(
     tables=tables(
         network("names-front", "10.99.1.0/24"),

@@ -1,6 +1,5 @@
 """The default limit of open files, with a real engine."""
 
-import pytest
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.convert import create_body
 from swarmlet.engine.open_files import MOST_FILES, PROBE_NAME, DefaultOpenFiles
@@ -8,8 +7,6 @@ from swarmlet.model.specs import Ulimit
 
 from tests.docker.host import EngineHost
 from tests.rig import task
-
-pytestmark = pytest.mark.docker
 
 SHOW = ("sh", "-c", "ulimit -Sn; ulimit -Hn")
 

@@ -31,8 +31,6 @@ from tests.docker.host import EngineHost
 from tests.rig import Rig, running, task, wanting
 from tests.waiting import eventually, eventually_async
 
-pytestmark = pytest.mark.docker
-
 TRAP = 'trap "exit 0" TERM; echo up; while :; do sleep 0.05; done'
 
 

@@ -12,9 +12,6 @@ from tests.e2e import postgres
 from tests.e2e.cluster import eventually
 
 MARKS = [
-    pytest.mark.netns,
-    pytest.mark.docker,
-    pytest.mark.slow,
     pytest.mark.skipif(
         not (postgres.HOME.exists() and shutil.which("restic")),
         reason="needs PostgreSQL and restic",

@@ -8,8 +8,6 @@ import pytest
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 

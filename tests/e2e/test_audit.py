@@ -2,11 +2,7 @@
 
 import json
 
-import pytest
-
 from tests.e2e.cluster import IMAGE, Cluster
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 1)
 

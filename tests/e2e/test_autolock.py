@@ -3,14 +3,11 @@
 import re
 from functools import partial
 
-import pytest
 from cryptography import x509
 from swarmlet.api.core import messages
 from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (3, 0)
 

@@ -7,7 +7,6 @@ import re
 import shutil
 from pathlib import Path
 
-import pytest
 from msgspec.structs import replace
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import Nanos, wall_clock
@@ -18,8 +17,6 @@ from swarmlet.security.identity import IdentityFiles
 from swarmlet.state.snapshot import read_backup
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (3, 2)
 

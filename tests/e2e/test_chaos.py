@@ -41,7 +41,7 @@ from tests.e2e.chaos.writer import Writer
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 from tests.releases import RELEASES, TODAY, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
+pytestmark = [pytest.mark.release]
 
 #: Seconds of faults in all rounds together.
 SECONDS: Final = float(os.environ.get("SWARMLET_CHAOS_SECONDS", "80"))

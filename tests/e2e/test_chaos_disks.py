@@ -5,8 +5,6 @@ from swarmlet.playground import machine
 
 from tests.e2e.chaos import disks
 
-pytestmark = pytest.mark.netns
-
 
 @pytest.fixture
 def disk(capable, tmp_path):

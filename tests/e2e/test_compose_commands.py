@@ -3,11 +3,7 @@
 import json
 from functools import partial
 
-import pytest
-
 from tests.e2e import registry
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 2)
 

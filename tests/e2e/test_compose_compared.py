@@ -21,9 +21,6 @@ from tests.e2e.cluster import LONGEST_COMMAND, Cluster, eventually
 COMPOSE = shutil.which("docker-compose")
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
-    pytest.mark.slow,
     pytest.mark.skipif(COMPOSE is None, reason="needs docker-compose"),
 ]
 

@@ -6,12 +6,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from swarmlet.stack.compose.paths import volume_key
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
 #: Managers and workers of its playground.
 HOSTS = (1, 2)

@@ -17,9 +17,6 @@ from tests.e2e.cluster import eventually
 COMPOSE = shutil.which("docker-compose")
 
 pytestmark = [
-    pytest.mark.docker,
-    pytest.mark.netns,
-    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not postgres.HOME.exists(), reason="needs PostgreSQL"),
     pytest.mark.skipif(COMPOSE is None, reason="needs docker-compose"),

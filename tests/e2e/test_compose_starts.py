@@ -2,14 +2,11 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import eventually
 from tests.e2e.test_traefik import answers, program
 
 __all__ = ["program"]
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (1, 1)

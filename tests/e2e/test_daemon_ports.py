@@ -4,11 +4,7 @@ import socket
 import subprocess
 import urllib.request
 
-import pytest
-
 from tests.e2e.cluster import Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 1)
 

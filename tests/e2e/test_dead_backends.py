@@ -9,8 +9,6 @@ import pytest
 from tests.e2e.cluster import Cluster, eventually
 from tests.e2e.test_overlay import HEALTHY, SERVER, Visitor, answer_of
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 

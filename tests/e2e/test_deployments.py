@@ -8,8 +8,6 @@ import pytest
 
 from tests.e2e.cluster import Cluster, Done, diagnosed, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: The image has no user ``bad``, so ``web`` cannot start in that version.
 STACK = """\
 x-app: &app

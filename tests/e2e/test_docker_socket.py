@@ -2,11 +2,7 @@
 
 import subprocess
 
-import pytest
-
 from tests.e2e.cluster import Cluster, Done, diagnosed, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 SOCKET = "/var/run/docker.sock"
 

@@ -10,8 +10,6 @@ from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 Defer = Callable[..., object]
 
 #: Where w2 listens.

@@ -14,8 +14,6 @@ from tests.e2e.cluster import Cluster, eventually
 from tests.e2e.test_overlay import SERVER, answer_of, servers
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(
         shutil.which("wg") is None or shutil.which("wireguard-go") is None,
         reason="needs Debian's wireguard-tools and wireguard-go",

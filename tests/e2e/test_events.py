@@ -4,12 +4,9 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
 from swarmlet.runtime.clock import SECOND, wall_clock
 
 from tests.e2e.cluster import IMAGE, Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (2, 1)

@@ -10,8 +10,6 @@ from swarmlet.rpc.listener import UNACKNOWLEDGED_FOR
 from tests.e2e.cluster import eventually
 from tests.e2e.terminal import exit_status_of_a_shell
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (2, 1)
 

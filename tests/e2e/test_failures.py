@@ -16,8 +16,6 @@ from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
 from tests.fakes.terminal import seat
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 

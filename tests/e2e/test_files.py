@@ -9,8 +9,6 @@ import pytest
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually, has_on_disk, holds
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 

@@ -10,8 +10,6 @@ import pytest
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (1, 0)
 
 #: The script for each kind of spoofing. The container then sends packets, to update neighbours'

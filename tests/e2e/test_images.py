@@ -17,8 +17,6 @@ from tests.e2e import registry
 from tests.e2e.cluster import IMAGE, eventually
 from tests.fakes.images import image_blobs, index_of, oci_archive, tar_of
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (1, 2)
 PODMAN = {"w2": str(Path(__file__).with_name("podman_engine"))} if shutil.which("podman") else {}
 OPTIONS = PlaygroundOptions(engines=PODMAN)

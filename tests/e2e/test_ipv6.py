@@ -11,8 +11,6 @@ from swarmlet.playground.topology import ipv6_address
 
 from tests.e2e.cluster import PATIENCE, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (1, 1)
 OPTIONS = PlaygroundOptions(ipv6=True, subnets=(("w1",),))
 

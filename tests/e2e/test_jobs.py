@@ -1,11 +1,8 @@
 """Jobs reach their number of completions despite failures, and no task runs twice."""
 
-import pytest
 from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, IMAGE, NO_STALLS, Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (3, 1)

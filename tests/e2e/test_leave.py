@@ -17,8 +17,6 @@ from swarmlet.security.keyring import Keyring
 from tests.e2e.cluster import NO_STALLS, Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
-
 Defer = Callable[..., object]
 Host = dict[str, list[str]]
 

@@ -3,12 +3,9 @@
 import os
 import signal
 
-import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 CHECK = ("--health-interval=1s", "--health-retries=2", "--health-cmd")
 

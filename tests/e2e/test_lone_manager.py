@@ -1,11 +1,8 @@
 """A single-node swarm as client test suites create it: `init`, `leave --force`, repeat."""
 
-import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: An address that no host has (RFC 5737), like the public address of a machine behind NAT.
 ELSEWHERE = "203.0.113.7"

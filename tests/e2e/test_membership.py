@@ -14,8 +14,6 @@ from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, diagnosed, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 FOREIGN = "SWMTKN-1-" + "1" * 50 + "-" + "a" * 25
 
 

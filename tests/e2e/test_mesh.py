@@ -13,8 +13,6 @@ from swarmlet.errors import FailedPrecondition
 from tests.e2e.cluster import HEALTH_INTERVAL, Cluster, eventually
 from tests.e2e.visitor import Visitors
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 
@@ -130,7 +128,6 @@ def drained(cluster: Cluster) -> None:
     cluster.docker("m1", "node", "update", "--availability=active", gone)
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_no_request_is_lost_during_updates_scaling_and_drains(cluster):
     """Clients use every node and a task, with both kept-alive and new connections."""

@@ -1,11 +1,7 @@
 """Unpacked secrets, files that are placed into volumes, subpaths and anchors on real engines."""
 
-import pytest
-
 from tests.e2e import mounted_files
 from tests.e2e.cluster import eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
 
 #: Managers and workers of its playground.
 HOSTS = (1, 2)

@@ -27,8 +27,6 @@ from tests.e2e.policy_lab import (
 )
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
 ]
 

@@ -13,8 +13,6 @@ from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 1)
 

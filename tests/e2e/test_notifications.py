@@ -8,8 +8,6 @@ import pytest
 
 from tests.e2e.cluster import IMAGE, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (2, 0)
 
 URL = "http://127.0.0.1:8099/s3cret"

@@ -2,12 +2,9 @@
 
 import shutil
 
-import pytest
 from swarmlet.errors import AFTER_ROLLBACK
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (1, 1)
 

@@ -17,8 +17,6 @@ from swarmlet.playground import images
 from tests.e2e.cluster import IMAGE, eventually
 from tests.e2e.terminal import exit_status_of_a_shell
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (1, 1)
 
 #: ``web`` crashes at its start. ``db`` has no shell, echoes at port 7, and admits only ``web``.

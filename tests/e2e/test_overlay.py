@@ -15,8 +15,6 @@ from tests.e2e.cluster import HEALTH_INTERVAL, Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 from tests.e2e.crowd import Crowd
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: A web server that responds with the client's address and its hostname, and serves for a second
 #: after SIGTERM. /name has only the hostname, and starts no shell.
 SERVER: Final = (
@@ -284,7 +282,6 @@ def test_flushed_rules_and_a_deleted_vxlan_device_are_restored(cluster):
     )
 
 
-@pytest.mark.slow
 def test_no_request_is_lost_when_tasks_come_and_go(cluster):
     """Through the mesh, while a service is scaled down and up and its node is drained."""
     cluster.create("web", "--replicas=4", "--publish=8084:80", *HEALTHY, command=SERVER)

@@ -8,8 +8,6 @@ import pytest
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, diagnosed, eventually
 from tests.e2e.terminal import exit_status_of_a_shell
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 
 @pytest.fixture(scope="module")
 def cluster(make_shared_playground):

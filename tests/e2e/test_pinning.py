@@ -8,8 +8,6 @@ from swarmlet.cli.service.logins import auth_header
 from tests.e2e import registry
 from tests.e2e.cluster import FOREVER, Cluster, eventually, has_on_disk
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 

@@ -1,12 +1,8 @@
 """Rebalancing, drains and preemption on real hosts."""
 
-import pytest
-
 from tests.e2e.cluster import HEALTH_INTERVAL, eventually
 from tests.e2e.test_mesh import answer
 from tests.e2e.visitor import Visitors
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (1, 1)

@@ -27,8 +27,6 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions, Wish, 
 from tests.e2e.conftest import unique_name
 from tests.fakes import swarmletd
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 ENGINES_ONLY = PlaygroundOptions(daemon=None)
 FAKE_DAEMON = PlaygroundOptions(daemon=(sys.executable, swarmletd.__file__))
 

@@ -10,8 +10,6 @@ from tests.e2e import mounted_files
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(not shutil.which("podman"), reason="needs podman 5.4 or newer"),
 ]
 

@@ -10,7 +10,7 @@ from tests.e2e.laptop import PATIENT
 from tests.e2e.rebooting import Reboots
 from tests.e2e.visitor import Visitors
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 
 def test_an_interrupted_reboot_resumes_and_a_task_returns_to_its_volume(make_laptop):

@@ -12,7 +12,7 @@ from tests.e2e import s3
 from tests.e2e.cluster import eventually
 from tests.e2e.laptop import PATIENT, Laptop
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 STACK_FILE = Path(__file__).parents[2] / "examples/guestbook/compose.yml"
 DOMAIN = "guestbook.test"

@@ -7,8 +7,6 @@ from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import Cluster, diagnosed, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
-
 SERVER = ("sh", "-c", "mkdir /w; echo hello > /w/index.html; exec httpd -f -p 80 -h /w")
 
 #: A service for each way in which a task gets its network.

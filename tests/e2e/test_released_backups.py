@@ -11,7 +11,7 @@ from swarmlet.state import formats
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 from tests.releases import FORMATS, RELEASES, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 #: 0.1.0 did not save volumes.
 WITH_VOLUMES = RELEASES[1:]

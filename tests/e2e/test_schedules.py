@@ -2,11 +2,7 @@
 
 import json
 
-import pytest
-
 from tests.e2e.cluster import FOREVER, IMAGE, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (3, 0)

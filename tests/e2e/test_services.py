@@ -4,14 +4,11 @@ import json
 import socket
 import urllib.request
 
-import pytest
 from swarmlet.model.json_types import Json
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
 from tests.e2e.conftest import NO_SECCOMP
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (3, 2)

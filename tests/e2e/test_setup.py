@@ -5,7 +5,7 @@ import pytest
 from tests.e2e.cluster import eventually
 from tests.e2e.laptop import PATIENT, Laptop
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 #: Adds the user admin, who has root's key, may use sudo, and is greeted at each login.
 ADD_ADMIN = """

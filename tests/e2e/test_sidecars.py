@@ -8,8 +8,6 @@ import pytest
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 from tests.e2e.visitor import Visitors
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 

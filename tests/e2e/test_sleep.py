@@ -4,11 +4,7 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import pytest
-
 from tests.e2e.cluster import IMAGE, PATIENCE, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 #: Managers and workers of its playground.
 HOSTS = (3, 0)

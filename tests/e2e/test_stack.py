@@ -12,8 +12,6 @@ from swarmlet.client.api import Client
 
 from tests.e2e.cluster import IMAGE, Cluster, Done, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 

@@ -8,7 +8,7 @@ import pytest
 from tests.e2e.cluster import IMAGE, eventually
 from tests.e2e.laptop import PATIENT, Laptop
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1800)]
 
 PLACE = "/srv/backups/prod"
 RESTORE = ("setup", "--restore", PLACE, "--skip-traffic-check")

@@ -18,9 +18,6 @@ from tests.e2e import postgres
 from tests.e2e.cluster import eventually
 
 pytestmark = [
-    pytest.mark.docker,
-    pytest.mark.netns,
-    pytest.mark.slow,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not postgres.HOME.exists(), reason="needs PostgreSQL"),
 ]

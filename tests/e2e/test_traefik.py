@@ -16,8 +16,6 @@ import pytest
 
 from tests.e2e.cluster import HEALTH_INTERVAL, IMAGE, PATIENCE, Cluster, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (1, 1)
 

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.cluster import eventually
 from tests.e2e.laptop import PATIENT
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 #: Drops the marks that lead replies back to their client's node, as wrong keys of the map do.
 LOSE_REPLIES = """nft 'add table ip fault

@@ -14,8 +14,6 @@ from tests.e2e.cluster import eventually
 from tests.e2e.reporting_daemon import MARK
 from tests.unit.node.test_manager_modules import OF_MANAGERS
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (1, 1)
 OPTIONS = PlaygroundOptions(daemon=(sys.executable, "-m", "tests.e2e.reporting_daemon", "daemon"))
 

@@ -9,8 +9,6 @@ from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
 

@@ -17,7 +17,7 @@ from tests.e2e.laptop import PATIENT
 from tests.e2e.visitor import Visitors
 from tests.releases import RELEASES, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 #: Installs the files on stdin as the script of 0.2.0 does: a checkout with .venv, and the unit.
 INSTALL_RELEASE = """

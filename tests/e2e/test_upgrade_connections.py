@@ -20,7 +20,7 @@ from tests.e2e.test_upgrades import LAUNCH
 from tests.e2e.visitor import Visitors
 from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow]
+pytestmark = [pytest.mark.release]
 
 HOSTS = ("m1", "w1")
 

@@ -24,7 +24,7 @@ from tests.e2e.visitor import Visitors
 from tests.fakes.images import image_blobs, oci_archive, tar_of
 from tests.releases import FORMATS, RELEASES, TODAY, unpacked
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 #: Runs a program with the PYTHONPATH that is stored in a file named after the host.
 LAUNCH = 'PYTHONPATH="$(cat "$0/$(hostname)")" exec "$@"'

@@ -1,10 +1,6 @@
 """The peaks of usage and the owners of disks, from a real kernel and a real engine."""
 
-import pytest
-
 from tests.e2e.cluster import FOREVER, eventually
-
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
 
 HOSTS = (2, 1)
 

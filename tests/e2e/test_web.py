@@ -13,8 +13,6 @@ from tests.e2e.browser import CHROMIUM, ORIGIN, PATIENCE, chromium, new_page, th
 from tests.e2e.cluster import eventually
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(not CHROMIUM, reason="needs chromium"),
 ]
 

@@ -21,8 +21,6 @@ from swarmlet.net.plan.shards import SHARD_SIZE
 from tests.netns.conftest import MIXED
 from tests.netns.rig import PATIENCE, Lan, Namespace, connect, eventually, exchange, tcp, udp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 CLIENT = "10.88.0.100"
 MANY = 24
 

@@ -18,8 +18,6 @@ from tests.netns.driven import Driven
 from tests.netns.rig import Namespace, require
 from tests.unit.net.clusters import clusters, large_service
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 #: Each example is some twenty transactions of a kernel.
 EXAMPLES = 15
 CHANGES = 5

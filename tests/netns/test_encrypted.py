@@ -27,8 +27,6 @@ from tests.netns.test_firewalls import UFW
 from tests.netns.test_isolation import vxlan
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.slow,
     pytest.mark.skipif(
         shutil.which("wg") is None or shutil.which("wireguard-go") is None,
         reason="needs Debian's wireguard-tools and wireguard-go",

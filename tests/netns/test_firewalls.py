@@ -14,8 +14,6 @@ from swarmlet.model.forwarding import Attachment, PublishedPort
 from tests.netns.driven import PATIENCE
 from tests.netns.rig import Host, Lan, connect, eventually, exchange, lan_of, tcp, udp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 CLIENT = "10.88.0.100"
 MANY = 24
 

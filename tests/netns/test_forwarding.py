@@ -8,8 +8,6 @@ import pytest
 
 from tests.netns.rig import connect, eventually, exchange, tcp, udp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 #: Enough connections that each of three backends gets one, except in one run of 10^8.
 MANY = 48
 

@@ -13,8 +13,6 @@ from swarmlet.net.plan.icmp import checksum
 from tests.netns.driven import PATIENCE
 from tests.netns.rig import Lan, Namespace, connect, eventually, exchange, lan_of, tcp, udp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 CLIENT = "10.88.0.100"
 ENTRY = "10.88.0.1"
 VIP = "10.10.9.202"

@@ -11,8 +11,6 @@ from tests.netns.test_isolation import datagram, send, send_frame
 
 ETH_P_IP = 0x0800
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 
 @pytest.fixture
 def three(fresh):

@@ -9,8 +9,6 @@ from swarmlet.net.plan.constants import VNI, bridge_name, vtep_mac
 
 from tests.netns.rig import Namespace, connect, eventually, tcp, udp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 #: The errors of a refused connection. A timeout does not count.
 FORBIDDEN = r"No route|unreachable|refused"
 

@@ -11,8 +11,6 @@ from swarmlet.model.forwarding import Attachment, PublishedPort
 
 from tests.netns.rig import Lan, Namespace, connect, eventually, lan_of
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 PORT = 81
 
 # linux/in.h

@@ -12,8 +12,6 @@ from swarmlet.model.network_policies.labels import FROM, TO
 from tests.netns.conftest import MODES, bridge_nf
 from tests.netns.rig import connect, eventually, tcp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 DB = "10.10.9.11"
 
 

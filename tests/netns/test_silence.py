@@ -15,8 +15,6 @@ from tests.netns.rig import Namespace, require
 #: A timeout far above the expected time, and far below TCP's own 15 minutes.
 PATIENCE = 60
 
-pytestmark = pytest.mark.netns
-
 
 @pytest.fixture
 def host():

@@ -19,8 +19,6 @@ from tests.netns.conftest import MIXED, bridge_nf
 from tests.netns.driven import PATIENCE
 from tests.netns.rig import connect, eventually, exchange, lan_of
 
-pytestmark = pytest.mark.netns
-
 #: Enough connections that some go to each of three tasks.
 MANY = 30
 

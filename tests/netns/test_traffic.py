@@ -10,8 +10,6 @@ from swarmlet.model.forwarding import Attachment
 
 from tests.netns.rig import PATIENCE, connect, eventually, exchange, tcp
 
-pytestmark = [pytest.mark.netns, pytest.mark.slow]
-
 VIP, TASK = "10.10.9.200", "10.10.9.12"
 
 

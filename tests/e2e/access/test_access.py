@@ -12,8 +12,6 @@ from swarmlet.client.api import Client, TlsAddress
 
 from tests.e2e.cluster import Cluster, eventually, swarmlet
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (2, 1)
 
 VALUE = "hunter2"

@@ -11,8 +11,6 @@ from swarmlet.client.api import RemoteError
 from tests.e2e.access.test_access import RemoteUser, run
 from tests.e2e.cluster import eventually
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 HOSTS = (2, 1)
 
 LABEL = "--label com.docker.stack.namespace=shop"

@@ -12,8 +12,6 @@ from swarmlet.runtime.clock import SECOND, wall_clock
 from tests.e2e.cluster import IMAGE, Cluster, Done, eventually
 from tests.e2e.test_traefik import SOCKET, answers, mounted, program, run_page, run_traefik
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker]
-
 __all__ = ["program"]
 
 HOSTS = (1, 1)

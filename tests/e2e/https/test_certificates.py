@@ -15,8 +15,6 @@ from tests.e2e.cluster import IMAGE, Cluster, diagnosed, eventually
 from tests.fakes.pebble import needs_pebble, run_pebble
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
 ]
 

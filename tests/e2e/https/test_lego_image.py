@@ -19,8 +19,6 @@ from tests.fakes.pebble import KNOT, free_port, needs_pebble, run_knot, run_pebb
 
 LEGO = shutil.which("lego")
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     needs_pebble,
     pytest.mark.skipif(not (find_haproxy() and KNOT and LEGO), reason="needs haproxy, knot, lego"),
 ]

@@ -11,8 +11,6 @@ from tests.e2e.cluster import Cluster, diagnosed, eventually
 from tests.e2e.https.sites import PYTHON, Browser, create_app
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
     pytest.mark.skipif(not Path(PYTHON).exists(), reason="needs the system's python3"),
 ]

@@ -11,8 +11,6 @@ from tests.e2e.https.sites import Browser
 from tests.releases import TODAY
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
 ]
 

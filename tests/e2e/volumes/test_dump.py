@@ -10,9 +10,6 @@ from scripts.practice_hosts import images
 from tests.e2e.cluster import eventually
 
 pytestmark = [
-    pytest.mark.netns,
-    pytest.mark.docker,
-    pytest.mark.slow,
     pytest.mark.skipif(
         not (shutil.which("mariadbd") and shutil.which("restic")), reason="needs MariaDB and restic"
     ),

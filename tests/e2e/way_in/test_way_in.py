@@ -14,7 +14,7 @@ from tests.e2e.laptop import Laptop
 from tests.e2e.way_in.provider import TOKEN
 from tests.e2e.way_in.site import BALANCER, DNS, FLOATING, HOSTS, Site, missing_programs
 
-pytestmark = [pytest.mark.netns, pytest.mark.docker, pytest.mark.slow, pytest.mark.timeout(1500)]
+pytestmark = [pytest.mark.release, pytest.mark.timeout(1500)]
 
 
 @pytest.fixture(scope="module")

@@ -1,6 +1,7 @@
 """scripts/test in a checkout with a few sample tests, and with a stub for scripts/install."""
 
-import shutil
+import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -9,75 +10,118 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 
-#: For each folder of tests, the reasons of its skipped tests.
-SKIPS = {
-    "unit": ["needs traefik: see its manual", "this parameter does not apply"],
-    "golden": [],
-    "property": [],
-    "sim": ["needs root"],
-    "e2e": ["needs traefik", "it needs podman 5.4 or newer; install it"],
-    "docker": [],
-    "netns": [],
-}
-
-SAMPLE = """
+MARKED = """
 import pytest
 
-def test_passes():
-    pass
+def test_plain(): pass
 
-@pytest.mark.parametrize("reason", {reasons})
+@pytest.mark.real
+def test_real(): pass
+
+@pytest.mark.real
+@pytest.mark.release
+def test_release(): pass
+"""
+
+SKIPPED = """
+import pytest
+
+@pytest.mark.parametrize(
+    "reason",
+    ["needs traefik: see its manual", "does not apply", "it needs podman; get it", "needs traefik"],
+)
 def test_skips(reason):
     pytest.skip(reason)
 """
 
 
-def run_script(checkout: Path, *options: str) -> list[str]:
-    """Create the checkout, run scripts/test in it as a pretended root, and return its lines."""
-    programs = {
-        "scripts/install": 'echo "install $*"',
-        ".venv/bin/pytest": f'exec {sys.executable} -m pytest "$@"',
-        ".venv/bin/id": "echo 0",
+@pytest.fixture
+def checkout(tmp_path):
+    files = {
+        "scripts/install": '#!/bin/sh\necho "install $*"',
+        ".venv/bin/pytest": f'#!/bin/sh\nexec {sys.executable} -m pytest "$@"',
+        ".venv/bin/id": '#!/bin/sh\necho "$PRETENDED_USER"',
+        "pytest.ini": "[pytest]\naddopts = -p tests.tiers -rp\nmarkers =\n real\n release",
+        "tests/__init__.py": "",
+        "tests/unit/test_unit.py": MARKED,
+        "tests/unit/test_skipped.py": SKIPPED,
+        "tests/e2e/test_e2e.py": MARKED,
+        "tests/sim/stories/test_story.py": "def test_plain(): pass",
     }
-    files = {name: f"#!/bin/sh\n{command}\n" for name, command in programs.items()}
-    files["conftest.py"] = (ROOT / "tests/skips.py").read_text()
-    for folder, reasons in SKIPS.items():
-        files[f"tests/{folder}/test_{folder}.py"] = SAMPLE.format(reasons=reasons)
+    for name in ("scripts/test", "tests/tiers.py", "tests/skips.py"):
+        files[name] = (ROOT / name).read_text()
     for name, text in files.items():
-        (checkout / name).parent.mkdir(parents=True, exist_ok=True)
-        (checkout / name).write_text(text)
-        (checkout / name).chmod(0o755)
-    script = shutil.copy(ROOT / "scripts/test", checkout / "scripts")
-    # Its lowest priority would starve the background run on a busy machine.
-    Path(script).write_text(Path(script).read_text().replace("  when_idle .venv", "  .venv"))
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o755)
+    return tmp_path
+
+
+def run_script(checkout: Path, *options: str, user: int = 1000, status: int = 0) -> str:
     environment = {
         "PATH": f"{checkout}/.venv/bin:/usr/bin:/bin",
+        "PRETENDED_USER": str(user),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-        "PYTEST_PLUGINS": "xdist.plugin,pytest_timeout",
+        "PYTEST_PLUGINS": "xdist.plugin",
         "SWARMLET_PLAYGROUND_DIR": str(checkout),  # so that it mounts nothing
     }
-    done = subprocess.run(
-        [script, *options], env=environment, capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout.splitlines()
+    command = [checkout / "scripts/test", "-n0", *options]
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    assert done.returncode == status, done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
-@pytest.mark.slow
-def test_the_test_script_ends_with_a_count_of_tests_skipped_for_missing_requirements(tmp_path):
-    lines = run_script(tmp_path, "-n1")
-    assert lines[0] == "install --test"
-    assert lines[-1] == (
-        "4 tests were skipped for want of: traefik (2); podman 5.4 or newer (1); root (1)"
-    )
+def passed(output: str) -> set[str]:
+    return {" ".join(names) for names in re.findall(r"PASSED .*test_(\w+).py::test_(\w+)", output)}
 
 
-def test_a_quick_run_installs_only_python_packages(tmp_path):
-    lines = run_script(tmp_path, "--quick", "-n0")
-    assert lines[0] == "install --dev --no-engine"
-    assert lines[-1] == "1 test was skipped for want of: traefik (1)"
+def test_the_first_tier_needs_no_root_and_ends_by_saying_what_it_left_out(checkout):
+    output = run_script(checkout, "-n1")
+    assert output.startswith("install --dev --no-engine\n")
+    assert passed(output) == {"unit plain", "story plain"}
+    real, release, *skips = output.partition("This run left out:\n")[2].splitlines()
+    assert real.endswith("sudo ./scripts/test --real")
+    assert release.endswith("sudo ./scripts/test --release")
+    assert skips == [
+        "  2 skipped tests, which run with traefik",
+        "  1 skipped test, which runs with podman",
+    ]
 
 
-def test_the_test_script_prints_no_missing_requirements_for_other_skips(tmp_path):
-    lines = run_script(tmp_path, "--quick", "-n0", "-k", "apply")
-    assert " 1 skipped" in lines[-1]
+def test_a_quick_run_leaves_out_the_simulation_and_says_so(checkout):
+    output = run_script(checkout, "--quick")
+    assert passed(output) == {"unit plain"}
+    assert "This run left out:\n  the simulation" in output
+
+
+def test_the_real_tier_has_the_marked_tests_and_those_on_real_hosts(checkout):
+    output = run_script(checkout, "--real", user=0)
+    assert output.startswith("install --test\n")
+    assert passed(output) == {"unit real", "e2e plain", "e2e real"}
+
+
+def test_a_release_run_has_the_marked_tests_and_repeats_the_stories(checkout):
+    output = run_script(checkout, "--release", user=0)
+    assert passed(output) == {"unit release", "e2e release", "story plain"}
+
+
+def test_a_path_limits_the_run_and_a_failure_fails_it(checkout):
+    (checkout / "tests/sim/test_failing.py").write_text("def test_fails(): assert False")
+    assert passed(run_script(checkout, "tests/sim", status=1)) == {"story plain"}
+
+
+def test_the_real_tier_tells_an_ordinary_user_to_use_sudo(checkout):
+    assert "sudo ./scripts/test --real" in run_script(checkout, "--real", status=1)
+
+
+def test_two_tiers_at_once_are_refused(checkout):
+    assert "Run one tier" in run_script(checkout, "--real", "--release", status=2)
+
+
+@pytest.mark.real
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_after_a_run_as_root_the_caches_belong_to_the_owner_of_the_checkout(checkout):
+    os.chown(checkout, 1000, 1000)
+    run_script(checkout, "--real", user=0)
+    for name in (".venv/bin", ".pytest_cache/v", "tests/unit/__pycache__"):
+        assert (checkout / name).stat().st_uid == 1000, name
