@@ -15,7 +15,7 @@ from swarmlet.errors import About, InvalidInput, SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes.labels import name_in_slot
-from swarmlet.runtime.clock import SECOND, format_time
+from swarmlet.runtime.clock import SECOND, format_time, utc_now
 
 LATEST: Final = "latest"
 
@@ -48,7 +48,7 @@ def backup_id(app: App, volume: str, text: str, place: Mapping[str, str]) -> str
 def find_backup(app: App, volume: str, text: str, place: Mapping[str, str]) -> str:
     """Look a backup up, say which one it is, and return its ID. Raises NoSuchObject."""
     is_id = bool(_ID.fullmatch(text))
-    end = None if is_id or text == LATEST else end_of(text, dt.datetime.now(dt.UTC))
+    end = None if is_id or text == LATEST else end_of(text, utc_now())
     backups = _list_backups(app, volume, place)
     fitting = [
         backup

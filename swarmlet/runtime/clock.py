@@ -40,6 +40,11 @@ def wall_clock() -> Instant:
     return Instant((dt.datetime.now(dt.UTC) - _EPOCH) // _MICROSECOND * 1_000)
 
 
+def utc_now() -> dt.datetime:
+    """Return :func:`wall_clock` as a date and time."""
+    return _EPOCH + wall_clock() // 1_000 * _MICROSECOND
+
+
 class SteadyClock:
     """A wall clock that detects jumps, such as by NTP. ``steady_since`` is when it last jumped.
 

@@ -3,6 +3,7 @@
 import datetime as dt
 
 from swarmlet.model.quantities import NANOS, format_age
+from swarmlet.runtime.clock import utc_now
 
 
 class AgeText(str):
@@ -25,7 +26,7 @@ def describe_age(stamp: str, before: str = "", after: str = " ago") -> str:
     moment = parse_timestamp(stamp)
     if moment is None:
         return before
-    seconds = int((dt.datetime.now(dt.UTC) - moment).total_seconds())
+    seconds = int((utc_now() - moment).total_seconds())
     text = AgeText(f"{before} {format_age(seconds * NANOS, in_words=True)}{after}".strip())
     text.steady = before, after
     return text

@@ -9,6 +9,7 @@ from typing import Final
 
 from swarmlet.cli.errors import BadValue, parse_option
 from swarmlet.model import quantities
+from swarmlet.runtime.clock import utc_now
 
 _SECONDS: Final = re.compile(r"\d{1,11}(?:\.\d{1,9})?")
 
@@ -26,7 +27,7 @@ def to_unix_time(flag: str, text: str, now: dt.datetime | None = None) -> str:
     """
     if not text or _SECONDS.fullmatch(text):
         return text
-    now = now or dt.datetime.now(dt.UTC)
+    now = now or utc_now()
     words = " ".join(text.split())
     with suppress(ValueError):
         return f"{now.timestamp() - _parse_age(words.lower().removesuffix(' ago')):.6f}"

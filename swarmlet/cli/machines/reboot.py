@@ -3,7 +3,6 @@
 The progress is in a label of each node (:mod:`swarmlet.model.reboots`), not on this computer.
 """
 
-import datetime as dt
 import shlex
 import socket
 from collections.abc import Callable, Sequence
@@ -33,6 +32,7 @@ from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
 from swarmlet.model.reboots import PROGRESS, Outlook, Reboot
+from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import one_line
 
 T = TypeVar("T")
@@ -424,4 +424,4 @@ def _is_done(node: ClusterNode) -> bool:
 
 
 def _now() -> int:
-    return int(dt.datetime.now(dt.UTC).timestamp())
+    return int(utc_now().timestamp())

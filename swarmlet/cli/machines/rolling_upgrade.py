@@ -1,6 +1,5 @@
 """``upgrade``: check all nodes, make a backup, restart one daemon after the other."""
 
-import datetime as dt
 import os
 import secrets
 import shlex
@@ -33,6 +32,7 @@ from swarmlet.client.api import quote_segment
 from swarmlet.client.dial import DaemonUnreachable, SshAddress
 from swarmlet.errors import SwarmletError
 from swarmlet.model.json_types import Json
+from swarmlet.runtime.clock import utc_now
 
 #: Seconds for a node to be well after its restart.
 _WELL_WITHIN: Final = 90.0
@@ -268,7 +268,7 @@ def _back_up(app: App, passphrase: str, file: str | None, node: ClusterNode, url
     if not passphrase and not stored.exists():
         write_private_file(stored, f"{secrets.token_urlsafe(24)}\n".encode())
     cluster = quote_segment(app.client.get("/swarm")["ID"])[:12]
-    path = folder / f"{cluster}-{dt.datetime.now(dt.UTC):%Y%m%d-%H%M%S}.swarm"
+    path = folder / f"{cluster}-{utc_now():%Y%m%d-%H%M%S}.swarm"
     save_backup(app, path, lambda: passphrase or read_passphrase(str(stored), confirm=False))
     app.note(f" ✓ saved the cluster's state in {path}")
     if not passphrase:

@@ -31,6 +31,7 @@ from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
+from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import one_line
 
 _DIGITS: Final = re.compile(r"\d+")
@@ -501,7 +502,7 @@ class _ConvergenceWatcher:
         return status._replace(problems=problems)
 
     def _fetch_statuses(self) -> list[ServiceProgress]:
-        now = dt.datetime.now(dt.UTC)
+        now = utc_now()
         statuses = []
         monitors = []
         stable = set()

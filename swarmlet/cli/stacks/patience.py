@@ -3,7 +3,6 @@
 An application may be unhealthy, or crash, until its user runs the next command of its guide.
 """
 
-import datetime as dt
 from collections.abc import Sequence
 from typing import Final
 
@@ -12,6 +11,7 @@ from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.cli.service.wait import has_run_for, print_failure_log
 from swarmlet.cli.stacks.reruns import has_final_exit
 from swarmlet.cli.stacks.rollout import Rollout
+from swarmlet.runtime.clock import utc_now
 
 #: Seconds for which new tasks must keep running.
 _STEADY: Final = 2.0
@@ -49,7 +49,7 @@ class Patience:
             return False
         if status.job or not status.running:
             return True
-        if has_run_for(status, _STEADY, dt.datetime.now(dt.UTC)):
+        if has_run_for(status, _STEADY, utc_now()):
             return True
         return now - self._converged_at.setdefault(status.name, now) >= _STEADY
 

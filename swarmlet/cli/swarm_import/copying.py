@@ -1,6 +1,5 @@
 """Copies volumes and paths between machines, through the client, in either direction."""
 
-import datetime as dt
 import json
 import stat
 from collections.abc import Callable, Mapping, Sequence
@@ -18,6 +17,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.system_paths import is_within
 from swarmlet.model.volumes.requests import ASIDE_LABEL
+from swarmlet.runtime.clock import utc_now
 
 #: Whether each pass of a final copy compares contents. One of those must find no difference.
 _FINAL_PASSES: Final = (False, True, True)
@@ -89,7 +89,7 @@ def _set_aside(sides: MachineSides, copy: FolderCopy, *, is_rescue: bool) -> Non
     record, folder, place, name = sides.store.record, copy.target, copy.target.place, ""
     folder.require_unwritten()
     facts = folder.measure(copy.labels, size=True)
-    suffix = f"-aside-{dt.datetime.now(dt.UTC):%Y%m%d-%H%M%S}"
+    suffix = f"-aside-{utc_now():%Y%m%d-%H%M%S}"
     if is_rescue and facts["size"] > folder.beside(facts["path"] + suffix).measure()["free"]:
         sides.app.warn(f"there is no room to keep the former data of {folder.title}")
         record.copies_back = True

@@ -5,7 +5,6 @@ written to a disk unencrypted.
 """
 
 import base64
-import datetime as dt
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -22,6 +21,7 @@ from swarmlet.cli.errors import BadValue, NotConfirmed
 from swarmlet.client.api import quote_segment
 from swarmlet.errors import SwarmletError
 from swarmlet.runtime import console
+from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import file_text, one_line
 from swarmlet.security import backups
 
@@ -136,7 +136,7 @@ def save_backup(app: App, path: Path, get_passphrase: Callable[[], str]) -> None
     state = base64.b64decode(
         app.client_with_timeout(timeout=FORMING).get("/swarmlet/backup")["State"]
     )
-    taken_at = dt.datetime.now(dt.UTC).isoformat(timespec="seconds")
+    taken_at = utc_now().isoformat(timespec="seconds")
     passphrase = get_passphrase()
     with app.note_if_slow("computing the key from the passphrase; this is slow on purpose …"):
         write_private_file(path, backups.seal(state, passphrase, taken_at=taken_at))

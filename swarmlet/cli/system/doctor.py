@@ -58,8 +58,7 @@ from swarmlet.host.repair import FIXES
 from swarmlet.model.json_types import Json
 from swarmlet.model.problems import ProblemKind
 from swarmlet.model.risks import Risk
-from swarmlet.runtime import systemd
-from swarmlet.runtime.clock import wall_clock
+from swarmlet.runtime import clock, systemd
 from swarmlet.runtime.plain_text import one_line
 
 #: The checks of the whole cluster, for which all managers have the same result.
@@ -201,7 +200,9 @@ def check_this_machine(app: App) -> tuple[HostFacts, list[HostCheckResult]]:
 
 def _run_checks(facts: HostFacts, selected: Collection[str] = ()) -> list[HostCheckResult]:
     program = str(systemd.program_path())
-    return checks.run_checks(CheckContext(facts, wall_clock(), __version__, program), selected)
+    return checks.run_checks(
+        CheckContext(facts, clock.wall_clock(), __version__, program), selected
+    )
 
 
 def _fetch_facts(app: App) -> HostFacts:

@@ -22,6 +22,7 @@ from swarmlet.cli.common.output import check_writable, write_private_file
 from swarmlet.cli.errors import CliError
 from swarmlet.cli.system import doctor
 from swarmlet.model.json_types import Json
+from swarmlet.runtime.clock import utc_now
 
 #: The lines of the daemon's log to include: enough for a night of errors, and small enough to mail.
 LOG_LINES: Final = 5000
@@ -60,7 +61,7 @@ def bundle(app: App, file: str, log: str | None) -> None:
     collected, missing = _Collector(app, log).collect()
     summary = "\n".join(f"missing: {part}" for part in missing) or "Nothing is missing."
     collected = {"README.txt": _README.format(summary), **collected}
-    write_private_file(path, _archive(collected, now=dt.datetime.now(dt.UTC)))
+    write_private_file(path, _archive(collected, now=utc_now()))
     for part in missing:
         app.warn(f"missing in the bundle: {part}")
     app.out(file)

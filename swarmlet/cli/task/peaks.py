@@ -18,7 +18,7 @@ from swarmlet.display.times import from_stamp
 from swarmlet.errors import About, FailedPrecondition
 from swarmlet.model.peaks import PEAKS_KEPT_FOR, PeakHistory, PeakSeries
 from swarmlet.model.quantities import format_bytes, format_duration
-from swarmlet.runtime.clock import SECOND
+from swarmlet.runtime.clock import SECOND, utc_now
 
 SUMMARY_COLUMNS: Final = (
     Column("NAME", "Title", 1),
@@ -84,7 +84,7 @@ def _fetch(app: App, names: Sequence[str], since: str, until: str) -> PeakHistor
 
 
 def _check_period(query: dict[str, str]) -> None:
-    now = dt.datetime.now(dt.UTC).timestamp()
+    now = utc_now().timestamp()
     until = float(query.get("until", now))
     if until < now - PEAKS_KEPT_FOR / SECOND:
         raise BadValue("--until is too long ago", advice="peaks are kept for two days")
