@@ -113,8 +113,12 @@ class Checks:
         self.broken_at_pause: dict[str, set] = {}
         self._judged_pauses: set[str] = set()
 
+    def is_kept(self, promise: int) -> bool:
+        """Whether this run is held to a promise."""
+        return True
+
     def fail(self, promise: int, text: str) -> None:
-        if self.failure is None:
+        if self.failure is None and self.is_kept(promise):
             self.failure = BrokenPromise(promise, text)
             self.world.note(None, "BROKEN", text=text.splitlines()[0])
             self.world.stop()

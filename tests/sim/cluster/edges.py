@@ -5,7 +5,7 @@ import os
 import socket
 import zlib
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -46,14 +46,21 @@ from swarmlet.runtime import clock, fallback, pacing, polling
 from swarmlet.security import tls
 
 from tests.sim.cluster.engine import Kernel
+from tests.sim.cluster.laptop import edges as laptop
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.network import Listener, Poller
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.traffic import MeteringKernel
 
 
 def here():
     """The machine whose daemon runs this code."""
     return PROCESS.get().machine
+
+
+def is_daemon() -> bool:
+    """Whether a daemon runs this code, and not a command or a test."""
+    return PROCESS.get(None) is not None
 
 
 def returning(value):
@@ -77,7 +84,9 @@ async def run_in_place(function, *arguments, **_):
 
 
 def _sync(descriptor: int, *, names: bool) -> None:
-    process = PROCESS.get()
+    process = PROCESS.get(None)
+    if process is None:  # a laptop never loses power
+        return
     path = os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
     if process.is_alive and path.startswith(str(process.machine.disk.root)):
         process.machine.disk.sync(descriptor, names=names, is_alive=lambda: process.is_alive)
@@ -162,7 +171,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (trio._core._run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
         (trio._core._run.TheIOManager, "get_events", get_events),
         *((module, "sleep_until", world.clock.sleep_until) for module in (trio, trio._timeouts)),
-        (clock, "wall_clock", lambda: here().wall_clock()),
+        (clock, "wall_clock", lambda: here().wall_clock() if is_daemon() else world.true_time()),
         (polling._Poller, "wait", _poll_as_caller),
         (pacing.StepAlarm, "installed", lambda _: nullcontext()),  # no step takes any time
         (pacing.RoundGate, "wait", _pass),
@@ -190,7 +199,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (listener, "_set_tcp_timeouts", lambda _: None),
         (transport, "select", SimpleNamespace(poll=lambda: Poller(network), POLLIN=1)),
         # The host.
-        (socket, "gethostname", lambda: here().name),
+        (socket, "gethostname", lambda: here().name if is_daemon() else "laptop"),
         (addresses, "has_address", lambda host: host == here().address),
         (addresses, "source_address", lambda _: here().address),
         (addresses, "list_interfaces", returning([])),
@@ -238,20 +247,11 @@ def _with_parallel_calls(count: int) -> dict:
 
 
 @contextmanager
-def replaced(replacements: list[tuple[object, str, object]]) -> Iterator[None]:
-    with ExitStack() as stack:
-        for owner, name, value in replacements:
-            stack.callback(setattr, owner, name, getattr(owner, name))
-            setattr(owner, name, value)
-        yield
-
-
-@contextmanager
 def simulated_edges(world) -> Iterator[None]:
     logging = structlog.get_config()
     structlog.configure(processors=[_log], wrapper_class=structlog.BoundLogger)
     try:
-        with replaced(_replacements(world)):
+        with replaced(_replacements(world)), replaced(laptop.REPLACEMENTS):
             yield
     finally:
         structlog.configure(**logging)

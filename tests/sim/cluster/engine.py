@@ -24,6 +24,7 @@ from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
 from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime.clock import Instant, format_time
+from trio.testing import memory_stream_pair
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.sim.cluster.disk import Image, VolumeDisk
@@ -153,6 +154,8 @@ class MachineEngine(FakeEngine):
         if path == "/info":
             sizes = {"NCPU": 4, "MemTotal": 8 << 30, "DockerRootDir": str(self.root)}
             return {"ServerVersion": "20.10", "OSType": "linux", "Architecture": "amd64", **sizes}
+        if path.startswith("/distribution/"):
+            raise Refusal(403, "denied: requested access to the resource is denied")
         if path == "/volumes":
             return {"Volumes": list(self.volumes.values())}
         if path == "/volumes/create":
@@ -226,7 +229,7 @@ class MachineEngine(FakeEngine):
 
     async def _work(self, container: dict) -> None:
         pid, kind = container["State"]["Pid"], container["Image"].partition(":")[0]
-        while kind not in {"serves", "computes", "refuses", *LISTENS_AFTER}:
+        while kind in {"crashes", "completes", "writes"}:
             await trio.sleep(1.0)
             if container["State"]["Pid"] != pid:
                 return
@@ -253,12 +256,17 @@ class _DirectClient(EngineHttpClient):
     """Calls the fake engine directly, since HTTP would take a fifth of a run's time."""
 
     def __init__(self, engine: MachineEngine, process) -> None:
-        super().__init__(self._refuse)
+        super().__init__(self._connect_in_memory)
         self._engine, self._process = engine, process
         self._versions = EngineVersions(oldest=OLDEST_API, newest=OLDEST_API)
 
-    async def _refuse(self):
-        raise EngineUnavailable("the simulated engine has no socket")
+    async def _connect_in_memory(self):
+        """Connect by HTTP, for the requests that the daemon passes on for its clients."""
+        if not self._process.is_alive:
+            raise EngineUnavailable("the daemon has ended")
+        client_end, server_end = memory_stream_pair()
+        self._process.start_soon(self._engine._connection, server_end)
+        return client_end
 
     async def versions(self, _within: float = 0) -> EngineVersions:
         return self._versions
@@ -380,4 +388,4 @@ class Kernel:
         await trio.lowlevel.checkpoint()
 
     wait_applied = configure_bridge = remove_bridge = set_port_owners = _do_nothing
-    clear = publish = stop = _do_nothing
+    clear = publish = stop = desired_plan = _do_nothing

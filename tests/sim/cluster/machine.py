@@ -64,6 +64,11 @@ class Process:
     def start_soon(self, function, *arguments) -> None:
         self.context.run(self.nursery.start_soon, function, *arguments)
 
+    def serve(self, stream: trio.abc.HalfCloseableStream, caller=None) -> None:
+        """Serve a connection to the API: of an admin, or with the rights of ``caller``."""
+        server = HttpServer(partial(self.api.handle, caller=caller)) if caller else self.api.http
+        self.start_soon(server.serve_stream, stream)
+
     @property
     def membership(self):
         return self.node._membership_state.membership if self.node and self.is_alive else None
@@ -82,7 +87,7 @@ class Process:
         machine = self.machine
         config = DaemonConfig(
             state_dir=str(machine.disk.root),
-            socket=str(machine.root / "swarmlet.sock"),
+            socket=str(machine.socket),
             managers=machine.managers_setting,
         )
         rng = random.Random(machine.world.rng.getrandbits(64))
@@ -117,6 +122,7 @@ class Machine:
         self.name = f"n{number}"
         self.address = f"192.0.2.{10 + number}"
         self.root = root
+        self.socket = root / "swarmlet.sock"
         self.disk = Disk(root / "state", self.step, self._on_commit)
         #: Its ``/run``, which outlives a daemon but not a boot.
         self.memory = root / "run"
@@ -309,9 +315,7 @@ class Machine:
             if not (self.is_up and self.process is process):
                 raise EngineUnavailable("no daemon")
             client_end, server_end = memory_stream_pair()
-            api = process.api
-            server = HttpServer(partial(api.handle, caller=caller)) if caller else api.http
-            process.start_soon(server.serve_stream, server_end)
+            process.serve(server_end, caller)
             return client_end
 
         data = b"" if body is None else msgspec.json.encode(body)

@@ -17,7 +17,8 @@ from swarmlet.host import probe
 from swarmlet.model.disks import DiskSpace
 from swarmlet.model.notifications.records import DeliveryResult
 
-from tests.sim.cluster.edges import here, replaced, simulated_edges
+from tests.sim.cluster.edges import here, simulated_edges
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.users import SECOND, service_spec
 from tests.sim.cluster.world import World
 

@@ -11,8 +11,8 @@ from swarmlet.features.notifications import sender
 from swarmlet.host import probe
 from swarmlet.model.notifications.records import DeliveryResult
 
-from tests.sim.cluster.edges import replaced
 from tests.sim.cluster.engine import listens
+from tests.sim.cluster.replacing import replaced
 
 PROMISE = 21
 

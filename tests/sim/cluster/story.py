@@ -32,13 +32,15 @@ class StoryWorld(World):
     """A cluster without random users or faults. The simulated operator starts after the story.
 
     ``uses`` adds the checks and fakes for "automation", "backups", "budgets", "certificates",
-    "pipeline", "policies" or "sidecars". ``raft`` has settings of Raft.
+    "pipeline", "policies" or "sidecars". ``raft`` has settings of Raft. ``spare`` machines run a
+    daemon, but are in no cluster.
     """
 
     def __init__(
-        self, seed: int, root: Path, *, script, managers=1, workers=0, uses="", **raft
+        self, seed: int, root: Path, *, script, managers=1, workers=0, spare=0, uses="", **raft
     ) -> None:
-        super().__init__(seed, root, seconds=0.0, nodes=managers + workers)
+        super().__init__(seed, root, seconds=0.0, nodes=managers + workers + spare)
+        self._members = list(self.machines.values())[: managers + workers]
         self.raft_settings, self._pace, self._faults = RaftSettings(**raft), 1.0, []
         self.is_automated, self.has_policies = uses == "automation", uses == "policies"
         self.pipeline = Pipeline(self) if uses == "pipeline" else None
@@ -67,12 +69,16 @@ class StoryWorld(World):
             self.stop()
 
     async def _form_cluster(self) -> None:
-        first, *others = self.machines.values()
         await self.until(lambda: all(machine.is_up for machine in self.machines.values()))
+        if not self._members:
+            return
+        first, *others = self._members
         assert (await first.call("POST", "/swarm/init", {})).ok
         for number, machine in enumerate(others, 2):
             await self.operator.join(machine, "Manager" if number <= self._managers else "Worker")
-        await self.until(lambda: self.is_settled() and len(self.voters()) == self._managers)
+        await self.until(
+            lambda: self.is_settled(self._members) and len(self.voters()) == self._managers
+        )
         await trio.sleep(1.0)  # each node stores what it has learned
 
     @property

@@ -150,8 +150,8 @@ def _remove(paths: list[str]) -> None:
 
 def _sync(sync_state, descriptor: int) -> None:
     """Stand in for fsync on the engine's disk; ``sync_state`` does it for the state directory."""
-    process, path = PROCESS.get(), os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
-    if not path.startswith(str(process.machine.engine.root)):
+    process, path = PROCESS.get(None), os.readlink(f"/proc/self/fd/{descriptor}")  # noqa: PTH115
+    if process is None or not path.startswith(str(process.machine.engine.root)):
         sync_state(descriptor)
     elif process.is_alive:
         process.machine.step()

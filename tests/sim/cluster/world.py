@@ -18,7 +18,7 @@ from tests.sim.cluster.automation import Automation
 from tests.sim.cluster.checks import Checks
 from tests.sim.cluster.clock import VirtualClock
 from tests.sim.cluster.defaults import DefaultChecks
-from tests.sim.cluster.edges import replaced, simulated_edges
+from tests.sim.cluster.edges import simulated_edges
 from tests.sim.cluster.faults import Faults
 from tests.sim.cluster.groups import GroupUser
 from tests.sim.cluster.keeper import VolumeKeeper
@@ -30,6 +30,7 @@ from tests.sim.cluster.outcome import check_outcome
 from tests.sim.cluster.owner import Owner
 from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.publisher import Publisher
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.users import Deployer, Writers, service_spec
 from tests.sim.cluster.volumes import Volumes
 from tests.sim.cluster.voters import VoterUser
@@ -276,8 +277,8 @@ class World:
         leader = self.leader()
         return set(leader.manager.members.roles.voters()) if leader else set()
 
-    def is_settled(self) -> bool:
-        """Whether all nodes follow one leader, in the roles that they should have."""
+    def is_settled(self, machines=()) -> bool:
+        """Whether all nodes, or these, follow one leader, in the roles that they should have."""
         if not (leader := self.leader()) or self.checks.doubted:
             return False
         manager, voters = leader.manager, self.voters()
@@ -287,7 +288,7 @@ class World:
                 machine.node_id in manager.leader.dispatcher.sessions
                 and (machine.node_id in voters) == bool(machine.manager)
                 and (not machine.manager or machine.process.history() is self.checks.truth)
-                for machine in self.machines.values()
+                for machine in machines or self.machines.values()
             )
             and voters <= {machine.node_id for machine in self.machines.values()}
         )

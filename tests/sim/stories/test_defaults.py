@@ -3,9 +3,9 @@
 import trio
 from swarmlet.model.objects import TaskState
 
-from tests.sim.cluster.edges import replaced
 from tests.sim.cluster.engine import _DirectClient
 from tests.sim.cluster.newcomer import BAD_RELEASES, SHARERS, Newcomer, plain_spec
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.story import story
 from tests.sim.cluster.users import service_spec
 

@@ -10,7 +10,8 @@ from swarmlet.host import probe
 from swarmlet.model.notifications.records import DeliveryResult
 from swarmlet.runtime.clock import SECOND
 
-from tests.sim.cluster.edges import here, replaced
+from tests.sim.cluster.edges import here
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.story import story
 from tests.sim.cluster.users import service_spec
 

@@ -6,8 +6,8 @@ from swarmlet.model.sidecars import KIND, OF
 from swarmlet.model.stacks import DeploymentState
 
 from tests.fakes.routes import route_labels
-from tests.sim.cluster.edges import replaced
 from tests.sim.cluster.engine import _DirectClient
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.story import story
 from tests.sim.cluster.users import Deployer, service_spec
 

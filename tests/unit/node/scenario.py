@@ -4,7 +4,8 @@ import inspect
 
 import trio
 
-from tests.sim.cluster.edges import replaced, simulated_edges
+from tests.sim.cluster.edges import simulated_edges
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.world import World
 
 #: Seconds of virtual time in which a cluster completes any change.

@@ -1,0 +1,1 @@
+"""Runs the real command line against the simulated cluster, in virtual time."""
