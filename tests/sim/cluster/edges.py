@@ -45,6 +45,7 @@ from swarmlet.rpc.core.messages import Hello
 from swarmlet.runtime import clock, fallback, pacing, polling
 from swarmlet.security import tls
 
+from tests.sim.cluster import image_store
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.laptop import edges as laptop
 from tests.sim.cluster.machine import PROCESS
@@ -198,6 +199,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (listener, "BatchListener", lambda inner, _size: inner),
         (listener, "_set_tcp_timeouts", lambda _: None),
         (transport, "select", SimpleNamespace(poll=lambda: Poller(network), POLLIN=1)),
+        *image_store.REPLACEMENTS,
         # The host.
         (socket, "gethostname", lambda: here().name if is_daemon() else "laptop"),
         (addresses, "has_address", lambda host: host == here().address),
