@@ -7,26 +7,27 @@ import hashlib
 import json
 import math
 import shutil
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote
 
 import msgspec
 import trio
 from swarmlet.agent.core.serving import OpenPorts
-from swarmlet.api.core.log_lines import LogLine, frame_line
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.engine.core.versions import OLDEST_API, EngineVersions
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.engine.incarnation import Incarnation
 from swarmlet.errors import EngineError, EngineUnavailable, NotFound
+from swarmlet.model.images.store import STORE_ADDRESSES, ImageReference
 from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime.clock import Instant, format_time
 from trio.testing import memory_stream_pair
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
+from tests.sim.cluster.container_logs import ContainerLogs
 from tests.sim.cluster.disk import Image, VolumeDisk
 
 IMAGES = (
@@ -59,8 +60,13 @@ def read_writes(folder: Path) -> list[int]:
     return list(map(int, path.read_text().split())) if path.exists() else []
 
 
+def behaviour_of(container: dict) -> str:
+    """The name of a container's image without its server, folders, tag and digest."""
+    return container["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
+
+
 def listens(container: dict) -> bool:
-    delay = LISTENS_AFTER.get(container["Image"].partition(":")[0], 0)
+    delay = LISTENS_AFTER.get(behaviour_of(container), 0)
     return trio.current_time() >= container["RunsSince"] + delay
 
 
@@ -104,6 +110,7 @@ class MachineEngine(FakeEngine):
         self.shutdown_seconds = (0, 3)
         #: Called before a container is created.
         self.on_create = None
+        self.logs = ContainerLogs(self._now)
         self.disk = VolumeDisk(root)
         self.disk.sync_all()
 
@@ -130,6 +137,27 @@ class MachineEngine(FakeEngine):
     def writes(self, ident: str) -> bool:
         return ident in self.containers and bool(volumes_of(self.containers[ident]))
 
+    def end(self, container_id: str, code: int, **how: bool) -> None:
+        super().end(container_id, code, **how)
+        self.logs.wake_readers()
+
+    async def pull(self, name: str, login: str) -> str:
+        """Get an image from a registry or the cluster's store, and return its digest."""
+        registry = self.machine.world.registry
+        reference = ImageReference.parse(name)
+        if name.partition("/")[0] in STORE_ADDRESSES:
+            release = registry.releases[reference.digest]
+        else:
+            release = await registry.find(reference, login)
+        for spelling in (name, name.removesuffix(":latest")):
+            self.images.add(spelling)
+            self.image_details[spelling] = {
+                "Id": release.digest,
+                "RepoDigests": [f"{reference.name}@{release.digest}"],
+                "Config": {"Volumes": {path: {} for path in release.volumes}},
+            }
+        return release.digest
+
     def lose_power(self) -> None:
         self.paused.clear()
         for container in self.running():
@@ -154,8 +182,8 @@ class MachineEngine(FakeEngine):
         if path == "/info":
             sizes = {"NCPU": 4, "MemTotal": 8 << 30, "DockerRootDir": str(self.root)}
             return {"ServerVersion": "20.10", "OSType": "linux", "Architecture": "amd64", **sizes}
-        if path.startswith("/distribution/"):
-            raise Refusal(403, "denied: requested access to the resource is denied")
+        if path.startswith("/containers/") and path.endswith("/logs"):
+            return self.logs.read(self._find(path.split("/")[2]), query)
         if path == "/volumes":
             return {"Volumes": list(self.volumes.values())}
         if path == "/volumes/create":
@@ -216,6 +244,7 @@ class MachineEngine(FakeEngine):
                 self.machine.world.groups.on_start(self.machine, container)
             super()._start(container)
             container["RunsSince"] = trio.current_time()
+            self.logs.greet(container)
             self.machine.world.checks.on_container_start(self.machine, container)
             self.machine.world.defaults.on_container_start(self.machine, container)
             self.machine.world.nursery.start_soon(self._work, container)
@@ -228,7 +257,7 @@ class MachineEngine(FakeEngine):
         super()._stopped(container, code)
 
     async def _work(self, container: dict) -> None:
-        pid, kind = container["State"]["Pid"], container["Image"].partition(":")[0]
+        pid, kind = container["State"]["Pid"], behaviour_of(container)
         while kind in {"crashes", "completes", "writes"}:
             await trio.sleep(1.0)
             if container["State"]["Pid"] != pid:
@@ -281,39 +310,37 @@ class _DirectClient(EngineHttpClient):
         if not self._process.is_alive:
             raise EngineUnavailable("the daemon has ended")
         path, body = unquote(request.path), _copy(request.body or {})
-        try:
+        with _as_engine_errors():
+            if path.startswith("/distribution/"):
+                image = path.removeprefix("/distribution/").removesuffix("/json")
+                registry = self._engine.machine.world.registry
+                return await registry.distribution(image, _login_of(request))
             answer = self._engine._handle(request.method, path, request.query or {}, body)
-        except Refusal as exc:
-            missing = exc.status == 404
-            error = (
-                NotFound(exc.message) if missing else EngineError(exc.message, status=exc.status)
-            )
-            raise error from None
         return None if isinstance(answer, bytes) else _copy(answer)
 
     probe = call
 
     @asynccontextmanager
     async def stream_bytes(self, request: EngineRequest, _silence: float = 0.0):
-        """A container's log: one line, at its start. A command prints nothing."""
+        """A container's log. A command prints nothing."""
         if request.path.startswith("/exec/"):
             send, receive = trio.open_memory_channel(0)
             send.close()
             yield receive
             return
-        details = await self.call(EngineRequest("GET", request.path.replace("/logs", "/json")))
-        head = details["State"]["StartedAt"] + " " * (1 + int(request.query["details"]))
-
-        async def chunks():
-            yield frame_line(LogLine(1, f"{head}started\n".encode()))
-
-        async with aclosing(chunks()) as stream:
+        path, _, in_path = request.path.partition("?")
+        details = await self.call(EngineRequest("GET", path.replace("/logs", "/json")))
+        container = self._engine.containers[details["Id"]]
+        query = request.query or dict(parse_qsl(in_path))
+        async with aclosing(self._engine.logs.stream(container, query)) as stream:
             yield stream
 
     @asynccontextmanager
     async def stream_objects(self, request: EngineRequest):
-        if request.path != "/events":
-            raise NotFound("no registry is simulated")
+        if request.path == "/images/create":
+            async with aclosing(self._pull(request)) as stream:
+                yield stream
+            return
         wanted = json.loads(request.query["filters"])
         send, receive = trio.open_memory_channel(math.inf)
 
@@ -325,6 +352,26 @@ class _DirectClient(EngineHttpClient):
         self._engine._watchers.add(send)
         async with receive, aclosing(events()) as stream:
             yield stream
+
+    async def _pull(self, request: EngineRequest):
+        name = f"{request.query['fromImage']}:{request.query['tag']}".removesuffix(":")
+        with _as_engine_errors():
+            digest = await self._engine.pull(name, _login_of(request))
+        yield {"status": f"Digest: {digest}"}
+
+
+def _login_of(request: EngineRequest) -> str:
+    return (request.headers or {}).get("X-Registry-Auth", "")
+
+
+@contextmanager
+def _as_engine_errors():
+    try:
+        yield
+    except Refusal as refusal:
+        if refusal.status == 404:
+            raise NotFound(refusal.message) from None
+        raise EngineError(refusal.message, status=refusal.status) from None
 
 
 def _copy(document):

@@ -30,6 +30,7 @@ from tests.sim.cluster.outcome import check_outcome
 from tests.sim.cluster.owner import Owner
 from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.publisher import Publisher
+from tests.sim.cluster.registry import Registry
 from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.users import Deployer, Writers, service_spec
 from tests.sim.cluster.volumes import Volumes
@@ -191,6 +192,7 @@ class World:
         self.machines = {
             f"n{n}": Machine(self, n, root / f"n{n}") for n in range(1, (nodes or count) + 1)
         }
+        self.registry = Registry()
         self.network = Network(self.clock, rng, self.machines)
         self.raft_settings = RaftSettings(
             snapshot_entries=rng.choice((20, 100, 5000)), retain_entries=rng.choice((2, 500))
