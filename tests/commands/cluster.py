@@ -8,8 +8,11 @@ import trio
 from greenlet import getcurrent, greenlet
 
 from tests.fakes.api_server import Request
+from tests.sim.cluster.host import edges as host_edges
+from tests.sim.cluster.host.host import Host
 from tests.sim.cluster.laptop.blocking import EVENT_LOOP, wait
 from tests.sim.cluster.laptop.command import Command, Result
+from tests.sim.cluster.replacing import replaced
 from tests.sim.cluster.story import SEEDS, WAIT_TIMEOUT, StoryWorld
 from tests.sim.cluster.world import simulate
 
@@ -118,6 +121,12 @@ class _TestedWorld(StoryWorld):
     def __init__(self, *arguments, **options) -> None:
         super().__init__(*arguments, **options)
         self.checks.is_kept = lambda promise: promise == 8
+
+    async def run(self) -> None:
+        for machine in self.machines.values():
+            machine.host = Host(machine)
+        with replaced(host_edges.replacements()):
+            await super().run()
 
     async def check_end(self) -> None:
         """Do nothing: a test need not leave a cluster that works."""

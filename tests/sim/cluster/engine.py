@@ -29,6 +29,7 @@ from trio.testing import memory_stream_pair
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.sim.cluster.container_logs import ContainerLogs
 from tests.sim.cluster.disk import Image, VolumeDisk
+from tests.sim.cluster.host.storage import CONTAINER_SIZE
 
 IMAGES = (
     "serves:1",
@@ -120,7 +121,7 @@ class MachineEngine(FakeEngine):
         async def incarnation() -> Incarnation:
             return Incarnation(f"boot-{self.machine.boots}", Instant(0))
 
-        engine = Engine(self.root)
+        engine = Engine(self.root, api=self.machine.socket if self.machine.host else None)
         engine.http, engine.incarnation = _DirectClient(self, process), incarnation
         return engine
 
@@ -181,7 +182,8 @@ class MachineEngine(FakeEngine):
     def _handle(self, method: str, path: str, query: dict, body: dict):
         if path == "/info":
             sizes = {"NCPU": 4, "MemTotal": 8 << 30, "DockerRootDir": str(self.root)}
-            return {"ServerVersion": "20.10", "OSType": "linux", "Architecture": "amd64", **sizes}
+            system = {"Name": self.machine.name, "OSType": "linux", "Architecture": "amd64"}
+            return {"ServerVersion": "20.10", **system, **sizes}
         if path.startswith("/containers/") and path.endswith("/logs"):
             return self.logs.read(self._find(path.split("/")[2]), query)
         if path == "/volumes":
@@ -192,6 +194,11 @@ class MachineEngine(FakeEngine):
             return self._remove_volume(path.removeprefix("/volumes/"))
         if path.endswith("/exec") or path.startswith("/exec/"):  # each command ends at once
             return {"Id": "exec", "Running": False, "ExitCode": self.exit_code}
+        if path == "/version":
+            components = [{"Name": "Engine", "Version": "20.10"}]
+            return super()._handle(method, path, query, body) | {"Components": components}
+        if self.machine.host and (handle := self.machine.host.storage.handler(method, path)):
+            return handle(query)
         return super()._handle(method, path, query, body)
 
     def create_volume(self, name: str, labels: dict) -> dict:
@@ -214,6 +221,10 @@ class MachineEngine(FakeEngine):
             c | {key: self.containers[c["Id"]][key] for key in ("Mounts", "Image")}
             for c in super()._list(query)
         ]
+        for entry in listed:
+            entry.update(Created=0, SizeRw=CONTAINER_SIZE, ImageID=f"sha256:{entry['Image']}")
+        if states := json.loads(query.get("filters", "{}")).get("status"):
+            listed = [c for c in listed if c["State"] in states]
         return [c for c in listed if wanted is None or _mounts_any(c, wanted)]
 
     def _create(self, name: str, body: dict) -> dict:
@@ -407,7 +418,7 @@ class Kernel:
     async def problem(self) -> str:
         return ""
 
-    async def problems(self) -> tuple:
+    async def problems(self, **_) -> tuple:
         return ()
 
     def bridge(self, network) -> SimpleNamespace:
@@ -435,4 +446,4 @@ class Kernel:
         await trio.lowlevel.checkpoint()
 
     wait_applied = configure_bridge = remove_bridge = set_port_owners = _do_nothing
-    clear = publish = stop = desired_plan = _do_nothing
+    clear = publish = stop = _do_nothing

@@ -18,6 +18,7 @@ from swarmlet.daemon import start_delay
 from swarmlet.engine.http import EngineHttpClient
 from swarmlet.errors import DiskFailed, EngineError, EngineUnavailable, first_of
 from swarmlet.features.all import FEATURE_ROUTES
+from swarmlet.model.daemon_ports import PORTS
 from swarmlet.model.objects import HostShutdown
 from swarmlet.model.specs import Role
 from swarmlet.node.node import LocalNode
@@ -89,12 +90,23 @@ class Process:
             state_dir=str(machine.disk.root),
             socket=str(machine.socket),
             managers=machine.managers_setting,
+            **(machine.host.settings if machine.host else {}),
         )
         rng = random.Random(machine.world.rng.getrandbits(64))
         engine = machine.engine.client(self)
         self.node = LocalNode(config, engine=engine, now=machine.wall_clock, rng=rng)
         await self.nursery.start(self.node.run)
-        self.api = Api(self.node, engine.http, FEATURE_ROUTES)
+        audit_log = None
+        if machine.host:
+            audit_log = self.node.audit_log
+            self.nursery.start_soon(audit_log.run)
+            await self.nursery.start(self.node.ports.run, dict.fromkeys(PORTS, _hold_port))
+        self.api = Api(self.node, engine.http, FEATURE_ROUTES, audit_log=audit_log)
+
+
+async def _hold_port(_listeners) -> None:
+    """Keep an optional port open without serving it, since no laptop speaks TLS."""
+    await trio.sleep_forever()
 
 
 class Stall(trio.abc.Instrument):
@@ -128,6 +140,8 @@ class Machine:
         self.memory = root / "run"
         self.memory.mkdir()
         self.engine = MachineEngine(self, root / "engine")
+        #: A :class:`.host.host.Host`, in tests of commands.
+        self.host = None
         self.process: Process | None = None
         self.has_power = True
         #: Set while the machine stands still: it runs nothing, and answers no packet.
