@@ -120,7 +120,7 @@ class _TestedWorld(StoryWorld):
 
     def __init__(self, *arguments, **options) -> None:
         super().__init__(*arguments, **options)
-        self.checks.is_kept = lambda promise: promise == 8
+        self.checks.promises = {8}
 
     async def run(self) -> None:
         for machine in self.machines.values():

@@ -97,6 +97,13 @@ class Admin:
         answer, _ = await self.edit_node(machine.last_node_id, Availability="active")
         return answer.ok
 
+    async def end_drains(self) -> None:
+        """Activate a node that was being drained when the faults ended; it may be the only one."""
+        leader = self.world.leader()
+        for node in list(leader.manager.replica.view.nodes()) if leader else ():
+            if node.spec.availability != "active":
+                await self.edit_node(node.id, Availability="active")
+
     async def remove(self, machine) -> None:
         """Remove a node from the cluster; the simulated operator joins it again later."""
         if await self.set_role(machine, "worker"):

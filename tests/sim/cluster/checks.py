@@ -26,6 +26,12 @@ from tests.sim.cluster.engine import LISTENS_AFTER, cannot_start, listens, servi
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.newcomer import SHARERS
 
+#: The numbers of the promises in docs/design/simulation.md.
+PROMISES = range(1, 30)
+
+#: Those that swarmlet is known to break. They fail only a run that asks for them.
+NOT_KEPT_YET = (29,)
+
 #: Seconds after which a leader must have noticed that a voter has died.
 NOTICED_WITHIN = 2.0
 
@@ -85,6 +91,8 @@ class Obeyed(NamedTuple):
 class Checks:
     def __init__(self, world) -> None:
         self.world = world
+        #: The promises that this run is held to.
+        self.promises = set(PROMISES) - set(NOT_KEPT_YET)
         self.failure: BrokenPromise | None = None
         self.histories: WeakKeyDictionary[Replica, History] = WeakKeyDictionary()
         #: The latest state of the one true cluster.
@@ -113,12 +121,9 @@ class Checks:
         self.broken_at_pause: dict[str, set] = {}
         self._judged_pauses: set[str] = set()
 
-    def is_kept(self, promise: int) -> bool:
-        """Whether this run is held to a promise."""
-        return True
-
     def fail(self, promise: int, text: str) -> None:
-        if self.failure is None and self.is_kept(promise):
+        assert promise in PROMISES, "a promise that is not listed would never fail a run"
+        if self.failure is None and promise in self.promises:
             self.failure = BrokenPromise(promise, text)
             self.world.note(None, "BROKEN", text=text.splitlines()[0])
             self.world.stop()

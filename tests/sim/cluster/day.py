@@ -62,11 +62,12 @@ class Day(World):
         self.checks.require(answer.ok, 8, f"the retention is not set: {answer}")
         pipeline, began = Pipeline(self), trio.current_time()
         for version in range(self.deployments):
-            self.counts["sent"] += await pipeline.deploy(version, is_broken=version % 10 == 9)
+            is_broken = version % 10 == 9
+            self.counts["sent"] += await pipeline.deploy(version, is_broken=is_broken, detach=True)
             await trio.sleep_until(began + (version + 1) * self.period)
             self.samples.append(self._measure())
             self.on_sample(self.samples[-1])
-        # A broken version may fail before it is sent, and the pipeline gives up at a conflict.
+        # A broken version may fail before it is sent.
         is_busy = self.counts["sent"] >= 0.75 * self.deployments
         self.checks.require(is_busy, 8, f"only {self.counts['sent']} deployments were sent")
 

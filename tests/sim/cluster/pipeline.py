@@ -4,13 +4,28 @@ from itertools import count
 
 import trio
 from swarmlet.model.https.routes import declared_routes
-from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.stacks import DeploymentState
 
-from tests.fakes.routes import route_labels
-from tests.sim.cluster.users import SECOND, service_spec
+from tests.sim.cluster.laptop.person import MISHAPS, Person
 
-PATH = "/swarmlet/stacks/app"
+STACK_FILE = """
+services:
+  web:
+    image: ${IMAGE}
+    environment: {VERSION: "${VERSION}"}
+    deploy:
+      update_config: {monitor: 2s}
+      x-swarmlet:
+        http: {hosts: ["${WEB_HOST}"], port: 8080, tls: "off"}
+  worker:
+    image: serves:1
+    environment: {VERSION: "${VERSION}"}
+    depends_on: {web: {condition: service_started}}
+    deploy:
+      update_config: {monitor: 2s}
+      x-swarmlet:
+        http: {hosts: ["${WORKER_HOST}"], port: 8080, tls: "off"}
+"""
 SERVICES = ("app_web", "app_worker")
 
 #: Seconds after the faults for the last deployment to end, and to be taken back.
@@ -20,55 +35,45 @@ WITHIN = 240.0
 class Pipeline:
     def __init__(self, world) -> None:
         self.world = world
+        self._runner = Person(world, "pipeline", "app", STACK_FILE)
 
     async def run(self) -> None:
         rng = self.world.rng
         while not await self.deploy(0, is_broken=False):  # noqa: ASYNC110
             await trio.sleep(1.0)
-        await trio.sleep(4.0)
+        self._runner.mishaps = MISHAPS
         for version in count(1):
             if rng.random() < 0.2:
-                await self.world.call("POST", f"{PATH}/rollback", {})
+                await self._runner.run("stack rollback --detach app")
             else:
-                await self.deploy(version, is_broken=rng.random() < 0.6)
-            await self.world.pause(10.0)
+                await self.deploy(version, is_broken=rng.random() < 0.6, detach=rng.random() < 0.7)
+            await self.world.pause(6.0)
 
-    async def deploy(self, version: int, *, is_broken: bool) -> bool:
-        """Deploy a version; returns whether all was sent. A broken one has one bad service."""
-        if not (ident := await self.begin(version)):
-            return False
-        for name in SERVICES:
-            image = "crashes:1" if is_broken and name == SERVICES[0] else "serves:1"
-            if not await self.write(name, image, version, ident):
-                return False
-            await self.world.pause(4.0 if version else 0.1)  # as for a dependency
-        sent = {"State": "converging"}
-        return (await self.world.call("POST", f"{PATH}/deployments/{ident}", sent)).ok
-
-    async def begin(self, version: int) -> str:
-        """Open a deployment; returns its ID, or "" if that fails."""
-        body = {"Services": SERVICES, "Atomic": bool(version), "Timeout": 60 * SECOND}
-        begun = await self.world.call("POST", f"{PATH}/deployments", body)
-        return begun.body["ID"] if begun.ok else ""
-
-    async def write(self, name: str, image: str, version: int, deployment: str) -> bool:
-        host = f"name{(version + SERVICES.index(name)) % 2}.test"  # each version swaps the names
-        spec = service_spec(
-            name,
-            image,
-            container={"Env": [f"VERSION={version}"]},
-            Labels={STACK_LABEL: "app"} | route_labels(host, tls="off"),
-            UpdateConfig={"Parallelism": 1, "Monitor": 2 * SECOND},
+    async def deploy(
+        self, version: int, *, is_broken: bool, detach: bool = False, on_request=None
+    ) -> bool:
+        """Deploy a version; returns whether the command succeeded. Only 0 is not atomic."""
+        line = "stack deploy -c compose.yml --timeout 60s app"
+        if version:
+            line += " --atomic"
+        if detach:
+            line += " --detach"
+        result = await self._runner.run(
+            line,
+            on_request=on_request,
+            VERSION=version,
+            IMAGE="crashes:1" if is_broken else "serves:1",
+            # Each version swaps the names.
+            WEB_HOST=f"name{version % 2}.test",
+            WORKER_HOST=f"name{(version + 1) % 2}.test",
         )
-        old = await self.world.call("GET", f"/services/{name}")
-        path = f"{name}/update?version={old.body['Version']['Index']}&" if old.ok else "create?"
-        return (await self.world.call("POST", f"/services/{path}deployment={deployment}", spec)).ok
+        return result.status == 0
 
     async def check(self) -> None:
         """Check that the stack has one working version once the last deployment has ended."""
         with trio.move_on_after(WITHIN):
             while not self._has_ended():
-                await self._end_drains()
+                await self.world.admin.end_drains()
                 await trio.sleep(1.0)
         self.world.checks.require(self._has_ended(), 14, "the last deployment does not end")
         if not self._has_ended():
@@ -96,13 +101,6 @@ class Pipeline:
         for service in filter(None, map(view.service_by_name, SERVICES)):
             has_routes = view.routes.of(service.id) == declared_routes(service.spec)
             self.world.checks.require(has_routes, 16, f"{service.spec.name} lacks its route")
-
-    async def _end_drains(self) -> None:
-        """Activate a node that was being drained when the faults ended; it may be the only one."""
-        leader = self.world.leader()
-        for node in list(leader.manager.replica.view.nodes()) if leader else ():
-            if node.spec.availability != "active":
-                await self.world.admin.edit_node(node.id, Availability="active")
 
     def _has_ended(self) -> bool:
         if not (leader := self.world.leader()):

@@ -19,6 +19,7 @@ from tests.sim.cluster.groups import GroupUser
 from tests.sim.cluster.machine import Machine
 from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.publisher import Publisher
+from tests.sim.cluster.team import Team
 from tests.sim.cluster.voters import VoterUser
 from tests.sim.cluster.world import World, simulate
 
@@ -32,8 +33,8 @@ class StoryWorld(World):
     """A cluster without random users or faults. The simulated operator starts after the story.
 
     ``uses`` adds the checks and fakes for "automation", "backups", "budgets", "certificates",
-    "pipeline", "policies" or "sidecars". ``raft`` has settings of Raft. ``spare`` machines run a
-    daemon, but are in no cluster.
+    "pipeline", "policies", "sidecars" or "team". ``raft`` has settings of Raft. ``spare``
+    machines run a daemon, but are in no cluster.
     """
 
     def __init__(
@@ -44,6 +45,7 @@ class StoryWorld(World):
         self.raft_settings, self._pace, self._faults = RaftSettings(**raft), 1.0, []
         self.is_automated, self.has_policies = uses == "automation", uses == "policies"
         self.pipeline = Pipeline(self) if uses == "pipeline" else None
+        self.team = Team(self) if uses == "team" else None
         self.publisher = Publisher(self) if uses == "certificates" else None
         self.groups = GroupUser(self) if uses == "sidecars" else None
         self.members = VoterUser(self) if uses == "budgets" else None
@@ -143,7 +145,7 @@ def story(*, breaks: dict[str, int] | None = None, reaches: tuple[str, ...] = ()
     The story must keep the promises of docs/design/simulation.md, and reach the ``RARE_STATES``
     named in ``reaches``. ``breaks`` maps safety guards of ablations.py to promise numbers: the
     story runs again with each guard disabled, and must then break that promise.
-    ``cluster`` has the options of :class:`StoryWorld`.
+    ``cluster`` has the options of :class:`StoryWorld` and :func:`simulate`.
     """
     promises = breaks or {}
 
@@ -157,6 +159,8 @@ def story(*, breaks: dict[str, int] | None = None, reaches: tuple[str, ...] = ()
                 failure = world.checks.failure
                 if world.error and not failure:
                     raise world.error
+                if failure and not guard:
+                    raise failure
                 assert (failure and failure.promise) == promises.get(guard), failure
                 assert guard or all(world.counts[state] for state in reaches), reaches
 

@@ -32,6 +32,7 @@ from tests.sim.cluster.pipeline import Pipeline
 from tests.sim.cluster.publisher import Publisher
 from tests.sim.cluster.registry import Registry
 from tests.sim.cluster.replacing import replaced
+from tests.sim.cluster.team import Team
 from tests.sim.cluster.users import Deployer, Writers, service_spec
 from tests.sim.cluster.volumes import Volumes
 from tests.sim.cluster.voters import VoterUser
@@ -81,8 +82,11 @@ THEMES = (
 #: In each cycle of this many seeds, the first ones have the themes, in order.
 CYCLE = 26
 
-#: The seeds of each cycle in which a pipeline deploys a stack.
-WITH_PIPELINE = (8, 9)
+#: The seed of each cycle in which a pipeline deploys a stack.
+WITH_PIPELINE = (8,)
+
+#: The seed of each cycle in which three people work on one Compose project.
+WITH_TEAM = (9,)
 
 #: The seeds of each cycle in which routes get certificates from a CA.
 WITH_CERTIFICATES = (10, 11)
@@ -171,6 +175,7 @@ DEFECTS = {"command-dropped", "apply-failed", "message-skipped"}
 class World:
     def __init__(self, seed: int, root: Path, *, seconds: float, nodes: int = 0) -> None:
         self.seed, self.seconds = seed, seconds
+        self.root = root
         rng = self.rng = random.Random(seed)
         self.clock = VirtualClock()
         self.story: list[str] = []
@@ -201,6 +206,7 @@ class World:
         self.writers, self.keeper = Writers(self), VolumeKeeper(self)
         self.automation = Automation(self)
         self.pipeline = Pipeline(self) if seed % CYCLE in WITH_PIPELINE else None
+        self.team = Team(self) if seed % CYCLE in WITH_TEAM else None
         self.publisher = Publisher(self) if seed % CYCLE in WITH_CERTIFICATES else None
         self.has_policies = seed % CYCLE in WITH_POLICIES
         self.groups = GroupUser(self) if seed % CYCLE in WITH_SIDECARS else None
@@ -241,11 +247,11 @@ class World:
     async def pause(self, mean: float) -> None:
         await trio.sleep(self.rng.expovariate(1 / (mean * self._pace)))
 
-    def note(self, machine: Machine | None, event: str, **fields: object) -> None:
+    def note(self, who: Machine | str | None, event: str, **fields: object) -> None:
         """Add a line to this run's log, and count the event."""
         self.counts[event] += 1
         details = " ".join(f"{key}={value}" for key, value in fields.items())
-        self.story.append(f"{self.clock.now:8.3f} {machine or '--'} {event} {details}")
+        self.story.append(f"{self.clock.now:8.3f} {who or '--'} {event} {details}")
 
     def on_log(self, machine: Machine, level: str, fields: dict) -> None:
         event = fields.pop("event")
@@ -295,10 +301,15 @@ class World:
             and voters <= {machine.node_id for machine in self.machines.values()}
         )
 
+    def pick_manager(self) -> Machine | None:
+        """A random manager that has the true state."""
+        managers = [machine for machine in self._trusted_managers() if machine.is_up]
+        return self.rng.choice(managers) if managers else None
+
     async def call(self, method: str, path: str, body: object = None) -> Answer:
         """Send an API request to a random manager that has the true state."""
-        if managers := [m for m in self._trusted_managers() if m.is_up]:
-            return await self.rng.choice(managers).call(method, path, body)
+        if manager := self.pick_manager():
+            return await manager.call(method, path, body)
         await trio.sleep(0.1)
         return Answer(0)
 
@@ -339,6 +350,8 @@ class World:
                 is_slow = self._has_volumes or self.is_automated or self.newcomer or self.archivist
                 seconds = self.seconds * (2 if is_slow else 1)
                 seconds *= 3 if self.owner else 1  # the observer has patience
+                if self.pipeline or self.team:  # commands wait for tasks, and laptops sleep
+                    seconds = self.seconds * 2
                 await self.faults.run(self._faults, self.clock.now + seconds, after_copy=may_wait)
                 users.cancel_scope.cancel()
             if self.owner:
@@ -352,6 +365,8 @@ class World:
             await self.automation.check()
         if self.pipeline:
             await self.pipeline.check()
+        if self.team:
+            await self.team.finish()
         if self.archivist:
             self.archivist.end_faults()
         await check_outcome(self)
@@ -385,8 +400,8 @@ class World:
             nursery.start_soon(self.writers.run)
         if self.is_automated:
             nursery.start_soon(self.automation.run)
-        elif self.pipeline:
-            nursery.start_soon(self.pipeline.run)
+        elif user := self.pipeline or self.team:
+            nursery.start_soon(user.run)
         elif user := self.groups or self.members or self.newcomer or self.archivist:
             nursery.start_soon(user.run)
         elif self.owner:
@@ -420,11 +435,15 @@ def _traceback(fields: dict) -> str:
     )
 
 
-def simulate(seed: int, *, without=(), kind=World, **options) -> World:
-    """Run a seed; ``checks.failure`` of the result is the promise that was broken, if any."""
+def simulate(seed: int, *, without=(), promises=(), kind=World, **options) -> World:
+    """Run a seed; ``checks.failure`` of the result is the promise that was broken, if any.
+
+    ``promises`` are those of ``NOT_KEPT_YET`` to which the run is held as well.
+    """
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as root:
         world = kind(seed, Path(root), **options)
+        world.checks.promises.update(promises)
         trio._core._run._r.seed(seed)
         with (
             replaced(without),

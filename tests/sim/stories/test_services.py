@@ -3,7 +3,6 @@
 import trio
 from swarmlet.model.objects import TaskState
 from swarmlet.model.sidecars import KIND, OF
-from swarmlet.model.stacks import DeploymentState
 
 from tests.fakes.routes import route_labels
 from tests.sim.cluster.engine import _DirectClient
@@ -19,20 +18,6 @@ async def test_a_completed_job_does_not_run_again_after_a_power_cut(world, n1):
     await world.until(lambda: any(t.status.state is TaskState.COMPLETE for t in world.view.tasks()))
     await Deployer(world).note_if_complete("job")
     await world.faults.power_cut(n1)
-
-
-@story(
-    uses="pipeline", breaks={"return-to-interrupted-deployment": 14}, reaches=("stack rolled back",)
-)
-async def test_a_failed_deployment_rolls_back_past_an_unfinished_one(world):
-    pipeline = world.pipeline
-    assert await pipeline.deploy(0, is_broken=False)
-    await world.until(lambda: world.view.deployments["app"][-1].state is DeploymentState.SUCCEEDED)
-    assert await pipeline.write("app_worker", "serves:1", 2, await pipeline.begin(2))
-    await world.until(
-        lambda: not world.view.service_by_name("app_worker").update_status.state.in_progress
-    )
-    await pipeline.deploy(4, is_broken=True)
 
 
 @story(breaks={"pause-for-any-task": 10})

@@ -88,9 +88,10 @@ class Command:
         self.status: int | None = None
         self._folder = folder or Path.cwd()
         # None of the developer's own contexts, logins and variables reach a command.
-        home = machine.root.parent / "home"
+        home = machine.world.root / "home"
         home.mkdir(exist_ok=True)
-        self._environ = {"HOME": str(home), "PATH": str(home / "bin"), **(env or {})}
+        variables = {"HOME": str(home), "PATH": str(home / "bin"), **(env or {})}
+        self._environ = {os.fsencode(k): os.fsencode(v) for k, v in variables.items()}
         typed = stdin.encode() if isinstance(stdin, str) else stdin
         files = {
             "stdin": _Keyboard(typed) if terminal else io.BytesIO(typed),
@@ -210,7 +211,7 @@ class Command:
     def _as_own_process(self):
         """Switch what Python keeps for the whole process, so that commands can run at once."""
         own = [
-            (os, "environ", self._environ),
+            (os.environ, "_data", self._environ),  # default arguments hold os.environ itself
             (click.globals, "_local", self._click_state),
             *((sys, name, stream) for name, stream in self._streams.items()),
         ]
