@@ -4,6 +4,7 @@ from typing import Any, Final
 
 import msgspec
 
+from swarmlet.errors import Unavailable
 from swarmlet.model.objects import StoredImage
 from swarmlet.rpc.calls import EmptyResponse
 from swarmlet.rpc.core.messages import Peer
@@ -11,6 +12,10 @@ from swarmlet.rpc.nodes import Callers, NodeMethod
 
 #: The action of a client of the store that reads a blob or a manifest.
 READ: Final = "image.read"
+
+
+class ManagersUnreachable(Unavailable):
+    """No manager has answered a request, not even with an error."""
 
 
 class ImageMessage(msgspec.Struct, frozen=True, omit_defaults=True):

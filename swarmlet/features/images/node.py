@@ -36,9 +36,8 @@ else:
 
 log = structlog.get_logger()
 
-#: Timeouts in seconds for a leaving node: for copies of its images, and for the last reply.
+#: Seconds for which a leaving node waits for copies of its images.
 HAND_OVER_TIMEOUT: Final = 60.0
-_REPLY_TIMEOUT: Final = 10.0
 
 IMAGE_STORE: Final = Metric("swarmlet_image_store_bytes", "Size of this node's image store.")
 IMAGE_RECEIVED: Final = Metric("swarmlet_image_received_bytes_total", "Layers from other nodes.")
@@ -104,27 +103,37 @@ class NodeImages(NodePart):
     async def before_leave(self, *, force: bool) -> None:
         """Have other nodes copy this node's images, since leaving deletes its store.
 
-        Raises FailedPrecondition for a last copy, unless ``force`` is set or no manager answers.
+        Raises FailedPrecondition if it may have a last copy, unless ``force`` is set.
         """
         manager, node_id = self._context.manager(), self._context.nodes.node_id
         if not self._root.exists() or (manager and len(manager.replica.view.manager_addrs()) < 2):
             return  # the cluster ends with its last manager
-        problem = "no manager answers"
-        with trio.move_on_after(HAND_OVER_TIMEOUT + _REPLY_TIMEOUT):
-            try:
-                service = await self.service()
-                problem = await service.hand_over(node_id, HAND_OVER_TIMEOUT, force=force)
-            except SwarmletError as exc:
-                problem = exc.message
-            else:
-                if problem and not force:
-                    raise FailedPrecondition(
-                        problem,
-                        advice=f"repeat the command when swarmlet node drain --wait {node_id} "
-                        "has succeeded on a manager; --force deletes the images",
-                    )
-        if problem:
-            log.warning("images-not-handed-over", reason=problem)
+        may_leave = force
+        try:
+            service = await self.service()
+            problem = await service.hand_over(node_id, HAND_OVER_TIMEOUT, force=force)
+        except messages.ManagersUnreachable as exc:
+            problem = exc.message
+            may_leave = True  # else the workers of a cluster that has ended could not leave it
+        except SwarmletError as exc:
+            problem = f"it is unknown whether other nodes have this node's images: {exc.message}"
+            may_leave = force or not await trio.to_thread.run_sync(self._may_have_blobs)
+        if not problem:
+            return
+        if not may_leave:
+            raise FailedPrecondition(
+                problem,
+                advice=f"repeat the command when swarmlet node drain --wait {node_id} "
+                "has succeeded on a manager; --force deletes the images",
+            )
+        log.warning("images-not-handed-over", reason=problem)
+
+    def _may_have_blobs(self) -> bool:
+        """Whether the store's folder may hold a part of an image, even if the store cannot run."""
+        try:
+            return any((self._root / "blobs").iterdir())
+        except OSError as exc:
+            return not isinstance(exc, FileNotFoundError)
 
     async def service(self) -> ImageService:
         """Return the image store, starting it if needed. Raises SwarmletError."""

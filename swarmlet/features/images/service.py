@@ -30,7 +30,7 @@ from swarmlet.features.images import messages
 from swarmlet.features.images.blobs import BlobStore
 from swarmlet.features.images.catalog import ImageCatalog
 from swarmlet.features.images.leader import ImageLeader
-from swarmlet.features.images.messages import CatalogRequest, ImageReply
+from swarmlet.features.images.messages import CatalogRequest, ImageReply, ManagersUnreachable
 from swarmlet.features.images.registry import ImageCallback, serve_registry
 from swarmlet.features.images.remote import (
     RegistryAddress,
@@ -85,6 +85,9 @@ LEASE_LIFE: Final = 3600.0
 
 #: The holder of the lease on blobs that a backup reads. No repository has this name.
 _READER: Final = "a backup"
+
+#: Seconds for the leader's last reply, when the time for a hand-over is up.
+_LAST_REPLY_TIMEOUT: Final = 10.0
 
 
 class _StoreFile(msgspec.Struct):
@@ -271,13 +274,19 @@ class ImageService:
     async def hand_over(self, node_id: str, seconds: float, *, force: bool = False) -> str:
         """Have other nodes copy a leaving node's images. Returns the problem, or "".
 
-        Raises SwarmletError if no leader answers.
+        Raises ManagersUnreachable if no manager has answered at all, or a manager's error.
         """
         deadline = trio.current_time() + seconds
-        while (progress := await self.await_hand_over(node_id, leaves=True, force=force)).pending:
-            if trio.current_time() > deadline:
-                return "other nodes are still copying the images of this node"
-        return progress.problem
+        has_answered = False
+        with trio.move_on_at(deadline + _LAST_REPLY_TIMEOUT), suppress(ManagersUnreachable):
+            while trio.current_time() <= deadline:
+                progress = await self.await_hand_over(node_id, leaves=True, force=force)
+                if not progress.pending:
+                    return progress.problem
+                has_answered = True
+        if not has_answered:
+            raise ManagersUnreachable("no manager answers")
+        return "other nodes have not yet copied the images of this node"
 
     # --- calls to other nodes -------------------------------------------------------------------
 
@@ -295,7 +304,8 @@ class ImageService:
                 messages.CATALOG, request, retry_for=CATALOG_RETRY_FOR
             )
         except Unavailable as exc:
-            raise Unavailable(f"the image store needs the managers: {exc.message}") from exc
+            failure = ManagersUnreachable if isinstance(exc, ConnectionLost) else Unavailable
+            raise failure(f"the image store needs the managers: {exc.message}") from exc
 
     def _record(self, action: str, image: str) -> None:
         """Audit a local engine's change. The admin is named in the earlier entry of the login."""
