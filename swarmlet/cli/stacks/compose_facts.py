@@ -44,7 +44,7 @@ def gather_facts(
         paths = with_memory(facts.paths, project, _remembered_paths(app, stack))
         facts = replace(facts, paths=paths, never_started=_never_started(app, services))
     if paths_in(project.root):
-        facts = replace(facts, volumes=_volume_names(app))
+        facts = _with_volumes(app, facts)
     return facts
 
 
@@ -139,8 +139,10 @@ def _remembered_paths(app: App, stack: str) -> dict[str, PathRecord]:
         ) from error
 
 
-def _volume_names(app: App) -> frozenset[str]:
-    return frozenset(volume["Name"] for volume in app.client.get("/swarmlet/volumes")["Volumes"])
+def _with_volumes(app: App, facts: ComposeFacts) -> ComposeFacts:
+    listing = app.client.get("/swarmlet/volumes")
+    names = frozenset(volume["Name"] for volume in listing["Volumes"])
+    return replace(facts, volumes=names, silent_nodes=listing.get("SilentNodes", ()))
 
 
 def _never_started(app: App, services: Mapping[str, EditableService]) -> set[str]:

@@ -161,6 +161,7 @@ def load_stack(
             facts = with_path_options(facts, sources.send, sources.no_send)
             if sources.existing is not None and not deploys:
                 facts = with_volumes_of_tags(app, facts, project)
+                facts = replace(facts, silent_nodes=())  # what is only shown harms no volume
             facts = replace(facts, image_volumes={**facts.image_volumes, **sources.image_volumes})
             original = project
             project, decisions = rewrite_project(project, facts)

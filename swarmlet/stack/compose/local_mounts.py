@@ -131,6 +131,7 @@ class _MountRewriter:
                 self.replaced.add(mount.source)
             where = f"services.{name}.volumes[{index}]"
             self._warn_of_dropped_files(mount, path, where)
+            self._refuse_if_volume_is_unknown(mount, path, where)
             targets = {mount.target: path}
             # Under Compose, whoever mounts a folder also sees the data that others keep in it.
             for inner in self._plan.inside(path):
@@ -145,6 +146,17 @@ class _MountRewriter:
                 except ValueError as error:
                     self._findings.report(mount.node.mark, where, str(error))
         return with_items(with_items(service, "volumes", items), "secrets", secrets)
+
+    def _refuse_if_volume_is_unknown(self, mount: MountItem, path: str, where: str) -> None:
+        """Else files from here could be mixed into a database that a silent node has."""
+        silent = self._facts.silent_nodes
+        if silent and not mount.is_read_only and self._plan.assumes_no_volume(path):
+            name = self._paths.mounted[path].name
+            message = (
+                f"node {min(silent)} does not say whether it has data for {name}; "
+                f"try again later, or add --send {name} or --no-send {name}"
+            )
+            self._findings.report(mount.node.mark, where, message)
 
     def _warn_of_dropped_files(self, mount: MountItem, path: str, where: str) -> None:
         """Another checkout lacks what Git ignores, such as keys."""

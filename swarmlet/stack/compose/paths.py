@@ -226,6 +226,12 @@ class PathPlan:
     def has_volume(self, name: str) -> bool:
         return f"{self._stack}_{volume_key(self._stack, name)}" in self._volumes
 
+    def assumes_no_volume(self, path: str) -> bool:
+        """Whether a mounted path would be kept in another way if some node had a volume for it."""
+        name = self._facts.mounted[path].name
+        volumes = {*self._volumes, f"{self._stack}_{volume_key(self._stack, name)}"}
+        return PathPlan(self._stack, self._facts, volumes, self._on_nodes).records != self.records
+
     def lacks_files(self, path: str, found: Found) -> bool:
         """Whether a path had files in an earlier deployment that this machine does not have."""
         decided = self._decided.get(path)

@@ -135,11 +135,19 @@ async def _survey_with_view(
 async def list_volumes(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/volumes``: an entry for each volume or copy on each node."""
     survey, view = await _survey_with_view(call, sizes=call.flag("size"))
-    # The engine may have removed a volume that no service needs, and nothing is wrong with that.
-    needed = (group for group in view.volumes.ordered() if not is_unneeded(view, group))
-    stored = [name for group in needed for name in group.names]
+    unasked = {*view.down_nodes(), *survey.errors}
+    stored = [
+        name
+        for group in view.volumes.ordered()
+        # The engine may have removed a volume that no service needs, but only its node can tell.
+        if group.primary in unasked or not is_unneeded(view, group)
+        for name in group.names
+    ]
     entries = await run_steps(_listing_entries(view, survey, stored, call.backend.now()))
-    return ApiResponse({"Volumes": entries, "Warnings": _unasked_nodes(view, survey)})
+    silent = sorted(node_name(view, node_id) for node_id in survey.errors)
+    return ApiResponse(
+        {"Volumes": entries, "SilentNodes": silent, "Warnings": _unasked_nodes(view, survey)}
+    )
 
 
 async def inspect_volume(call: ApiCall) -> ApiResponse:

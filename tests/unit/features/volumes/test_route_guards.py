@@ -484,6 +484,17 @@ async def test_a_volume_is_not_taken_for_the_only_one_while_a_node_is_silent(clu
     assert (await cluster.remove("logs?node=n2")).status == 204
 
 
+async def test_the_list_names_a_silent_node_and_keeps_its_unused_volume(cluster, monkeypatch):
+    async def fail(*_):
+        raise ConnectionLost("no answer")
+
+    monkeypatch.setattr(VolumeClient, "_list", fail)
+    cluster.world.ok(operations.write(VolumeGroup(names=("logs",), primary="n3", by_default=True)))
+    listing = (await ask(cluster.api, "GET", "/swarmlet/volumes")).json
+    assert "host-n3" in listing["SilentNodes"]
+    assert [v["Status"] for v in listing["Volumes"] if v["Name"] == "logs"] == ["node is away"]
+
+
 @pytest.mark.parametrize("verb", ["backup", "verify", "restore"])
 @pytest.mark.parametrize(
     ("place", "right"), [("s3:https://s3.test", "s3:https://s3.test/BUCKET"), ("/b ", "write /b")]
