@@ -217,7 +217,7 @@ def backup(app: App, /, volume: str, timeout: str, *, detach: bool, **options: o
 @pass_app
 def backups(app: App, /, volume: str, **options: str) -> None:
     """List the complete backups of a volume, the latest last."""
-    entries = _call(app, "GET", f"{volume_route(volume)}/backups", **options)["Backups"]
+    listing = _call(app, "GET", f"{volume_route(volume)}/backups", **options)
     rows = [
         {
             "ID": backup["ID"] if app.no_trunc else backup["ID"][:8],
@@ -228,9 +228,11 @@ def backups(app: App, /, volume: str, **options: str) -> None:
             "Size": "" if backup.get("Size") is None else format_bytes(backup["Size"]),
             "Note": backup_note(backup),
         }
-        for backup in entries
+        for backup in listing["Backups"]
     ]
     print_table(app, BACKUP_COLUMNS, rows, key="ID")
+    for note in listing.get("Notes", ()):
+        app.note_below_list(note)
 
 
 @click.command(epilog=example("swarmlet volume verify shop_data"))

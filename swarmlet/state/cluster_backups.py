@@ -43,7 +43,27 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
     store.put(store.backup_progress, ROW, progress)
     if store.effective_format >= formats.V0_6:
         _drop_replaced_backups(store, new)
+        if old and old.volumes_repository_id == new.volumes_repository_id:
+            _follow_copied_backups(store, old.volumes_repository, new.volumes_repository)
     return None
+
+
+def _follow_copied_backups(store: Store, source: str, target: str) -> None:
+    """Let the volumes' records name the place to which an admin has copied their repository.
+
+    Else the backups there would count as those of other volumes, and never expire.
+    """
+    for group in store.volumes.ordered():
+        moved = group.backup_record(source)
+        outdated = group.backup_record(target)
+        if moved is None or moved == outdated:
+            continue
+        records = tuple(
+            replace(record, repository=target) if record == moved else record
+            for record in group.backups
+            if record != outdated
+        )
+        store.replace_volumes([group], [replace(group, backups=records, version=store.index)])
 
 
 def _drop_replaced_backups(store: Store, settings: ClusterBackups) -> None:

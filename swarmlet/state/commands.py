@@ -550,6 +550,16 @@ class RequestVolumeBackups(Command, frozen=True, kw_only=True):
     """
 
 
+class NoteExpiredBackups(Command, frozen=True, kw_only=True):
+    """Let no volume group expect these backups in a repository any more. Since format 10.
+
+    A late or repeated one names only backups that nobody needs.
+    """
+
+    repository: str
+    ids: tuple[str, ...]
+
+
 class PutRepositoryCheck(Command, frozen=True, kw_only=True):
     """Write the checks of a repository, if their ``version`` is the stored one. Since format 10.
 

@@ -11,7 +11,13 @@ from swarmlet.model.volumes.checks import RepositoryCheck, check_key
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import formats
-from swarmlet.state.commands import STALE, Outcome, PutRepositoryCheck, RequestVolumeBackups
+from swarmlet.state.commands import (
+    STALE,
+    NoteExpiredBackups,
+    Outcome,
+    PutRepositoryCheck,
+    RequestVolumeBackups,
+)
 from swarmlet.state.store import Store, StoreView, applies
 from swarmlet.state.volumes import group_labels
 
@@ -50,6 +56,20 @@ def _request_backups(store: Store, command: RequestVolumeBackups, _now: Instant)
     if store.effective_format < formats.V0_6:
         return STALE
     _owe_backups(store, store.volumes.ordered())
+    return None
+
+
+@applies
+def _note_expired(store: Store, command: NoteExpiredBackups, _now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_6:
+        return STALE
+    for group in store.volumes.ordered():
+        old = group.backup_record(command.repository)
+        if old is None or set(old.kept).isdisjoint(command.ids):
+            continue
+        new = replace(old, kept=tuple(ident for ident in old.kept if ident not in command.ids))
+        records = tuple(new if record == old else record for record in group.backups)
+        store.replace_volumes([group], [replace(group, backups=records, version=store.index)])
     return None
 
 

@@ -84,6 +84,7 @@ from swarmlet.state.commands import (
     NewTask,
     NodeChange,
     NoteClusterBackup,
+    NoteExpiredBackups,
     NoteVolumeData,
     PutCertificate,
     PutCertificateIssuers,
@@ -512,6 +513,7 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
         ),
         st.just(RequestVolumeBackups()),
+        st.builds(NoteExpiredBackups, repository=_repositories, ids=_some(_backup_ids)),
         st.builds(PutRepositoryCheck, check=_repository_checks, heals=_some(st.sampled_from("ab"))),
         st.builds(DeleteReceiver, name=st.sampled_from("ab")),
         st.builds(

@@ -1,5 +1,6 @@
 """Which data of services has backups, and which has none."""
 
+import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
@@ -133,18 +134,29 @@ def left_out(view: StoreView) -> Iterator[str]:
             f"not on a schedule: {name_first(unscheduled)}; its service names a place of its "
             f"own, so set {labels.SCHEDULE.name} too, or remove {labels.REPOSITORY.name}"
         )
-    if elsewhere := [g.id for g in contents.volumes_with_data(view) if _is_left_behind(view, g)]:
-        yield (
-            f"backed up only in another place: {name_first(elsewhere)}; no service uses it, so "
-            "deploy one that does, or remove it with swarmlet volume rm"
-        )
+    yield from _left_behind(view)
 
 
-def _is_left_behind(view: StoreView, group: VolumeGroup) -> bool:
-    """Whether a recovery would miss a volume whose service was removed, and that has backups."""
-    if view.cluster_backups is None or not group.backups or services_of(view, group):
-        return False
-    return group.backup_record(view.cluster_backups.volumes_repository) is None
+def _left_behind(view: StoreView) -> Iterator[str]:
+    """Names the volumes without a service that were backed up, and that a recovery would miss."""
+    if view.cluster_backups is None:
+        return
+    repository = view.cluster_backups.volumes_repository
+    lacking = [
+        group
+        for group in contents.volumes_with_data(view)
+        if not group.backup_record(repository) and not services_of(view, group)
+    ]
+    elsewhere = [group.id for group in lacking if group.backups]
+    nowhere = [g.id for g in lacking if g.result(OperationKind.BACKUP) and not g.backed_up_at]
+    titles = {"backed up only in another place": elsewhere, "not backed up": nowhere}
+    for title, names in titles.items():
+        if names:
+            yield (
+                f"{title}: {name_first(names)}; no service uses it, so remove it with swarmlet "
+                "volume rm, or run "
+                f"swarmlet volume backup --to {shlex.quote(repository)} {names[0]}"
+            )
 
 
 def _lacks_schedule(settings: Mapping[str, str]) -> bool:

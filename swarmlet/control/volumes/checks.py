@@ -25,7 +25,7 @@ from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.model.volumes.retention import is_recent
 from swarmlet.runtime.clock import SECOND, Instant, remaining
 from swarmlet.state import formats
-from swarmlet.state.commands import PutRepositoryCheck
+from swarmlet.state.commands import AnyCommand, NoteExpiredBackups, PutRepositoryCheck
 from swarmlet.state.repositories import LOCK_LIFETIME, check_of
 from swarmlet.state.store import StoreView
 
@@ -115,13 +115,11 @@ def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) ->
     expected = []
     all_unexpired: list[str] = []
     for group, record in users:
-        if not settings.is_backed_up_to(view, group, check.repository):
-            continue  # the backups of a removed service are its former owner's to remove
-        spared = unexpired(view, group, check, began_at)
-        all_unexpired += spared
-        # After a split, the other group may have let the common backups expire.
-        was_split = not set(record.names) <= set(group.names)
-        expected.append((group.names, spared if was_split else record.kept))
+        is_backed_up = settings.is_backed_up_to(view, group, check.repository)
+        if settings.services_of(view, group) and not is_backed_up:
+            continue  # its service has opted out, and its owner may remove the backups
+        expected.append((group.names, record.kept))
+        all_unexpired += unexpired(view, group, check, began_at)
     refuted = {group.failed_id for group, _ in users} - {""}
     verified = {group.verified_id for group, _ in users} - refuted - {""}
     return replace(
@@ -147,6 +145,16 @@ def unexpired(
     )
     latest = record.backup_id[:SHORT_ID] if is_spared else ""
     return tuple(ident for ident in record.kept if ident == latest or check.is_lost(ident))
+
+
+def remembered_by_others(
+    view: StoreView, group: VolumeGroup, repository: str, idents: Sequence[str]
+) -> tuple[str, ...]:
+    """Those of a group's backups that another group remembers too, as both do after a split."""
+    others = (other for other in view.volumes.ordered() if other.id != group.id)
+    records = filter(None, (other.backup_record(repository) for other in others))
+    remembered = {ident for record in records for ident in record.kept}
+    return tuple(ident for ident in idents if ident in remembered)
 
 
 def still_missed(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str, ...]:
@@ -186,9 +194,10 @@ def after_verdict(
     check: RepositoryCheck, began: int, began_at: Instant, found: Damage | None
 ) -> RepositoryCheck:
     """The record after a check that has found some damage, or none."""
-    if _reads_data(check, began_at):
-        check = replace(check, scheduled_at=began_at, shares_read=check.shares_read + 1)
     is_asked_again = check.requested > began
+    # A user's request makes a share due. A check that was already under way has not read that.
+    if _reads_data(check, began_at) and not is_asked_again:
+        check = replace(check, scheduled_at=began_at, shares_read=check.shares_read + 1)
     listed = {backup.id for backup in found.backups} if found else set()
     before = {backup.id: backup for backup in check.damage.backups} if check.damage else {}
     given_up = [ident for ident in check.to_forget if ident not in listed]
@@ -257,13 +266,23 @@ def after_backup(
 
 def conclude(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
-) -> list[PutRepositoryCheck]:
-    """The command that records what an operation has learnt about its repository, if anything.
+) -> list[AnyCommand]:
+    """The commands that record what an operation has learnt about its repository.
 
     ``group`` already has the operation's result.
     """
     if view.format < formats.V0_6 or op.backup is None:
         return []
+    commands: list[AnyCommand] = [*_record_health(view, group, op, reply, now)]
+    if common := remembered_by_others(view, group, op.backup.repository, reply.expired):
+        commands.append(NoteExpiredBackups(repository=op.backup.repository, ids=common))
+    return commands
+
+
+def _record_health(
+    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
+) -> list[PutRepositoryCheck]:
+    assert op.backup is not None
     if original := op.backup.sources.get(op.names[0]):  # a restore under another name
         group = view.volumes.get(original) or group
     record = group.backup_record(op.backup.repository)

@@ -417,11 +417,19 @@ def merge(view: StoreView, group: VolumeGroup) -> ReplaceVolumeGroups | None:
     for stale in minor.stale:
         merged = operations.with_stale(merged, stale)
     for record in minor.backups:
-        kept = merged.backup_record(record.repository) or record
-        # The later date: the backups before it are another volume's, and must not expire.
-        merged = operations.with_record(merged, replace(kept, since=max(kept.since, record.since)))
+        own = merged.backup_record(record.repository) or record
+        merged = operations.with_record(merged, _merged_record(own, record))
     expect = {group.id: group.version, other.id: other.version}
     return ReplaceVolumeGroups(expect=expect, groups=(merged,))
+
+
+def _merged_record(major: BackupRecord, minor: BackupRecord) -> BackupRecord:
+    """One record for two groups' backups in a repository, with the latest of ``major``."""
+    kept = major.kept
+    if kept and minor.repository_id == major.repository_id:
+        kept = (*(ident for ident in minor.kept if ident not in kept), *kept)
+    # The later date: the backups before it are another volume's, and must not expire.
+    return replace(major, since=max(major.since, minor.since), kept=kept)
 
 
 def _can_merge(group: VolumeGroup, other: VolumeGroup) -> bool:

@@ -181,6 +181,9 @@ def _backup_request(
         is_by_hand=is_by_hand(group, op),
         keeps_by_default=has_default and not check.damage,
         unexpired=checks.unexpired(view, group, check, op.data_at),
+        common=checks.remembered_by_others(
+            view, group, check.repository, last.kept if last else ()
+        ),
         altered=check.altered,
         lost_hosts=checks.lost_hosts(view, op.data_at),
     )

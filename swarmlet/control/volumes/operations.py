@@ -260,7 +260,7 @@ def _conclude_failure(
         if op.request_id and op.backup and group.is_latest(op.backup.backup_id):
             group = replace(group, refuted_id=op.backup.backup_id)
         if op.backup and group.is_latest(op.backup.backup_id):
-            group = replace(group, failed_id=op.backup.backup_id)  # no restore takes it unasked
+            group = _with_failed(group, op.backup.backup_id)
     # A command's output may hold data, and the reason reaches notifications. So the output is
     # stored apart, and only for the user who asked.
     if op.request_id:
@@ -325,6 +325,8 @@ def _missing_latest(
     record = group.backup_record(op.backup.repository)
     if record is None or (op.backup.backup_id and not is_of_recovery):
         return []
+    if op.names[0] not in record.names:
+        return []  # it has joined the group since, so its latest backup is another one
     if reply.record.backup_id[:SHORT_ID] not in record.kept[:-1]:
         return []
     latest = f"{record.backup_id[:SHORT_ID]} of {format_time(record.data_at)}"
@@ -376,6 +378,14 @@ def _after_success(
     if op.backup is None:  # only PROTECT is left that has no backup
         return replace(group, protected=True)
     return _with_new_backup(group, op, op.backup.repository, reply, now)
+
+
+def _with_failed(group: VolumeGroup, backup_id: str) -> VolumeGroup:
+    """Note that a backup has failed its verification, so that no restore takes it unasked."""
+    if group.failed_id not in {"", backup_id} and group.verified_id == group.failed_id:
+        # That backup has failed after its pass. It would count as good again, and lose its mark.
+        group = replace(group, verified_id="", verified_at=Instant(0))
+    return replace(group, failed_id=backup_id)
 
 
 def _with_verified(group: VolumeGroup, backup_id: str, now: Instant) -> VolumeGroup:

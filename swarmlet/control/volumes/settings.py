@@ -1,5 +1,6 @@
 """Which services use a group of volumes, their settings, and which nodes suit them."""
 
+import shlex
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 from typing import Final
@@ -334,13 +335,35 @@ def _place_in_cluster(view: StoreView, group: VolumeGroup) -> str:
     return cluster.volumes_repository
 
 
+def how_to_read(repository: str) -> str:
+    """The advice for reading the backups in a repository that no setting names."""
+    return (
+        "put the password and the keys of that place into a secret, and add "
+        f"--from {shlex.quote(repository)} --secret SECRET"
+    )
+
+
+def _only_in_former_place(view: StoreView, group: VolumeGroup) -> InvalidInput:
+    former = group.backups[-1].repository
+    if view.cluster_backups:
+        target = f"--to {shlex.quote(view.cluster_backups.volumes_repository)}"
+    else:
+        target = f"--to {shlex.quote(former)} --secret SECRET"
+    return InvalidInput(
+        f"{group.title} has no place for backups; its latest one is in {former}",
+        advice=f"to read it, {how_to_read(former)}; to make a new one: "
+        f"swarmlet volume backup {target} {group.id}",
+    )
+
+
 def _secret_id(view: StoreView, repository: str, secret: str) -> str:
     if labels.is_archive(repository):
         return ""
     if not secret:
         raise InvalidInput(
             "a repository of restic needs a password",
-            advice="create a secret with a line RESTIC_PASSWORD=…, and name it with --secret",
+            advice="create a secret with a line RESTIC_PASSWORD=…, and with the keys of an S3 "
+            "server, and name it with --secret",
         )
     try:
         return find_secret(view, secret).id
@@ -353,6 +376,8 @@ def backup_spec(view: StoreView, group: VolumeGroup, overrides: Mapping[str, str
     """The backup spec from the owners' labels and ``overrides``. Raises InvalidInput, NotFound."""
     settings = {**group_labels(view, group), **overrides}
     repository = labels.REPOSITORY.get(settings, "") or _place_in_cluster(view, group)
+    if not repository and group.backups:
+        raise _only_in_former_place(view, group)
     if not repository:
         raise InvalidInput(
             f"{group.title} has no place for backups",

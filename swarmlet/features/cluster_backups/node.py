@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.cluster_backups import contents, succession, timing
 from swarmlet.control.volumes import checks
+from swarmlet.control.volumes.settings import how_to_read
 from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.features.cluster_backups.looking import Sighting, look_for_repository
@@ -211,7 +212,10 @@ class BackupPlace(NodePart):
         if old.place == new.place and not is_same:
             warnings.append(f"the earlier backups were no longer in {new.place}; it has begun anew")
         elif not is_same:
-            warnings.append(f"the earlier backups stay in {old.place}, with their own password")
+            warnings.append(
+                f"the earlier backups stay in {old.place}, so keep their password; to restore a "
+                f"volume from them, {how_to_read(old.volumes_repository)}"
+            )
         return warnings
 
     async def _check_nodes(self, settings: ClusterBackups) -> list[str]:

@@ -21,7 +21,7 @@ from swarmlet.manager.leader_task import LeaderContext
 from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.cluster_backups.settings import ClusterBackups
 from swarmlet.model.objects import StoredImage
-from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage, vanished
+from swarmlet.model.volumes.checks import MAX_REMEMBERED, SHORT_ID, Damage, absent, perhaps_expired
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.repositories import check_of
@@ -93,7 +93,9 @@ class StateBackup:
         self._images = {key: ident for state in earlier for key, ident in state.images.items()}
         remembered = checks.still_missed(self._check, self.progress.kept)
         listed = [state.id for state in earlier]
-        missed = vanished(remembered, listed, timing.unexpired(self._check, remembered, earlier))
+        unexpired = timing.unexpired(self._check, remembered, earlier)
+        excused = perhaps_expired(remembered, listed[-1:], unexpired)
+        missed = [ident for ident in absent(remembered, listed) if ident not in excused]
         self._remember([*missed, *listed])
         if missed:
             self.damage = Damage(reason=damage.VANISHED)

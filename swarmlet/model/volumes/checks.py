@@ -1,6 +1,6 @@
 """What the cluster knows about the health of a backup repository (docs/design/backups.md)."""
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 import msgspec
@@ -97,7 +97,7 @@ class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
     altered: tuple[str, ...] = ()
     #: The short IDs of the backups that must be listed, by their volumes; none for the states.
     expected: tuple[tuple[tuple[str, ...], tuple[str, ...]], ...] = ()
-    #: Those of them that cannot have expired. See :func:`vanished`.
+    #: Those of them that cannot have expired. See :func:`perhaps_expired`.
     unexpired: tuple[str, ...] = ()
     #: The short IDs of backups to remove if they are still damaged.
     to_forget: tuple[str, ...] = ()
@@ -106,15 +106,20 @@ class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
     verified: tuple[str, ...] = ()
 
 
-def vanished(
-    remembered: Sequence[str], listed: Sequence[str], unexpired: Collection[str] = ()
-) -> list[str]:
-    """The remembered backups that a repository no longer lists. Both are given the oldest first.
-
-    ``unexpired`` are those that no backup can have removed.
-    """
-    present = [ident[:SHORT_ID] for ident in listed]
-    if present and present[-1] not in remembered:
-        # The cluster has not learnt of the last backup, nor of what expired with it.
-        remembered = [ident for ident in remembered if ident in unexpired]
+def absent(remembered: Sequence[str], listed: Iterable[str]) -> list[str]:
+    """The remembered backups that a repository no longer lists."""
+    present = {ident[:SHORT_ID] for ident in listed}
     return [ident for ident in remembered if ident not in present]
+
+
+def perhaps_expired(
+    remembered: Collection[str], latest: Iterable[str], unexpired: Collection[str]
+) -> set[str]:
+    """The remembered backups that may have expired without the cluster learning of it.
+
+    That takes a backup whose reply was lost. It then is among the ``latest`` that the repository
+    lists, one for each volume. ``unexpired`` are those that no backup can have removed.
+    """
+    if all(ident[:SHORT_ID] in remembered for ident in latest):
+        return set()
+    return set(remembered).difference(unexpired)

@@ -82,7 +82,7 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     since: Instant = Instant(0)
     #: The time of that backup's data; 0 if an older version of swarmlet has made this record.
     data_at: Instant = Instant(0)
-    #: The volumes in that backup, and the short IDs of all backups with only these, the oldest
+    #: The volumes in that backup, and the short IDs of all backups with any of them, the oldest
     #: first. restic does not miss a backup whose file the store has lost.
     names: tuple[str, ...] = ()
     kept: tuple[str, ...] = ()

@@ -130,8 +130,10 @@ class BackUpVolumes(FencedRequest, frozen=True, kw_only=True):
     is_by_hand: bool = False
     #: The default retention applies. ``backup`` has none then, so an older node removes nothing.
     keeps_by_default: bool = False
-    #: The backups of ``last`` that cannot have expired. See :func:`.checks.vanished`.
+    #: The backups of ``last`` that cannot have expired. See :func:`.checks.perhaps_expired`.
     unexpired: tuple[str, ...] = ()
+    #: The backups of ``last`` that another group remembers too, and may have let expire.
+    common: tuple[str, ...] = ()
     #: The files of the repository that a check has found altered.
     altered: tuple[str, ...] = ()
     #: The names of lost machines, each with the time until which its locks count as abandoned.
@@ -260,3 +262,5 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     damage: Damage | None = None
     #: The backup may have mended or harmed other backups, so the repository needs a check.
     needs_check: bool = False
+    #: The short IDs of the backups that have expired since the group's last recorded backup.
+    expired: tuple[str, ...] = ()

@@ -20,13 +20,13 @@ from swarmlet.features.volumes.node.capture import Captured, VolumeCapture
 from swarmlet.features.volumes.node.commands import BackupCommands, CommandOutcome
 from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.features.volumes.node.restic import (
-    BEGIN_CLUSTER_BACKUPS,
     BY_HAND,
     FAILED_COMMAND,
     MADE_BY,
     NEW_VOLUME,
     Backup,
     Repository,
+    latest_of_each,
 )
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import checks, earlier_volume
@@ -124,7 +124,8 @@ class VolumeBackups:
         repository = await self._repository(request)
         # Before the command and the pause, so that a wrong password or place disturbs no task.
         repository_id = await _open_as_before(repository, request)
-        earlier = [b for b in await repository.backups() if not set(names).isdisjoint(b.names)]
+        listed = await repository.backups()
+        earlier = _with_any_of(names, listed)
         last = _last_record(request, repository_id)
         new_since = {} if spec.is_new else request.new_since
         foreign = earlier_volume.earlier_backup([b.listed for b in earlier], new_since, last)
@@ -134,8 +135,10 @@ class VolumeBackups:
         # Older backups expire only after this, so a backup that fails never costs a good one.
         backups = await repository.confirm(saved.id, names, saved.read)
         since, series_warning = _series_start(request, earlier, last, foreign)
-        vanished = _vanished(last, earlier, request)
-        found = verdict.damage or (Damage(reason=damage.VANISHED) if vanished else None)
+        vanished, expired_before = _vanished_and_expired(last, listed, request)
+        # Only a check can tell whether another group has let a common backup expire.
+        is_loss_certain = not set(vanished) <= set(request.common)
+        found = verdict.damage or (Damage(reason=damage.VANISHED) if is_loss_certain else None)
         ended = expiry.Expiry()
         # Bad dumps must not push out the good ones. And what a damaged repository still has may
         # mend it, or be the last that is whole.
@@ -146,7 +149,7 @@ class VolumeBackups:
         if found and not verdict.is_whole:  # else it would look whole until the next check
             own = DamagedBackup(id=ident[:SHORT_ID], names=names, data_at=backups[-1].data_at)
             found = replace(found, backups=(own,))
-        kept = [b.id[:SHORT_ID] for b in backups if _is_of(b, names) and b.id not in ended.expired]
+        kept = [b.id[:SHORT_ID] for b in _with_any_of(names, backups) if b.id not in ended.expired]
         warnings = (
             *command.warnings,
             series_warning,
@@ -168,7 +171,8 @@ class VolumeBackups:
             pause=saved.pause,
             has_failed_part=command.has_failed_part or not verdict.is_whole,
             damage=found,
-            needs_check=verdict.has_healed or ended.is_unchecked,
+            needs_check=verdict.has_healed or ended.is_unchecked or bool(vanished),
+            expired=(*expired_before, *sorted(ident[:SHORT_ID] for ident in ended.expired)),
         )
 
     async def _repository(self, request: BackUpVolumes | CheckRepository) -> Repository:
@@ -200,8 +204,9 @@ class VolumeBackups:
 
 
 def _anew_command(request: BackUpVolumes | CheckRepository) -> str:
+    """The command that begins a service's own repository anew; "" for that of the cluster."""
     if request.backup.secret_id == CLUSTER_KEY:
-        return BEGIN_CLUSTER_BACKUPS
+        return ""
     return f"swarmlet volume backup --new-repository {request.names[0]}"
 
 
@@ -262,20 +267,20 @@ def _series_start(
     return Instant(0), ""
 
 
-def _is_of(backup: Backup, names: Collection[str]) -> bool:
-    """Whether a backup has only volumes of this group. Another group may let the others expire."""
-    return set(backup.names) <= set(names)
+def _with_any_of(names: Collection[str], backups: Sequence[Backup]) -> list[Backup]:
+    return [backup for backup in backups if not set(names).isdisjoint(backup.names)]
 
 
-def _vanished(
-    last: BackupRecord | None, earlier: Sequence[Backup], request: BackUpVolumes
-) -> list[str]:
-    """The short IDs of the backups that the repository should list, and does not."""
-    if last is None:
-        return []
-    was_split = not set(last.names) <= set(request.names)
-    remembered = request.unexpired if was_split else last.kept
-    return checks.vanished(remembered, [b.id for b in earlier], request.unexpired)
+def _vanished_and_expired(
+    last: BackupRecord | None, listed: Sequence[Backup], request: BackUpVolumes
+) -> tuple[list[str], list[str]]:
+    """The remembered backups that are gone: those that should be there, and the others."""
+    remembered = last.kept if last else ()
+    absent = checks.absent(remembered, (backup.id for backup in listed))
+    latest = latest_of_each(request.names, listed)
+    excused = checks.perhaps_expired(remembered, latest, request.unexpired)
+    vanished = [ident for ident in absent if ident not in excused]
+    return vanished, [ident for ident in absent if ident in excused]
 
 
 def _damage_warning(found: Damage | None, verdict: damage.BackupVerdict) -> str:

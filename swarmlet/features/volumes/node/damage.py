@@ -21,6 +21,7 @@ from swarmlet.features.volumes.node.restic import (
     Repository,
     Snapshot,
     backups_among,
+    latest_of_each,
 )
 from swarmlet.features.volumes.node.restic_output import CheckFindings
 from swarmlet.model.volumes import checks
@@ -285,12 +286,7 @@ async def check(
             known = as_damage(findings).altered if findings else ()
             findings = await inspector.repair(known) if findings else None
     damaged = _describe([s for s in snapshots if s.id in broken], snapshots)
-    gone = [
-        DamagedBackup(id=ident, names=names, missed_at=clock.wall_clock())
-        for names, remembered in order.expected
-        for ident in checks.vanished(remembered, _series(snapshots, names, tag), order.unexpired)
-        if ident not in order.to_forget
-    ]
+    gone = _vanished(snapshots, order, tag)
     if findings is None and not gone:
         return None
     damage = as_damage(findings) if findings else Damage(reason=VANISHED)
@@ -334,12 +330,26 @@ async def _tidy(
     return bool(needless)
 
 
-def _series(snapshots: Sequence[Snapshot], names: Collection[str], tag: str) -> list[str]:
-    """The IDs of the backups with any of these volumes, or else with the tag, the oldest first."""
-    if names:
-        return [backup.id for backup in backups_among(snapshots) if set(backup.names) & set(names)]
-    tagged = (snapshot for snapshot in snapshots if snapshot.values(tag))
-    return [each.id for each in sorted(tagged, key=lambda each: parse_instant(each.time))]
+def _vanished(snapshots: Sequence[Snapshot], order: CheckOrder, tag: str) -> list[DamagedBackup]:
+    """The expected backups that the repository does not list, and that cannot have expired."""
+    backups = backups_among(snapshots)
+    states = sorted((s for s in snapshots if s.values(tag)), key=lambda s: parse_instant(s.time))
+    listed = [*(backup.id for backup in backups), *(state.id for state in states)]
+    known = {ident for _, remembered in order.expected for ident in remembered}
+    volumes: dict[str, tuple[str, ...]] = {}
+    # One set for all groups: after a split, each of them may let a common backup expire.
+    excused = set(order.to_forget)
+    for names, remembered in order.expected:
+        latest = latest_of_each(names, backups) if names else {state.id for state in states[-1:]}
+        unknown = [ident for ident in latest if ident[:SHORT_ID] not in known]
+        excused |= checks.perhaps_expired(remembered, unknown, order.unexpired)
+        for ident in checks.absent(remembered, listed):
+            volumes[ident] = volumes.get(ident, ()) + names
+    return [
+        DamagedBackup(id=ident, names=names, missed_at=clock.wall_clock())
+        for ident, names in volumes.items()
+        if ident not in excused
+    ]
 
 
 def _describe(damaged: Sequence[Snapshot], snapshots: Sequence[Snapshot]) -> list[DamagedBackup]:

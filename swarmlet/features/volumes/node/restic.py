@@ -10,6 +10,7 @@ import copy
 import datetime as dt
 import os
 import re
+import shlex
 import signal
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -22,6 +23,7 @@ import trio
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files, restic_output, vacancy
+from swarmlet.model.cluster_backups.layout import enclosing_place
 from swarmlet.model.volumes.backup_secrets import (
     CA_KEY,
     PASSWORD,
@@ -52,8 +54,6 @@ REFUTES: Final = "refutes"
 
 #: The kind of tag that has the ID of the cluster which has made a backup.
 MADE_BY: Final = "by"
-
-BEGIN_CLUSTER_BACKUPS: Final = "swarmlet backup enable PLACE"
 
 #: Idle timeouts in seconds: for restic's first request, and for work, which may compute for long.
 FIRST_TIMEOUT: Final = 45.0
@@ -311,11 +311,13 @@ class Repository:
         with trio.CancelScope(shield=True):  # else the next try could meet this one halfway
             await self.run("init", *options, silence=FIRST_TIMEOUT)
 
-    async def open_known(self, ident: str, *, anew: str = BEGIN_CLUSTER_BACKUPS) -> str:
+    async def open_known(self, ident: str, *, anew: str = "") -> str:
         """Open a repository that has had backups, and return its ID.
 
-        That must be ``ident``, unless it is "". With the command ``anew``, a user begins another.
+        That must be ``ident``, unless it is "". ``anew`` is the command with which a user begins
+        another repository, if this is not one of the cluster's two.
         """
+        anew = anew or f"swarmlet backup enable {shlex.quote(enclosing_place(self._location))}"
         advice = f"mount its storage or bring its files back; if they are lost, begin anew: {anew}"
         try:
             found = await self.open(create=False)
@@ -578,6 +580,12 @@ def backups_among(snapshots: Sequence[Snapshot]) -> list[Backup]:
                 backup = backup._replace(failure=BackupFailure.VERIFICATION)
             backups.append(backup)
     return sorted(backups, key=lambda backup: backup.rank)
+
+
+def latest_of_each(names: Collection[str], backups: Sequence[Backup]) -> set[str]:
+    """The ID of the latest backup of each of these volumes."""
+    latest = {name: backup.id for backup in backups for name in backup.names}
+    return {latest[name] for name in names if name in latest}
 
 
 def _to_backup(snapshot: Snapshot, names: tuple[str, ...]) -> Backup:

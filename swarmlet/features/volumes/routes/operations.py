@@ -38,6 +38,7 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     volume_name,
 )
 from swarmlet.model.access.grants import VOLUME
+from swarmlet.model.cluster_backups.layout import volumes_repository
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import choice, labels, places
 from swarmlet.model.volumes.records import (
@@ -344,7 +345,13 @@ async def list_backups(call: ApiCall) -> ApiResponse:
         }
         for listed in choice.with_refuted(backups, [group.failed_id])
     ]
-    return ApiResponse({"Repository": backup.repository, "Backups": entries})
+    usual = group.backup_record(settings.usual_place(call.backend.view(), group))
+    notes = [
+        f"It was also backed up to {other.repository}: {settings.how_to_read(other.repository)}"
+        for other in group.backups
+        if other not in (record, usual)
+    ]
+    return ApiResponse({"Repository": backup.repository, "Backups": entries, "Notes": notes})
 
 
 def _reading_node(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:
@@ -400,6 +407,9 @@ def _likely_mistake(view: StoreView, repository: str) -> str:
     cluster = view.cluster_backups
     if cluster and repository.rstrip("/") in {cluster.place, cluster.cluster_repository}:
         return f"the cluster's backups of volumes are in {cluster.volumes_repository}"
+    inner = volumes_repository(repository.rstrip("/"))
+    if any(group.backup_record(inner) for group in view.volumes.ordered()):
+        return f"the backups of volumes in that place are in {inner}"
     return _flaw_of(repository)
 
 

@@ -121,7 +121,7 @@ def test_the_volume_of_a_removed_service_is_named_if_a_new_place_lacks_it(world)
     world.service(with_volumes("web"))
     wait(world, HOUR)
     assert "another place" not in " ".join(coverage.left_out(world.store))
-    world.ok(SetClusterBackups(settings=replace(world.store.cluster_backups, place="/new")))
+    world.ok(SetClusterBackups(settings=replace(BACKUPS, place="/new", volumes_repository_id="w")))
     assert "only in another place: data" in " ".join(coverage.left_out(world.store))
 
 

@@ -94,6 +94,14 @@ def test_damage_is_a_problem_until_a_check_passes_and_its_volume_is_backed_up_ag
     assert (reasons(world), world.orders[-1].share) == ([], 0)
 
 
+def test_a_check_that_a_user_asks_for_during_another_one_reads_the_next_share(world):
+    began = world.store.index
+    check = checks.usual_check(world.store, world.group())
+    check = checks.requested_by_user(world.store, check, forgets=False)
+    check = checks.after_verdict(check, began, world.now, None)
+    assert checks.order(check, world.now, []).share == 1
+
+
 def test_damage_that_a_backup_meets_is_a_problem_before_the_check_has_run(world):
     world.damage = Damage(reason="the store has lost 1 of its files")
     world.hanging = {Kind.CHECK}
@@ -234,6 +242,19 @@ def test_a_failed_verification_is_noted_in_the_repository_and_a_pass_takes_that_
     ask(world, Kind.VERIFY, backup_id=latest)
     wait(world, 10)
     assert (world.orders[-1].refuted, world.orders[-1].verified) == ((), (latest,))
+
+
+def test_a_backup_that_failed_after_a_pass_keeps_its_mark_when_the_next_one_fails(world):
+    ask(world, Kind.BACKUP)
+    first = world.group().backups[0].backup_id
+    ask(world, Kind.VERIFY, backup_id=first)
+    world.failing = {Phase.TRIAL}
+    ask(world, Kind.VERIFY, backup_id=first)
+    ask(world, Kind.BACKUP)
+    second = world.group().backups[0].backup_id
+    ask(world, Kind.VERIFY, backup_id=second)
+    wait(world, 10)
+    assert (world.orders[-1].refuted, world.orders[-1].verified) == ((second,), ())
 
 
 def test_the_locks_of_a_node_count_as_abandoned_for_an_hour_after_it_is_down_or_removed(world):

@@ -100,6 +100,11 @@ async def test_a_mistaken_place_or_password_creates_no_repository(program, tmp_p
     assert await repository.open(create=True)  # one that exists
 
 
+async def test_the_advice_to_begin_the_clusters_backups_anew_names_their_place(program, tmp_path):
+    with pytest.raises(FailedPrecondition, match="anew: swarmlet backup enable '/my place'"):
+        await restic.Repository("/my place/volumes", SECRET, tmp_path).open_known("another")
+
+
 async def test_a_backup_secret_without_a_password_is_refused(node, program):
     with pytest.raises(FailedPrecondition, match="RESTIC_PASSWORD"):
         await back_up(node, secret=b"AWS_ACCESS_KEY_ID=a")

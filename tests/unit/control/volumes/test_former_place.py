@@ -1,0 +1,44 @@
+"""What becomes of the volumes' backups when the cluster's backups get another place."""
+
+import pytest
+from msgspec.structs import replace
+from swarmlet.control.cluster_backups import coverage
+from swarmlet.control.volumes import settings
+from swarmlet.errors import InvalidInput
+from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.records import CLUSTER_KEY
+from swarmlet.state.commands import DeleteService, SetClusterBackups
+
+from tests.unit.control.volumes.test_checks import YEARLY, back_up_all, saved, world
+
+__all__ = ["world"]
+
+COPY = replace(YEARLY, place="/new")
+EMPTY = replace(COPY, cluster_repository_id="c2", volumes_repository_id="v2")
+
+
+def test_a_volume_without_a_service_gets_the_commands_for_both_places(world):
+    world.ok(DeleteService(id="web"))
+    world.rest()
+    world.ok(SetClusterBackups(settings=EMPTY))
+    with pytest.raises(InvalidInput) as refusal:
+        settings.backup_spec(world.store, world.group(), {})
+    assert "--from /place/volumes --secret SECRET" in refusal.value.advice
+    for text in (" ".join(coverage.left_out(world.store)), refusal.value.advice):
+        assert text.endswith("swarmlet volume backup --to /new/volumes data")
+    advised = {labels.REPOSITORY.name: "/new/volumes"}
+    assert settings.backup_spec(world.store, world.group(), advised).secret_id == CLUSTER_KEY
+
+
+def test_a_volume_without_a_service_is_named_when_the_backups_begin_anew(world):
+    world.ok(DeleteService(id="web"))
+    world.rest()
+    world.ok(SetClusterBackups(settings=replace(EMPTY, place=YEARLY.place)))
+    assert "not backed up: data; no service uses it" in " ".join(coverage.left_out(world.store))
+
+
+def test_the_backups_of_a_volume_go_on_in_a_copy_of_their_place(world):
+    (before,) = world.group().backups
+    world.ok(SetClusterBackups(settings=COPY))
+    back_up_all(world)
+    assert saved(world)[-1].last == replace(before, repository="/new/volumes")
