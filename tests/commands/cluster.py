@@ -6,13 +6,15 @@ from contextlib import contextmanager
 import outcome
 import trio
 from greenlet import getcurrent, greenlet
+from swarmlet.cli.app import App
 
 from tests.fakes.api_server import Request
 from tests.sim.cluster.host import edges as host_edges
 from tests.sim.cluster.host.host import Host
 from tests.sim.cluster.laptop.blocking import EVENT_LOOP, wait
-from tests.sim.cluster.laptop.command import Command, Result
+from tests.sim.cluster.laptop.command import COMMAND, Command, Result
 from tests.sim.cluster.replacing import replaced
+from tests.sim.cluster.sites import Sites
 from tests.sim.cluster.story import SEEDS, WAIT_TIMEOUT, StoryWorld
 from tests.sim.cluster.world import simulate
 
@@ -52,6 +54,15 @@ class Cluster:
     def finish(self, command: Command) -> Result:
         self.until(lambda: command.has_ended, COMMAND_TIMEOUT)
         return command.result
+
+    @contextmanager
+    def app(self, on: str = "n1") -> Iterator[App]:
+        """An App for the test's own calls of a command's functions."""
+        token = COMMAND.set(self._command(on=on))
+        try:
+            yield App(self.machines[on].socket)
+        finally:
+            COMMAND.reset(token)
 
     def sent(self, route: str) -> list[Request]:
         """The requests of all commands to a route such as ``POST /secrets/create``."""
@@ -121,11 +132,12 @@ class _TestedWorld(StoryWorld):
     def __init__(self, *arguments, **options) -> None:
         super().__init__(*arguments, **options)
         self.checks.promises = {8}
+        self.sites = Sites()
 
     async def run(self) -> None:
         for machine in self.machines.values():
             machine.host = Host(machine)
-        with replaced(host_edges.replacements()):
+        with replaced(host_edges.replacements()), replaced(self.sites.replacements()):
             await super().run()
 
     async def check_end(self) -> None:

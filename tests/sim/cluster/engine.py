@@ -29,6 +29,7 @@ from trio.testing import memory_stream_pair
 from tests.fakes.fake_engine import FakeEngine, Refusal
 from tests.sim.cluster.container_logs import ContainerLogs
 from tests.sim.cluster.disk import Image, VolumeDisk
+from tests.sim.cluster.health_checks import run_health_checks
 from tests.sim.cluster.host.storage import CONTAINER_SIZE
 
 IMAGES = (
@@ -63,6 +64,8 @@ def read_writes(folder: Path) -> list[int]:
 
 def behaviour_of(container: dict) -> str:
     """The name of a container's image without its server, folders, tag and digest."""
+    if program := container.get("Program"):
+        return program
     return container["Image"].partition("@")[0].rpartition("/")[2].partition(":")[0]
 
 
@@ -111,6 +114,10 @@ class MachineEngine(FakeEngine):
         self.shutdown_seconds = (0, 3)
         #: Called before a container is created.
         self.on_create = None
+        #: By ``name:tag``: what an image's new containers do, in place of what its name says.
+        self.programs: dict[str, str] = {}
+        #: Each start and stop that it was asked for, as in ``("start", "web")``.
+        self.journal: list[tuple[str, str]] = []
         self.logs = ContainerLogs(self._now)
         self.disk = VolumeDisk(root)
         self.disk.sync_all()
@@ -235,17 +242,22 @@ class MachineEngine(FakeEngine):
         mounts = [m for m in container["HostConfig"].get("Mounts") or () if m["Type"] == "volume"]
         mounts = [mount for mount in mounts if mount.get("Source")]  # anonymous ones hold nothing
         for mount in mounts:
-            self.create_volume(mount["Source"], {})
+            labels = (mount.get("VolumeOptions") or {}).get("Labels") or {}
+            self.create_volume(mount["Source"], labels)
         container["Mounts"] = [
             {"Name": m["Source"], "Destination": m.get("Target"), "RW": not m.get("ReadOnly")}
             for m in mounts
         ]
         container["Image"], container["CreatedAt"] = body["Image"], trio.current_time()
+        container["Program"] = self.programs.get(body["Image"].partition("@")[0])
         self.machine.world.defaults.on_container_create(container)
         return answer
 
     def _start(self, container: dict) -> None:
         if not container["State"]["Running"]:
+            if behaviour_of(container) == "unstartable":
+                container["State"] |= {"ExitCode": 127, "Error": "exec: no such file or directory"}
+                raise Refusal(400, container["State"]["Error"])
             if ident := joined_container(container):
                 main = self.containers.get(ident)
                 if main is None or not main["State"]["Running"]:
@@ -259,9 +271,13 @@ class MachineEngine(FakeEngine):
             self.machine.world.checks.on_container_start(self.machine, container)
             self.machine.world.defaults.on_container_start(self.machine, container)
             self.machine.world.nursery.start_soon(self._work, container)
+            self.journal.append(("start", service_of(container)))
+            if container["Config"]["Healthcheck"]:
+                self.machine.world.nursery.start_soon(run_health_checks, self, container, listens)
 
     def _stopped(self, container: dict, code: int) -> None:
         if container["State"]["Running"]:
+            self.journal.append(("stop", service_of(container)))
             self.machine.world.checks.on_container_stop(self.machine, container)
             if self.machine.world.groups:
                 self.machine.world.groups.on_stop(self.machine, container)
