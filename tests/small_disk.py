@@ -41,8 +41,6 @@ class SmallDisk:
 @contextmanager
 def small_disk(path: Path):
     """Mount a disk at a path. Its copies in memory are removed with it."""
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
     path.mkdir(parents=True, exist_ok=True)
     options = f"size={SIZE},nr_inodes=1000"
     subprocess.run(["mount", "-t", "tmpfs", "-o", options, "small", path], check=True)

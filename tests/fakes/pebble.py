@@ -13,7 +13,9 @@ from pathlib import Path
 import pytest
 import trustme
 
-KNOT = shutil.which("knotd", path=f"{os.environ['PATH']}:/usr/sbin")
+from tests.needs import find_program
+
+KNOT = find_program("knotd")
 needs_pebble = pytest.mark.skipif(not shutil.which("pebble"), reason="needs pebble")
 
 

@@ -8,9 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.cases import few_of
 from tests.golden import interface
 from tests.golden.interface import REQUIRES
 from tests.releases import RELEASES, TODAY, unpacked
+
+pytestmark = pytest.mark.real  # it needs the git history
 
 Interface = dict[str, set[str]]
 
@@ -37,20 +40,14 @@ def interface_of(code: Path, *pages: Path) -> Interface:
     return parts
 
 
-@pytest.fixture(scope="module")
-def packages(tmp_path_factory) -> dict[str, Path]:
-    return {commit: unpacked(commit, tmp_path_factory.mktemp("release")) for commit in RELEASES}
-
-
-@pytest.fixture(scope="module")
-def current(packages) -> Interface:
-    return interface_of(TODAY, *packages.values())
-
-
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda commit: commit[:7])
-def interfaces(request, packages, current) -> tuple[Interface, Interface]:
+# The last release offers all that earlier ones did, or this test would have stopped it.
+@pytest.fixture(
+    scope="module", params=few_of(RELEASES, always=RELEASES[-1:]), ids=lambda commit: commit[:7]
+)
+def interfaces(request, tmp_path_factory) -> tuple[Interface, Interface]:
     """The interface of a release, and the current one."""
-    return interface_of(packages[request.param], packages[request.param]), current
+    release = unpacked(request.param, tmp_path_factory.mktemp("release"))
+    return interface_of(release, release), interface_of(TODAY, release)
 
 
 @pytest.mark.parametrize("part", PARTS)

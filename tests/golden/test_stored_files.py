@@ -5,7 +5,6 @@ releases before 0.3.0.
 """
 
 import json
-import shutil
 import tarfile
 from contextlib import closing
 from pathlib import Path
@@ -48,6 +47,7 @@ from tests.fakes.backend import FakeBackend
 from tests.fakes.engine import fake_engine
 from tests.fakes.images import digest_of
 from tests.golden.stored_files import LINES, NOTE, PASSPHRASE, SECRET, record_of
+from tests.needs import needs
 from tests.unit.api.http_client import ask
 
 VERSIONS = ("0.3.0", "0.4.0", "0.5.0")
@@ -57,7 +57,6 @@ ADMIN_SECRET = f"RESTIC_PASSWORD={PASSPHRASE}\n".encode()
 
 since_0_4 = pytest.mark.parametrize("stored", VERSIONS[1:], indirect=True)
 since_0_5 = pytest.mark.parametrize("stored", VERSIONS[2:], indirect=True)
-needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
 each_host = pytest.mark.parametrize("host", ["m1", "w1"])
 
 
@@ -244,7 +243,7 @@ def test_a_node_knows_which_images_the_cluster_has_pulled(stored):
 
 
 @since_0_5
-@needs_restic
+@needs("restic")
 async def test_a_place_keeps_its_state_its_manifest_and_its_images(stored, state, tmp_path):
     store = read_backup(state)
     repository = ClusterRepository(str(stored / "place"), ADMIN_SECRET, tmp_path / "cache")
@@ -265,7 +264,7 @@ async def test_a_place_keeps_its_state_its_manifest_and_its_images(stored, state
 
 
 @since_0_5
-@needs_restic
+@needs("restic")
 async def test_the_nodes_password_restores_a_volume_from_a_place(stored, state, tmp_path):
     store = read_backup(state)
     location = layout.volumes_repository(str(stored / "place"))
@@ -279,7 +278,7 @@ async def test_the_nodes_password_restores_a_volume_from_a_place(stored, state, 
 
 
 @since_0_5
-@needs_restic
+@needs("restic")
 async def test_a_recovery_begins_from_a_copy_of_a_place(stored, state):
     place = str(stored / "place")
     request = RecoveryRequest(source=place, secret=ADMIN_SECRET)

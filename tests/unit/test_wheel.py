@@ -29,8 +29,9 @@ def test_the_wheel_has_the_version_that_the_program_prints():
     assert tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"] == __version__
 
 
+@pytest.mark.real
 def test_a_build_keeps_the_time_of_its_commit_also_through_a_source_archive(tmp_path):
-    pytest.importorskip("setuptools")
+    pytest.importorskip("setuptools", reason="needs setuptools")
     checkout = tmp_path / "checkout"
     for name in ("setup.py", "swarmlet/__init__.py", "swarmlet/cli/machines/build_times.py"):
         (checkout / name).parent.mkdir(parents=True, exist_ok=True)
@@ -54,6 +55,7 @@ def test_a_build_keeps_the_time_of_its_commit_also_through_a_source_archive(tmp_
     assert not (checkout / "swarmlet/.times").exists()
 
 
+@pytest.mark.real  # it needs the git history
 @pytest.mark.parametrize("commit", RELEASES)
 def test_no_earlier_release_has_this_version(commit):
     """The version is how pip, doctor and the DNS server's supervisor detect an upgrade."""

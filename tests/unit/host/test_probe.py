@@ -5,13 +5,13 @@ import socket
 from pathlib import Path
 
 import msgspec
-import pytest
 from swarmlet.engine.client import Engine
 from swarmlet.host import probe
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.host.probe import parse_probe_output
 
 from tests.fakes.engine import Visit, fake_engine
+from tests.needs import needs
 
 
 async def engine_info(visit: Visit) -> None:
@@ -47,7 +47,7 @@ async def test_the_engine_is_asked_in_a_version_that_names_its_firewall_backend(
     assert facts.engine.firewall == "nftables"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="a network namespace needs root")
+@needs("root")
 async def test_the_kernel_test_accepts_the_rules_of_a_node(tmp_path):
     client = Engine(tmp_path / "none.sock")
     facts = await probe.gather_essential_facts(client, tmp_path)

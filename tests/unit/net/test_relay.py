@@ -21,6 +21,7 @@ from swarmlet.net.relay.listeners import RelayListener
 from swarmlet.net.relay.server import RelayServer
 from swarmlet.net.relay.supervisor import RelaySupervisor
 
+from tests.needs import needs
 from tests.small_disk import small_disk
 from tests.waiting import PATIENCE, eventually, eventually_async
 
@@ -31,7 +32,7 @@ def has_loopback() -> bool:
     return False
 
 
-pytestmark = pytest.mark.skipif(not has_loopback(), reason="needs IPv6")
+pytestmark = [pytest.mark.real, pytest.mark.skipif(not has_loopback(), reason="needs IPv6")]
 
 
 def tables(*ports: int, address: str = "::1") -> ForwardingTables:
@@ -165,6 +166,7 @@ async def test_relayed_clients_survive_a_daemon_restart_and_an_upgrade(directory
     await eventually(lambda: not Path(f"/proc/{first.pid}/fd/0").exists())
 
 
+@needs("root")
 async def test_the_relay_follows_changes_and_upgrades_on_a_read_only_disk(directory, task, port):
     with small_disk(directory) as disk:
         async with daemon(directory, tables(port)) as relay:

@@ -30,6 +30,7 @@ from swarmlet.net.dns.files import RECORD, TABLE, BadNameTable, NameTable
 from swarmlet.net.dns.supervisor import ResolverSupervisor
 from swarmlet.runtime import fallback, setbacks
 
+from tests.needs import needs
 from tests.small_disk import FAULTS, small_disk
 from tests.unit.net import dns_lab
 from tests.unit.net.clusters import large_service, replicas
@@ -208,6 +209,7 @@ async def test_a_replaced_resolver_exits_without_losing_a_query(tmp_path):
         assert second.poll() is None
 
 
+@pytest.mark.real  # not every kernel can do it
 async def test_the_resolver_gets_a_signal_whenever_its_table_file_is_replaced(tmp_path):
     with resolver._directory_changes(tmp_path) as changes, trio.fail_after(PATIENCE):
         if changes is None:
@@ -442,6 +444,7 @@ async def test_publish_times_out_if_the_resolver_cannot_start(
         assert trio.current_time() < 60
 
 
+@needs("root")
 async def test_dns_updates_reach_the_resolver_despite_disk_faults(tmp_path):
     port, counts = dns_lab.free_port(), itertools.count(2)
 
@@ -480,6 +483,7 @@ async def test_the_resolver_is_signalled_when_its_table_is_written_to_memory(tmp
         assert await anext(signals) == signal.SIGIO
 
 
+@needs("root")
 @pytest.mark.parametrize("fault", ["full", "read-only"])
 def test_a_new_resolver_stops_the_old_one_if_the_pid_file_cannot_be_written_to_disk(
     tmp_path, fault

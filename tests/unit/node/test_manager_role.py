@@ -195,7 +195,6 @@ def assert_is_worker(root: Path) -> None:
     assert {path.name for path in state.identity.directory.iterdir()} == {"node.pem", "ca.pem"}
 
 
-@pytest.mark.slow
 @with_and_without_autolock
 async def test_a_demotion_that_a_power_cut_interrupts_is_finished_at_the_next_start(
     tmp_path, unlock_key, autojump_clock
@@ -218,7 +217,6 @@ async def test_a_demotion_that_a_power_cut_interrupts_is_finished_at_the_next_st
     assert step > 10
 
 
-@pytest.mark.slow
 @with_and_without_autolock
 async def test_a_demotion_on_a_full_disk_is_finished_when_there_is_room(
     tmp_path, unlock_key, autojump_clock
@@ -238,7 +236,6 @@ async def test_a_demotion_on_a_full_disk_is_finished_when_there_is_room(
     assert step > 10
 
 
-@pytest.mark.slow
 @with_and_without_autolock
 async def test_power_cut_during_a_raft_reset_loses_neither_log_nor_private_key(
     tmp_path, unlock_key, autojump_clock

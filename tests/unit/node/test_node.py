@@ -42,6 +42,7 @@ from swarmlet.state.commands import FORMAT, Batch
 from swarmlet.state.store import Store
 
 from tests.fakes.identity import manager
+from tests.needs import needs
 from tests.sim.cluster.users import service_spec
 from tests.small_disk import small_disk
 from tests.unit.node.scenario import SETTLED, local_state, scenario, start, update
@@ -250,6 +251,7 @@ async def test_a_locked_manager_starts_and_delays_wrong_unlock_keys(tmp_path, au
         nursery.cancel_scope.cancel()
 
 
+@needs("root")
 async def test_a_node_with_a_read_only_disk_refuses_to_leave_before_it_stops_a_task(tmp_path):
     with small_disk(tmp_path) as disk, mock.patch.object(Agent, "abandon") as stop_tasks:
         manager(tmp_path / "identity")

@@ -14,6 +14,8 @@ from scripts.benchmarks.peers.nomad import agent_config
 from scripts.benchmarks.peers.steps import STEPS, CannotRunHere, Step
 from scripts.benchmarks.peers.table import NOMAD, SWARM, SWARMLET, Sample
 
+from tests.needs import needs
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -42,7 +44,7 @@ def test_podman_is_compared_with_the_peers_under_docker():
     assert last_row("memory", *sizes)[-1] == "0.50 × Docker Swarm"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs("root")
 def test_memory_that_processes_share_counts_once():
     data = b"x" * 50_000_000
     alone = memory.megabytes([os.getpid()])

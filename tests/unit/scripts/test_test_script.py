@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.needs import needs
+
 ROOT = Path(__file__).resolve().parents[3]
 
 MARKED = """
@@ -119,7 +121,7 @@ def test_two_tiers_at_once_are_refused(checkout):
 
 
 @pytest.mark.real
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs("root")
 def test_after_a_run_as_root_the_caches_belong_to_the_owner_of_the_checkout(checkout):
     os.chown(checkout, 1000, 1000)
     run_script(checkout, "--real", user=0)

@@ -16,10 +16,11 @@ from swarmlet.model.template_expansion import TemplateContext
 from swarmlet.rpc.core.messages import Assignment, Payloads
 
 from tests.fakes.fake_engine import FakeEngine
+from tests.needs import needs
 from tests.rig import running, task, wanting
 from tests.waiting import eventually
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
+pytestmark = needs("root")  # it sets file owners
 
 DATA = {"s1": b"secret one", "s2": b"secret two", "c1": b"config one"}
 

@@ -10,7 +10,9 @@ from swarmlet.agent.volumes import placing
 from swarmlet.agent.volumes.placing import FilePlacement, Owner
 from swarmlet.model.file_archives import MAX_PLACED, ArchiveEntry, EntryKind
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to give files their owners")
+from tests.needs import needs
+
+pytestmark = needs("root")  # to give files their owners
 
 
 @pytest.fixture

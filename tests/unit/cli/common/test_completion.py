@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import shutil
 import subprocess
 import sys
 import threading
@@ -18,6 +17,7 @@ from swarmlet.cli.main import cli as root
 from swarmlet.cli.tree import COMPLETING
 
 from tests.fakes import swarm
+from tests.needs import needs
 from tests.unit.cli.test_help import paths
 
 
@@ -136,8 +136,6 @@ def test_every_argument_has_completion_unless_it_is_free_text():
 
 
 def _shell(name: str, script: str, tmp_path: Path) -> list[str]:
-    if shutil.which(name) is None:
-        pytest.skip(f"needs {name}")
     program = tmp_path / "bin/swarmlet"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nexec {sys.executable} -m swarmlet "$@"\n')
@@ -195,11 +193,13 @@ def test_names_come_through_a_saved_ssh_context_without_a_question(tmp_path, mon
     assert (arguments[0], "BatchMode=yes" in arguments) == ("never", True)
 
 
+@needs("fish")
 def test_fish_script_completes_names_with_descriptions(tmp_path):
     script = "swarmlet completion fish | source; complete -C 'swarmlet service ps sh'"
     assert _shell("fish", script, tmp_path) == ["shop_web\t2/3 nginx:1.29"]
 
 
+@needs("zsh")
 def test_zsh_script_registers_the_completion(tmp_path):
     script = """
         autoload -U compinit && compinit -u

@@ -9,8 +9,10 @@ from swarmlet.cli.swarm_import import helper_program
 from swarmlet.cli.swarm_import.copying import FolderCopy, copy_all, copy_folder
 from swarmlet.cli.swarm_import.core.facts import ImportRecord
 
+from tests.needs import needs
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+
+@needs("root")
 def test_copy_keeps_owners_modes_links_holes_and_odd_names(folders, tmp_path):
     old, new = tmp_path / "old", tmp_path / "new"
     with (old / "sparse").open("wb") as file:

@@ -12,6 +12,7 @@ from swarmlet.cli.swarm_import.core.project import SOURCE, ProjectContainer
 from swarmlet.cli.swarm_import.project_definition import DefinitionReader
 from swarmlet.model.file_archives import read_archive
 
+from tests.needs import needs
 from tests.unit.cli.swarm_import.test_project_plan import details
 
 #: The project's folder on its machine. This one has no such folder.
@@ -149,7 +150,7 @@ def test_a_folder_that_is_only_read_is_data_if_it_cannot_travel(machine):
     assert data_paths(files) == ["huge", "noise"]
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+@needs("root")
 def test_a_key_that_only_another_user_reads_keeps_its_owner_as_data(machine):
     for name, mode in (("key", 0o600), ("certificate", 0o644)):
         os.chown(machine.write(name), 70, 70)

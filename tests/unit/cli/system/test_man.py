@@ -1,11 +1,11 @@
 """Man pages are generated from the help texts, and are valid roff."""
 
-import shutil
 import subprocess
 
 import pytest
 from swarmlet import __version__
 
+from tests.needs import needs
 from tests.unit.cli.test_help import paths
 
 
@@ -35,9 +35,8 @@ def test_man_page_has_the_summary_usage_and_examples_of_the_help(pages):
     assert ".EX\nswarmlet stack rm shop\n" in source
 
 
+@needs("groff")
 def test_groff_renders_all_man_pages_without_warnings(pages):
-    if shutil.which("groff") is None:
-        pytest.skip("needs groff")
     sources = sorted(map(str, pages.iterdir()))
     done = subprocess.run(
         ["groff", "-man", "-ww", "-z", "-Tutf8", *sources],

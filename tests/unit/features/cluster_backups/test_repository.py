@@ -1,6 +1,5 @@
 """The repository of states and images, with real restic."""
 
-import shutil
 import tempfile
 from pathlib import Path
 
@@ -13,8 +12,9 @@ from swarmlet.runtime import clock
 from swarmlet.runtime.polling import poll_until
 
 from tests.fakes.restic import create_repository
+from tests.needs import needs
 
-pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+pytestmark = needs("restic")
 
 MANIFEST = layout.BackupManifest(cluster_id="c1", version="0.5.0", taken="2026-03-01T03:00:00Z")
 

@@ -40,9 +40,10 @@ from swarmlet.state.commands import (
 from tests.fakes.nodes import NodeNetwork, feature_context, leader_context
 from tests.fakes.restic import add_key, create_repository
 from tests.fakes.world import a_secret, a_service
+from tests.needs import needs
 from tests.unit.manager.rig import NOW, Rig
 
-pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+pytestmark = needs("restic")
 
 SECRET = b"RESTIC_PASSWORD=of the admin\n"
 DIGEST = "sha256:" + "a" * 64

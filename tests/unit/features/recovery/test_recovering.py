@@ -34,12 +34,13 @@ from tests.fakes.nodes import feature_context, leader_context
 from tests.fakes.restic import add_key, create_repository
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_network, a_service
+from tests.needs import needs
 from tests.unit.api.http_client import ask
 from tests.unit.control.recovery.lost_cluster import LostCluster
 from tests.unit.control.recovery.test_recovery import changed
 from tests.unit.manager.rig import Rig
 
-pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+pytestmark = needs("restic")
 
 SECRET = b"RESTIC_PASSWORD=admin\n"
 LAYER = b"the only layer"

@@ -22,10 +22,10 @@ from swarmlet.state.commands import PutSecret
 
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_secret
+from tests.needs import needs
 from tests.unit.api.http_client import ask, connected
-from tests.unit.features.volumes.test_backups import needs_restic
 from tests.unit.features.volumes.test_route_guards import cluster
-from tests.unit.features.volumes.test_server import needs_root, put, server_of
+from tests.unit.features.volumes.test_server import put, server_of
 
 __all__ = ["cluster"]
 
@@ -90,7 +90,7 @@ async def read(cluster, path, **query):
     return await ask(cluster.api, "GET", f"/swarmlet/volumes/data/archive?{query}")
 
 
-@needs_restic
+@needs("restic")
 async def test_a_path_of_a_backup_comes_as_an_archive_with_nothing_else(cluster, tmp_path):
     data = cluster.engines["n1"].folder()
     odd = r"-a [1]*\t.txt"
@@ -112,7 +112,7 @@ async def test_a_path_of_a_backup_comes_as_an_archive_with_nothing_else(cluster,
     assert not work_folders(cluster)
 
 
-@needs_restic
+@needs("restic")
 async def test_reading_a_file_of_a_recreated_volume_needs_the_id_of_a_backup(cluster, tmp_path):
     put(cluster.engines["n1"].folder() / "top", "old")
     earlier = await back_up(cluster, tmp_path)
@@ -254,7 +254,7 @@ async def test_the_volumes_in_the_archive_of_a_backup_are_restored_together(clus
     assert "has the volumes data, other, wal" in (await upload(cluster, archive, "new")).message
 
 
-@needs_root
+@needs("root", "rsync")
 @pytest.mark.parametrize(
     ("present", "entries", "expected"),
     [
@@ -270,7 +270,7 @@ async def test_the_service_can_write_to_uploaded_files(cluster, present, entries
     assert {path.stat().st_uid for path in (folder, *folder.rglob("*"))} == {expected}
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_files_of_several_users_keep_them_and_the_top_stays_as_it_was(cluster):
     present = cluster.engines["n1"].folder()
     os.chown(present, 33, 33)

@@ -21,9 +21,8 @@ from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.runtime.clock import SECOND, wall_clock
 
+from tests.needs import needs
 from tests.unit.features.volumes.test_server import FolderEngine, put, server_of
-
-needs_restic = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
 
 
 class Node:
@@ -91,7 +90,7 @@ def with_restic(change):
     return mock.patch.object(restic.Repository, "run", changed)
 
 
-@needs_restic
+@needs("restic")
 @pytest.mark.parametrize("pause", [True, False])
 async def test_a_snapshot_that_restic_saved_with_errors_is_no_backup(node, pause):
     async def read_error(argv, run):
@@ -107,7 +106,7 @@ async def test_a_snapshot_that_restic_saved_with_errors_is_no_backup(node, pause
     assert (await node.listed(), await node.restored()) == ([good], "one")
 
 
-@needs_restic
+@needs("restic")
 async def test_a_node_never_creates_the_repository_of_the_clusters_backups(node):
     """The admin's password would not open it."""
     common = node._common(is_new=True)
@@ -117,7 +116,7 @@ async def test_a_node_never_creates_the_repository_of_the_clusters_backups(node)
     assert not node.repository.exists()
 
 
-@needs_restic
+@needs("restic")
 async def test_a_backup_is_confirmed_despite_the_stale_lock_of_a_lost_node(node):
     async def locked(argv, run):
         if argv[0] in {"tag", "forget"}:
@@ -131,7 +130,7 @@ async def test_a_backup_is_confirmed_despite_the_stale_lock_of_a_lost_node(node)
     assert len(list((node.repository / "snapshots").iterdir())) == 1
 
 
-@needs_restic
+@needs("restic")
 @pytest.mark.parametrize("pause", [True, False])
 async def test_mmap_writes_reach_the_next_backup(node, pause):
     with node.file.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
@@ -148,7 +147,7 @@ async def test_mmap_writes_reach_the_next_backup(node, pause):
     assert await node.restored() == "two"
 
 
-@needs_restic
+@needs("restic")
 async def test_a_repository_that_vanished_or_was_replaced_is_an_error(node):
     await node.back_up(pause=False)
     first = node.last
@@ -162,7 +161,7 @@ async def test_a_repository_that_vanished_or_was_replaced_is_an_error(node):
         await node.back_up()
 
 
-@needs_restic
+@needs("restic")
 async def test_retention_spares_the_verified_backup_and_those_of_an_earlier_volume(node):
     earlier = (await node.back_up(pause=False)).record.backup_id
     node.last = None
@@ -181,7 +180,7 @@ async def start_empty(node):
     return earlier
 
 
-@needs_restic
+@needs("restic")
 async def test_the_backups_of_a_new_volume_are_not_restored_on_a_guess_until_it_is_accepted(node):
     earlier = await start_empty(node)
     for _ in range(2):
@@ -197,7 +196,7 @@ async def test_the_backups_of_a_new_volume_are_not_restored_on_a_guess_until_it_
     assert await node.listed() == [earlier, accepted.record.backup_id]
 
 
-@needs_restic
+@needs("restic")
 async def test_the_backup_of_a_new_volume_is_marked_also_while_the_repository_is_locked(node):
     async def locked(argv, run):
         if argv[0] in {"tag", "forget"}:
@@ -211,7 +210,7 @@ async def test_the_backup_of_a_new_volume_is_marked_also_while_the_repository_is
         await node.fetch()
 
 
-@needs_restic
+@needs("restic")
 async def test_a_recreated_volumes_backup_does_not_expire_those_of_the_old_volume(node):
     earlier = (await node.back_up(pause=False)).record.backup_id
     node.new_since = {"data": wall_clock()}
@@ -225,7 +224,7 @@ def test_backups_of_a_discarded_new_volume_do_not_expire_those_of_the_old_one():
     assert expiry.expired(listed, ["a"], Retention(last=2), 0) == set()
 
 
-@needs_restic
+@needs("restic")
 async def test_a_manual_backup_names_the_backups_that_it_removes(node):
     first = await node.back_up(pause=False, keep=1)
     second = await node.back_up(pause=False, keep=1)
@@ -265,7 +264,7 @@ def test_a_backup_that_is_the_last_one_of_another_volume_does_not_expire():
     assert expiry.expired(listed, ["a"], Retention(last=1), 0) == {"0", "2"}
 
 
-@needs_restic
+@needs("restic")
 async def test_a_restore_can_rename_volumes_and_warns_of_those_left_out(node):
     await node.engine.create_volume("wal", {})
     await node.back_up(names=("data", "wal"), pause=False)
@@ -274,7 +273,7 @@ async def test_a_restore_can_rename_volumes_and_warns_of_those_left_out(node):
     assert "volume wal was saved with it" in reply.warnings[0]
 
 
-@needs_restic
+@needs("restic")
 @pytest.mark.parametrize("free", [1 << 40, 2 * files.RESERVE + (1 << 20)], ids=["room", "no room"])
 async def test_sparse_files_stay_sparse_after_a_restore(node, free, monkeypatch):
     name = "odd [name]*"
@@ -288,7 +287,7 @@ async def test_sparse_files_stay_sparse_after_a_restore(node, free, monkeypatch)
     assert (restored.stat().st_blocks < 4096, restored.stat().st_mtime_ns) == (True, 1)
 
 
-@needs_restic
+@needs("restic")
 async def test_a_backup_to_a_store_that_never_answers_times_out(node, monkeypatch):
     monkeypatch.setattr(restic, "FIRST_TIMEOUT", 0.5)
     secret = b"RESTIC_PASSWORD=x\nAWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b"
@@ -388,7 +387,7 @@ def test_an_anonymous_image_volume_below_a_managed_volume_causes_a_warning(
     assert any(path in text for text in hidden_data_warnings(container, ["data"])) is is_hidden
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
+@needs("root")  # it sets file owners
 @pytest.mark.parametrize("place", ["repository", "1.tar"])
 async def test_an_empty_volume_is_restored_with_its_owner_and_mode(node, place, tmp_path):
     """PostgreSQL does not start in a folder that is another user's, or open to all."""

@@ -2,7 +2,6 @@
 
 import json
 import os
-import shutil
 from contextlib import asynccontextmanager
 from unittest import mock
 
@@ -15,12 +14,13 @@ from swarmlet.features.volumes.node import capture, clones, files, quiesce
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.runtime.clock import SECOND
 
+from tests.needs import needs
 from tests.unit.features.volumes.test_backups import node
-from tests.unit.features.volumes.test_server import change, contents, fill, needs_root, put
+from tests.unit.features.volumes.test_server import change, contents, fill, put
 
 __all__ = ["node"]
 
-pytestmark = pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+pytestmark = needs("restic")
 
 
 class Task:
@@ -80,7 +80,7 @@ def leave_room(monkeypatch, size):
     monkeypatch.setattr(files, "free_space", mock.AsyncMock(return_value=files.RESERVE + size))
 
 
-@needs_root
+@needs("root", "rsync")
 @pytest.mark.parametrize("place", ["repository", "1.tar"])
 async def test_a_backup_has_the_files_as_of_the_pause_and_runs_no_program_during_it(
     node, task, place, tmp_path

@@ -1,7 +1,6 @@
 """Clones of volumes, on file systems that have reflinks."""
 
 import os
-import shutil
 import subprocess
 from contextlib import nullcontext
 from random import Random
@@ -13,17 +12,18 @@ from swarmlet.features.volumes.node import clones, files, quiesce
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import requests as rpc
 
+from tests.needs import needs
 from tests.unit.features.volumes.test_backups import Node
 from tests.unit.features.volumes.test_server import FolderEngine, change, contents, fill, put
 
 BLOCK = 4096
 
 
-@pytest.fixture(params=["xfs", "btrfs"])
+@pytest.fixture(
+    params=[pytest.param(name, marks=needs("root", f"mkfs.{name}")) for name in ("xfs", "btrfs")]
+)
 def disk(request, tmp_path):
     mkfs = f"mkfs.{request.param}"
-    if os.geteuid() != 0 or not shutil.which(mkfs):
-        pytest.skip(f"needs root and {mkfs}")
     image, disk = tmp_path / "image", tmp_path / "disk"
     disk.mkdir()
     image.touch()

@@ -13,7 +13,10 @@ from swarmlet.features.volumes.node import commands, files, verification
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
 
+from tests.needs import needs
 from tests.unit.features.volumes.test_server import FolderEngine, server_of
+
+pytestmark = needs("busybox", "dash")
 
 #: The programs of each image, besides TOOLS.
 IMAGES = {
@@ -39,7 +42,7 @@ class ShellEngine(FolderEngine):
         (root / "bin").mkdir()
         programs = {name: name for name in TOOLS} | IMAGES[image]
         for name, program in programs.items():
-            (root / "bin" / name).symlink_to(shutil.which(program) or pytest.skip(program))
+            (root / "bin" / name).symlink_to(shutil.which(program))
 
     async def execute(self, container, argv):
         start = {"cwd": self.folder(), "env": {"PATH": str(self.root / "bin")}}

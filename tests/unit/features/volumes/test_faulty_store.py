@@ -18,11 +18,13 @@ from swarmlet.model.volumes.checks import SHARES
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND
 
+from tests.cases import few_of
 from tests.fakes.s3 import Fault, Misbehaviour, serving
+from tests.needs import needs
 from tests.unit.features.volumes.store_rig import SECRET, Rig, contents
-from tests.unit.features.volumes.test_backups import needs_restic, with_restic
+from tests.unit.features.volumes.test_backups import with_restic
 
-pytestmark = needs_restic
+pytestmark = needs("restic")
 
 REFUSES, FAILS, STALLS, CUTS, LOSES, DENIES = Misbehaviour
 
@@ -49,6 +51,14 @@ FAULTS += [
     for method in ("LIST", "GET")
     for part in ("snapshots", "index", "data")
     for misbehaviour in (REFUSES, CUTS)
+]
+#: Each misbehaviour, where it is most likely to cost data.
+SAMPLE = [
+    *((LOSES, "PUT", part, "from the start") for part in ("data", "index", "snapshots")),
+    (FAILS, "DELETE", "index", "from the start"),
+    (STALLS, "PUT", "data", "from the start"),
+    (REFUSES, "GET", "snapshots", "from the prune"),
+    (CUTS, "LIST", "snapshots", "from the prune"),
 ]
 
 
@@ -104,7 +114,7 @@ async def add_backup(rig, name):
 # --- every request, every fault -------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("misbehaviour", "method", "part", "when"), FAULTS)
+@pytest.mark.parametrize(("misbehaviour", "method", "part", "when"), few_of(FAULTS, always=SAMPLE))
 async def test_each_good_backup_restores_after_a_fault_or_a_check_names_it(
     empty, misbehaviour, method, part, when
 ):

@@ -28,12 +28,12 @@ from swarmlet.rpc.channel import ConnectionLost
 from swarmlet.rpc.core.messages import Peer
 
 from tests.fakes.nodes import NodeNetwork
+from tests.needs import needs
 from tests.small_disk import small_disk
-from tests.unit.features.volumes.test_server import FolderEngine, needs_root, pair, put, server_of
+from tests.unit.features.volumes.test_server import FolderEngine, pair, put, server_of
 
 __all__ = ["pair"]
 
-needs_rsync = pytest.mark.skipif(not shutil.which("rsync"), reason="needs rsync")
 
 NAMES = ("data",)
 
@@ -163,6 +163,7 @@ async def test_a_cleanup_leaves_a_reader_an_empty_volume_without_a_stamp(node, s
         await node.remove()
 
 
+@needs("root")
 async def test_a_volume_on_a_full_disk_can_be_emptied(tmp_path):
     with small_disk(tmp_path / "disk") as disk:
         put(file := disk.path / "_data/file", "moved")
@@ -173,7 +174,7 @@ async def test_a_volume_on_a_full_disk_can_be_emptied(tmp_path):
         assert (file.exists(), await read_stamp(file.parent)) == (False, 0)
 
 
-@needs_rsync
+@needs("rsync")
 async def test_a_move_is_refused_while_a_container_uses_a_same_named_volume_on_the_target(node):
     node.engine.mount("running", is_task=False)
     await node.handle(rpc.ReceiveVolumes, source="b", keep=(), installs=False)
@@ -181,7 +182,7 @@ async def test_a_move_is_refused_while_a_container_uses_a_same_named_volume_on_t
         await node.handle(rpc.ReceiveVolumes, source="b", keep=(), installs=True)
 
 
-@needs_rsync
+@needs("rsync")
 @pytest.mark.parametrize(("final", "is_task"), [(False, False), (True, True)])
 async def test_a_volume_move_is_refused_while_a_running_container_uses_the_source(
     node, tmp_path, nursery, final, is_task
@@ -286,7 +287,7 @@ async def test_a_snapshot_that_is_still_being_written_is_not_listed_as_complete(
 # --- transfers ------------------------------------------------------------------------------------
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_a_cleanup_keeps_the_data_of_a_volume_that_was_copied_but_not_moved(pair):
     await pair.send(1, final=True)
     clean = rpc.CleanVolumes(names=NAMES, attempt=2, volumes=NAMES, moved_as=0, keep=())
@@ -294,7 +295,7 @@ async def test_a_cleanup_keeps_the_data_of_a_volume_that_was_copied_but_not_move
     assert [path.read_text() for path in pair.source.root.glob("volumes/*/_data/file")] == ["one"]
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_all_files_are_sent_again_after_a_restart_of_the_target(pair):
     await pair.send(1, final=False)
     put(pair.snapshot("incoming") / "file", "\0\0\0")  # a power cut: same size and time
@@ -303,7 +304,7 @@ async def test_all_files_are_sent_again_after_a_restart_of_the_target(pair):
     assert (pair.snapshot(2) / "file").read_text() == "one"
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_a_snapshot_is_not_completed_if_rsync_fails(pair, monkeypatch):
     run = files.run
 
@@ -318,7 +319,7 @@ async def test_a_snapshot_is_not_completed_if_rsync_fails(pair, monkeypatch):
     assert not pair.snapshot(1).exists()
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_a_copy_is_refused_before_its_pause_if_the_changes_take_longer_to_send(
     pair, monkeypatch
 ):
@@ -338,7 +339,7 @@ async def test_a_transfer_that_no_manager_announced_does_not_raise_the_fencing_t
     assert VolumeLedger(pair.target.root / "volumes.json").attempts == {}
 
 
-@needs_rsync
+@needs("rsync")
 async def test_a_transfer_step_that_waited_while_its_snapshot_was_completed_is_refused(
     pair, monkeypatch
 ):
@@ -419,7 +420,7 @@ def test_retention_counts_and_deletes_only_the_backups_of_its_own_volume(saved, 
     assert expiry.expired(listed, ["a", "b"], Retention(last=2), since) == expired
 
 
-@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+@needs("restic")
 async def test_retention_deletes_an_expired_backup_but_no_snapshot_of_another_program(
     node, tmp_path
 ):
@@ -573,7 +574,7 @@ async def test_a_backup_fails_if_the_host_writes_during_its_pause(node, monkeypa
     assert not node.archive.exists()
 
 
-@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+@needs("restic")
 async def test_a_restore_takes_the_named_backup_and_no_other(node, tmp_path):
     backup = BackupSpec(repository=str(tmp_path / "restic"), pause=False)
     fields = {"secret": b"RESTIC_PASSWORD=x", "container": "", "max_pause": 60}

@@ -10,7 +10,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import restic
 from swarmlet.model.volumes.backup_secrets import CA_KEY, format_backup_secret, parse_backup_secret
 
-from tests.unit.features.volumes.test_backups import needs_restic
+from tests.needs import needs
 
 KEYS = b"RESTIC_PASSWORD=x\nAWS_ACCESS_KEY_ID=a\nAWS_SECRET_ACCESS_KEY=b\nAWS_DEFAULT_REGION=r\n"
 CA = trustme.CA()
@@ -71,14 +71,14 @@ def bucket(monkeypatch):
         server.shutdown()
 
 
-@needs_restic
+@needs("restic")
 async def test_restic_reaches_a_server_whose_ca_is_in_the_secret(bucket, tmp_path):
     other = trustme.CA().cert_pem.bytes()
     with pytest.raises(restic.RepositoryMissing):
         await restic.Repository(bucket, KEYS + other + PEM, tmp_path).open(create=False)
 
 
-@needs_restic
+@needs("restic")
 async def test_a_server_with_another_ca_is_not_taken_for_a_missing_repository(bucket, tmp_path):
     other = trustme.CA().cert_pem.bytes()
     with pytest.raises(FailedPrecondition, match=r"not trusted .* add the CA's certificate"):

@@ -23,8 +23,7 @@ from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.runtime.clock import SECOND, wall_clock
 
 from tests.fakes.nodes import NodeNetwork, feature_context
-
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: rsync runs in a chroot")
+from tests.needs import needs
 
 NAMES = ("data",)
 
@@ -156,7 +155,7 @@ def change(root):
     (root / "mode").chmod(0o600)
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_a_snapshot_is_exact_and_leaves_the_previous_one_unchanged(pair):
     fill(pair.data)
     first = contents(pair.data)
@@ -170,7 +169,7 @@ async def test_a_snapshot_is_exact_and_leaves_the_previous_one_unchanged(pair):
     assert (pair.snapshot(3) / "idle").samefile(pair.snapshot(2) / "idle")
 
 
-@needs_root
+@needs("root", "rsync")
 async def test_mmap_writes_reach_the_next_snapshot(pair):
     with (pair.data / "file").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         mapped[:] = b"two"
@@ -180,7 +179,7 @@ async def test_mmap_writes_reach_the_next_snapshot(pair):
     assert (pair.snapshot(2) / "file").read_text() == "six"
 
 
-@needs_root
+@needs("root", "rsync")
 @pytest.mark.parametrize("written_since", [False, True])
 async def test_the_source_of_a_move_is_deleted_only_if_unchanged_since(pair, written_since):
     await pair.send(1, final=True)
@@ -232,7 +231,7 @@ async def test_a_crashed_install_can_be_repeated_and_keeps_the_earlier_data(pair
     assert VolumeLedger(pair.source.root / "volumes.json").protected == set(pair.source.labels)
 
 
-@pytest.mark.skipif(not shutil.which("restic"), reason="needs restic")
+@needs("restic")
 async def test_the_last_backup_is_restored_though_an_earlier_one_is_dated_in_the_future(pair):
     backup = BackupSpec(repository=f"{pair.target.root}/restic", pause=False)
     common = {"names": NAMES, "backup": backup, "secret": b"RESTIC_PASSWORD=x"}

@@ -9,9 +9,10 @@ from unittest import mock
 import pytest
 from swarmlet.features.volumes.node import files, stage
 
+from tests.needs import needs
 from tests.unit.features.volumes.test_server import change, contents, fill, put
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root: it sets file owners")
+pytestmark = needs("root")  # it sets file owners
 
 
 @pytest.fixture

@@ -11,6 +11,7 @@ from swarmlet.net.plan.links import LinkChanges
 from swarmlet.net.plan.routing import host_sysctls
 from swarmlet.runtime import fallback
 
+from tests.needs import needs
 from tests.small_disk import small_disk
 
 #: The errors of ``ip -force -batch -`` (iproute2 6.1) for objects that no longer exist.
@@ -84,6 +85,7 @@ def test_a_sysctl_timeout_above_the_planned_minimum_is_not_drift(
     assert (read.items() <= host_sysctls().items()) == is_planned
 
 
+@needs("root")
 async def test_host_settings_are_changed_and_restored_without_a_writable_disk(
     tmp_path, sysctl, monkeypatch
 ):

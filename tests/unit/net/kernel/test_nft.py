@@ -1,6 +1,5 @@
 """The nftables client: recovery after an error, and the release of its socket and its cache."""
 
-import ctypes.util
 import errno
 import os
 import shutil
@@ -16,6 +15,8 @@ from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.kernel.nft import Nft
 from swarmlet.net.plan.netlink import HEADER
 from swarmlet.net.plan.ruleset import IP_TABLE, AddRule, ChainCommand, Dnat
+
+from tests.needs import needs
 
 COMMANDS = [ChainCommand("flush", IP_TABLE, "v_s_n")]
 
@@ -67,10 +68,9 @@ async def test_a_port_out_of_range_is_left_to_libnftables_to_refuse():
     assert "dnat to 10.1.0.9:70000" in client.run.call_args.args[0]
 
 
+@needs("nft")
 async def test_a_discarded_client_leaks_no_socket():
     """Each run of ``doctor`` in the daemon creates a client."""
-    if not ctypes.util.find_library("nftables"):
-        pytest.skip("needs libnftables")
 
     async def count_descriptors() -> int:
         try:
@@ -104,10 +104,8 @@ trio.run(main)
 """
 
 
-@pytest.mark.netns
+@needs("root", "nft")
 def test_library_keeps_no_cache_of_the_tables():
-    if not ctypes.util.find_library("nftables") or os.geteuid() != 0:
-        pytest.skip("needs libnftables and root")
     command = ["unshare", "--net", sys.executable, "-c", CACHE_SCRIPT]
     assert int(subprocess.run(command, capture_output=True, check=True).stdout) < 1 << 20
 
@@ -135,15 +133,13 @@ UPGRADE = (
 )
 
 
-@pytest.mark.netns
+@needs("root", "nft")
 @pytest.mark.parametrize(
     ("prepare", "programs"),
     [("pass", []), (MANY_FILES, ["nft", "nft"]), (UPGRADE, ["nft", "nft"])],
     ids=["as usual", "with many open files", "after an upgrade of nftables"],
 )
 def test_the_program_takes_the_place_of_a_library_that_could_crash(prepare, programs, tmp_path):
-    if not ctypes.util.find_library("nftables") or os.geteuid() != 0:
-        pytest.skip("needs libnftables and root")
     library = shutil.copy(nft._load_library().path, tmp_path / nft.LIBRARY)
     script = PROGRAMS_SCRIPT.format(prepare=prepare)
     command = ["unshare", "--net", sys.executable, "-c", script, library]

@@ -1,6 +1,5 @@
 """The trial of a setting with the installed lego, and the choice between programs."""
 
-import shutil
 from types import SimpleNamespace
 from unittest import mock
 
@@ -17,8 +16,9 @@ from swarmlet.model.https.acme_settings import OFFICIAL_LEGO, LegoVerdict
 from swarmlet.runtime.clock import wall_clock
 
 from tests.fakes.nodes import feature_context
+from tests.needs import needs
 
-pytestmark = pytest.mark.skipif(not shutil.which("lego"), reason="needs lego")
+pytestmark = needs("lego")
 
 USABLE = DnsProvider("rfc2136", {"RFC2136_NAMESERVER": "127.0.0.1:1"})
 

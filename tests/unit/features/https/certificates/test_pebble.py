@@ -1,7 +1,6 @@
 """Orders at Pebble on loopback, with leaders that are lost at each step."""
 
 import re
-import shutil
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
@@ -11,11 +10,12 @@ from swarmlet.features.https.certificates import orderer
 from swarmlet.features.https.certificates.acme_client import AcmeSession
 from swarmlet.runtime.clock import wall_clock
 
-from tests.fakes.pebble import KNOT, needs_pebble, run_knot, run_pebble
+from tests.fakes.pebble import run_knot, run_pebble
+from tests.needs import needs
 from tests.unit.features.https.certificates.rig import CertificateRig
 from tests.waiting import eventually
 
-pytestmark = needs_pebble
+pytestmark = needs("pebble")
 
 HOST = "shop.example.com"
 HMAC_KEY = "c3dhcm1sZXQgdGVzdHMgYmluZCB3aXRoIHRoaXMga2V5"
@@ -156,7 +156,7 @@ async def test_untrusted_server_and_missing_binding_are_reported_and_corrected(c
         await rig.wait_state(HOST)
 
 
-@pytest.mark.skipif(not (KNOT and shutil.which("lego")), reason="needs lego and knot")
+@needs("lego", "knotd")
 async def test_wildcard_gets_its_certificate_by_dns_once_the_key_is_right(cluster, tmp_path):
     wildcard, wrong_key = "*.example.com", HMAC_KEY.swapcase()
     binding = {"externalAccountBindingRequired": True, "externalAccountMACKeys": {"k1": HMAC_KEY}}

@@ -1,7 +1,6 @@
 """A real HAProxy under its controller, with small HTTP servers on loopback as its tasks."""
 
 import json
-import os
 import socket
 import ssl
 from contextlib import asynccontextmanager, suppress
@@ -9,14 +8,13 @@ from functools import partial
 from typing import NamedTuple
 
 import h11
-import pytest
 import trio
 import trio.testing
 import trustme
 from msgspec.structs import replace
 from swarmlet.features.https.proxy.controller import ProxyController
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
-from swarmlet.features.https.proxy.haproxy import find_haproxy, this_host
+from swarmlet.features.https.proxy.haproxy import this_host
 from swarmlet.model.forwarding import (
     Attachment,
     ForwardingTables,
@@ -29,11 +27,6 @@ from swarmlet.model.https.routes import RouteRecord
 from swarmlet.net.plan.topology import Topology
 
 from tests.waiting import PATIENCE, eventually
-
-NEEDS_HAPROXY = [
-    pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
-    pytest.mark.skipif(os.geteuid() != 0, reason="needs root"),
-]
 
 CUT_ANSWER = (
     b"HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\n"

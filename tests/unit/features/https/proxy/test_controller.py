@@ -13,11 +13,11 @@ from swarmlet.features.https.proxy import controller, haproxy
 from swarmlet.model.forwarding import Reachability
 from swarmlet.runtime import protection, setbacks
 
+from tests.needs import needs
 from tests.small_disk import FAULTS, small_disk
-from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
 from tests.waiting import eventually
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 
 @pytest.fixture(autouse=True)

@@ -10,10 +10,10 @@ from swarmlet.model.forwarding import NetworkPolicy
 from swarmlet.model.https.options import password_digests
 from swarmlet.model.network_policies.labels import FROM
 
-from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.needs import needs
 from tests.unit.features.https.proxy.test_requests import values
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 INSIDE = "127.0.0.9"
 

@@ -8,10 +8,10 @@ from swarmlet.model.https.http2 import offers_http2
 from swarmlet.model.https.settings import HEALTH_PATH
 from swarmlet.runtime.clock import SECOND
 
-from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.needs import needs
 from tests.waiting import PATIENCE, eventually
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 A_DAY = 86_400.0
 

@@ -10,10 +10,11 @@ from swarmlet.features.https.proxy.core import config
 from swarmlet.model.https.headers import header_label
 from swarmlet.model.https.older_options import readable_by_0_4
 
-from tests.unit.features.https.proxy.rig import CA, NEEDS_HAPROXY
+from tests.needs import needs
+from tests.unit.features.https.proxy.rig import CA
 from tests.unit.features.https.proxy.test_requests import values
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 OTHER_CLIENT = "127.0.0.9"
 

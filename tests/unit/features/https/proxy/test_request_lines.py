@@ -5,10 +5,10 @@ import time
 
 from swarmlet.features.https.proxy import haproxy, request_reader
 
-from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.needs import needs
 from tests.waiting import eventually
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 
 async def texts(rig, count):

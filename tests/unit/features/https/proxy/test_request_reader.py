@@ -14,10 +14,10 @@ from swarmlet.features.https.proxy.core import request_meter
 from swarmlet.obs import exposition
 from swarmlet.rpc.core.messages import RequestReport
 
-from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.needs import needs
 from tests.waiting import eventually, eventually_async
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 CANARY = [("x-try", "yes")]
 

@@ -10,10 +10,11 @@ import pytest
 import trio
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
 
-from tests.unit.features.https.proxy.rig import CA, NEEDS_HAPROXY, pem_for
+from tests.needs import needs
+from tests.unit.features.https.proxy.rig import CA, pem_for
 from tests.waiting import eventually
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 
 def values(reply, name):

@@ -7,10 +7,10 @@ from urllib.parse import quote, unquote
 
 import pytest
 
-from tests.unit.features.https.proxy.rig import NEEDS_HAPROXY
+from tests.needs import needs
 from tests.unit.features.https.proxy.test_guards import INSIDE, SPELLINGS
 
-pytestmark = NEEDS_HAPROXY
+pytestmark = needs("root", "haproxy")
 
 FILE_NAMES = (
     *("50%10.txt", "a;b 100%.txt", "Icon\r", "100% of 50%ab.txt", "x%20y 5%.pdf", "two\nlines"),
