@@ -264,6 +264,20 @@ def after_backup(
     return after_use(view, check, found, needs_check=needs_check or bool(check.failures))
 
 
+def after_failed_read(
+    view: StoreView, name: str, repository: str, found: Damage
+) -> PutRepositoryCheck | None:
+    """The command that records the damage of a volume's usual repository; None for another."""
+    if view.format < formats.V0_6:
+        return None
+    group = view.volumes.get(name)
+    record = group.backup_record(repository) if group else None
+    if group is None or record is None or record != usual_record(view, group):
+        return None
+    check = check_of(view, record.repository, record.repository_id)
+    return PutRepositoryCheck(check=after_use(view, check, found, needs_check=True))
+
+
 def conclude(
     view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply, now: Instant
 ) -> list[AnyCommand]:

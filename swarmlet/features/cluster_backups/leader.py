@@ -188,6 +188,7 @@ class StateSaver(LeaderTask):
             await repository.open_known(settings.cluster_repository_id)
             states = await repository.states()
             succession.require_own_place(view, self._leader.generation, states)
+            await place.require_admin_key(settings)
             order = replace(order, unexpired=timing.unexpired(check, remembered, states))
             found = await damage.check(repository, order, place.work_folder, tag=CLUSTER_TAG)
         except FAILURES as exc:

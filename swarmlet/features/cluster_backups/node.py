@@ -168,7 +168,12 @@ class BackupPlace(NodePart):
             await self._require_no_other_cluster(states, new.place)
         generation = self._context.leading()[1].generation
         succession.require_own_place(self._view(), generation, await states.states())
-        volumes_id = await _open_as_admin(volumes, new.volumes_repository)
+        try:
+            volumes_id = await _open_as_admin(volumes, new.volumes_repository)
+        except WrongBackupPassword:
+            if old is None or not await self._replace_lost_admin_key(new, old):
+                raise
+            volumes_id = await _open_as_admin(volumes, new.volumes_repository)
 
         # Always the same for a repository: restic tries only 20 keys, so they must not pile up.
         password = await files.in_own_thread(
@@ -186,6 +191,33 @@ class BackupPlace(NodePart):
             cluster_repository_id=cluster_id,
             volumes_repository_id=volumes_id,
         )
+
+    async def _replace_lost_admin_key(self, new: ClusterBackups, old: ClusterBackups) -> bool:
+        """Let the admin's password open the volumes' repository again, if that of nodes does."""
+        if new.password != old.password:
+            return False  # a mistyped password must not get a key
+        secret = old.reached_at(new.place, new.secret).volumes_secret
+        as_node = Repository(new.volumes_repository, secret, self._root / "cache")
+        as_node.lost_hosts = checks.lost_hosts(self._view(), clock.wall_clock())
+        try:
+            await as_node.add_password(new.password)
+        except WrongPassword:
+            return False
+        return True
+
+    async def require_admin_key(self, settings: ClusterBackups) -> None:
+        """Raise WrongPassword if the admin's password does not open the volumes' repository.
+
+        Nodes have a key of their own, so their checks do not miss this one.
+        """
+        secret = exact(settings.secret)
+        volumes = Repository(settings.volumes_repository, secret, self._root / "cache")
+        try:
+            await volumes.open_known(settings.volumes_repository_id)
+        except WrongPassword:
+            raise
+        except FailedPrecondition:
+            return  # the check of that repository reports all other failures
 
     async def _require_no_other_cluster(self, repository: ClusterRepository, place: str) -> None:
         """After a loss, the backups of a new, empty cluster would hide those with the real data."""
@@ -210,7 +242,10 @@ class BackupPlace(NodePart):
             return warnings
         is_same = old.volumes_repository_id == new.volumes_repository_id
         if old.place == new.place and not is_same:
-            warnings.append(f"the earlier backups were no longer in {new.place}; it has begun anew")
+            warnings.append(
+                f"the repository that the cluster has used so far is no longer in {new.place}; "
+                "the backups go on in the one that is there now"
+            )
         elif not is_same:
             warnings.append(
                 f"the earlier backups stay in {old.place}, so keep their password; to restore a "

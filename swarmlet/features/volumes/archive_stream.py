@@ -7,6 +7,8 @@ import msgspec
 import trio
 
 from swarmlet.errors import SwarmletError
+from swarmlet.features.volumes.messages import RepositoryDamaged
+from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.requests import VolumeName
 from swarmlet.rpc.calls import ErrorResponse, refusal
@@ -27,6 +29,10 @@ class ReadFiles(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     secret: bytes
     path: InnerPath
     contents: bool
+    #: See :attr:`.FetchVolumes.refuted`.
+    refuted: tuple[str, ...] = ()
+    #: The manager can read a :class:`DamageReport`. One of 0.5 cannot.
+    takes_damage_report: bool = False
 
 
 class TakeUpload(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -49,10 +55,17 @@ class UploadReport(msgspec.Struct, frozen=True, tag=True):
     warnings: tuple[str, ...]
 
 
+class DamageReport(msgspec.Struct, frozen=True, tag=True):
+    """The error for files that cannot be read because their repository is damaged."""
+
+    message: str
+    damage: Damage
+
+
 READ_FILES: Final = NodeMethod[ReadFiles, None]("volume-archive", ReadFiles)
 TAKE_UPLOAD: Final = NodeMethod[TakeUpload, None]("volume-archive", TakeUpload)
 
-_Message = bytes | UploadReport | ErrorResponse
+_Message = bytes | UploadReport | DamageReport | ErrorResponse
 
 
 class ArchiveStream:
@@ -86,6 +99,8 @@ class ArchiveStream:
         message = await self._channel.receive()
         if isinstance(message, ErrorResponse):
             raise refusal(message.code, message.message, message.advice)
+        if isinstance(message, DamageReport):
+            raise RepositoryDamaged(message.message, message.damage)
         return message
 
     async def wait_closed(self) -> None:

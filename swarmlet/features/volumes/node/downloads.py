@@ -6,7 +6,8 @@ from typing import Final
 import trio
 
 from swarmlet.errors import NotFound
-from swarmlet.features.volumes.archive_stream import ArchiveStream, ReadFiles
+from swarmlet.features.volumes.archive_stream import ArchiveStream, DamageReport, ReadFiles
+from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
 from swarmlet.features.volumes.node.reading import BackupReader
@@ -30,7 +31,13 @@ async def send_files(storage: VolumeStorage, request: ReadFiles, stream: Archive
 
     with trio.CancelScope() as wanted:
         async with files.in_background(end_with_the_request), storage.work_folder() as work:
-            await _restore(storage, request, work)
+            try:
+                await _restore(storage, request, work)
+            except RepositoryDamaged as exc:
+                if not request.takes_damage_report:
+                    raise
+                await stream.send(DamageReport(exc.message, exc.damage))
+                return
             path = await _restored_path(request, work)
             folder, name = (path, ".") if request.contents else (path.parent, path.name)
             argv = ("tar", "--create", "--numeric-owner", "--no-unquote", "--file=-", "--", name)
@@ -48,7 +55,7 @@ async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> No
         return
     repository = Repository(spec.repository, request.secret, await storage.restic_cache())
     reader = BackupReader(repository, request.name, storage.work_folder)
-    chosen = await reader.choose(spec.backup_id, is_used=True)
+    chosen = await reader.choose(spec.backup_id, is_used=True, refuted=request.refuted)
     async with reader.explaining(chosen):
         await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
 

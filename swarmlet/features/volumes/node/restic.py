@@ -317,10 +317,20 @@ class Repository:
         That must be ``ident``, unless it is "". ``anew`` is the command with which a user begins
         another repository, if this is not one of the cluster's two.
         """
-        anew = anew or f"swarmlet backup enable {shlex.quote(enclosing_place(self._location))}"
-        advice = f"mount its storage or bring its files back; if they are lost, begin anew: {anew}"
+        enable = f"swarmlet backup enable {shlex.quote(enclosing_place(self._location))}"
+        advice = (
+            "mount its storage or bring its files back; if they are lost, begin anew: "
+            f"{anew or enable}"
+        )
         try:
             found = await self.open(create=False)
+        except WrongPassword as exc:
+            if anew:
+                raise  # a user may have changed the secret
+            raise WrongPassword(
+                f"a password of the cluster no longer opens {self._location}: the store has lost "
+                f"a file in its folder keys, or has another repository there; run {enable}"
+            ) from exc
         except RepositoryMissing as exc:
             raise FailedPrecondition(
                 f"the repository with the earlier backups is not there; {advice} ({exc.message})"

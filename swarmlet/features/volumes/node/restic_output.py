@@ -161,6 +161,11 @@ def explain(errors: str, ending: str) -> str:
             "older; install a newer one from restic.net"
         )
     said = quote(errors)
+    if "Fatal: Unmarshal:" in errors:  # keys are the only files that restic reads as plain JSON
+        return (
+            f"the store has altered a file in the repository's folder keys ({said}); bring an "
+            "earlier version of it back"
+        )
     # Only of the store: a file of the volume, or its name, may be the subject of other errors.
     answers = [*_NO_CONFIG.findall(errors), *(r for _, r in _FAILED_REQUEST.findall(errors))]
     if any(map(_is_refusal, answers)):

@@ -185,6 +185,23 @@ async def test_the_admins_password_opens_both_repositories_and_that_of_nodes_onl
     assert [await opens(each, settings.volumes_secret) for each in locations] == [False, True]
 
 
+async def test_a_check_misses_the_admins_key_of_the_volumes_and_enable_adds_it_again(cluster):
+    await cluster.enable()
+    cluster.lead()
+    await cluster.wait(lambda progress: progress.answered)
+    location = cluster.view.cluster_backups.volumes_repository
+    keys = map(Path, await trio.Path(location, "keys").iterdir())
+    min(keys, key=lambda path: path.stat().st_mtime_ns).unlink()
+    due = replace(health.states_check(cluster.view), scheduled_at=0)
+    await cluster.rig.proposer.propose(PutRepositoryCheck(check=due))
+    recorded = health.states_check(cluster.view)
+    await cluster.wait(lambda _: health.states_check(cluster.view) != recorded)
+    (problem,) = health.repository_problems(cluster.view)
+    assert problem.reason.endswith(f"run swarmlet backup enable {cluster.place}")
+    await cluster.enable(b"")
+    assert await Repository(location, SECRET, cluster.root).open(create=False)
+
+
 async def test_a_refused_try_changes_nothing_and_the_next_has_the_same_generated_password(cluster):
     cluster.node_errors["m1"] = "no such folder"
     with pytest.raises(FailedPrecondition, match=r"cannot use .* no such folder"):

@@ -12,11 +12,12 @@ import h11
 import pytest
 import trio
 import trio.testing
+from swarmlet.control.cluster_backups import health
 from swarmlet.control.volumes import operations
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import NEW_VOLUME, Repository
 from swarmlet.model.specs import Availability
-from swarmlet.model.volumes.records import VolumeGroup
+from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
 from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.state.commands import PutSecret
 
@@ -88,6 +89,28 @@ async def back_up(cluster, tmp_path, *marks):
 async def read(cluster, path, **query):
     query = urlencode({"path": path, **query})
     return await ask(cluster.api, "GET", f"/swarmlet/volumes/data/archive?{query}")
+
+
+@needs("restic")
+async def test_damage_that_a_reader_of_files_meets_becomes_a_problem(cluster, tmp_path):
+    (cluster.engines["n1"].folder() / "rows").write_bytes(os.urandom(20_000))
+    await back_up(cluster, tmp_path)
+    record = BackupRecord(repository=str(tmp_path / "repository"))
+    cluster.world.ok(operations.write(operations.with_record(cluster.world.group(), record)))
+    pack = max(tmp_path.glob("repository/data/*/*"), key=lambda path: path.stat().st_size)
+    altered = bytes(100) + pack.read_bytes()[100:]
+    pack.unlink()
+    pack.write_bytes(altered)
+    assert "is damaged" in (await read(cluster, "rows")).message
+    (problem,) = health.repository_problems(cluster.world.store)
+    assert pack.name[:8] in problem.advice
+
+
+@needs("restic")
+async def test_a_damaged_key_is_named(cluster, tmp_path):
+    await back_up(cluster, tmp_path)
+    os.truncate(next(tmp_path.glob("repository/keys/*")), 100)
+    assert "a file in the repository's folder keys" in (await read(cluster, "rows")).message
 
 
 @needs("restic")
