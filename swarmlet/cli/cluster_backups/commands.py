@@ -147,7 +147,7 @@ def enable(app: App, /, place: str, env_file: str, *, detach: bool, **options: s
         _conclude(app, watch)
     elif enabled["IsNew"] or _lacks_backups(_overview(app)):
         _back_up_all(app, limit, detach=detach)
-    else:  # who changes the schedule, or looks up the password, expects no pause of tasks
+    else:  # a change of the schedule, or a look at the password, must not pause tasks
         _note_next(app, _overview(app))
 
 

@@ -164,7 +164,7 @@ def declared_volumes(
     return {image: volumes for image, volumes in found.items() if volumes is not None}
 
 
-def insist_on_volumes(
+def volumes_with_time_to_pull(
     app: App, image: str, headers: RegistryHeaders, query: Mapping[str, str]
 ) -> VolumesAnswer:
     """Ask for one image's ``VOLUME`` paths, and wait for the ``pull`` that the query may allow."""

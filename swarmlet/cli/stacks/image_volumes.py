@@ -85,7 +85,7 @@ def _find_out(
             query = {} if is_never_pulled else {"pull": "1"}
             if service.existing:
                 query["service"] = service.existing.details.id  # for its stored login
-            answers[image] = registry.insist_on_volumes(app, image, service.headers, query)
+            answers[image] = registry.volumes_with_time_to_pull(app, image, service.headers, query)
         volumes, reason = answers[image]
         if volumes is not None:
             found[image] = volumes

@@ -71,7 +71,7 @@ def commands_for(request: FullBackup | None) -> list[AnyCommand]:
 
 
 def is_requested(view: StoreView) -> bool:
-    """Whether a user's request is due. It follows the volumes, so that the state knows theirs."""
+    """Whether a requested state is due. It waits for the volumes' backups, to record their IDs."""
     progress = progress_of(view)
     if progress.requested <= progress.answered:
         return False
@@ -114,9 +114,9 @@ def expired(settings: ClusterBackups, states: Sequence[SavedState], now: Instant
 def unexpired(
     check: RepositoryCheck, remembered: Sequence[str], listed: Sequence[SavedState]
 ) -> tuple[str, ...]:
-    """The remembered states that are missed even after a backup that no leader has recorded.
+    """The states whose absence is damage even after a backup that no leader has recorded.
 
-    Else such a backup would end the alarm about them, or keep it from being raised.
+    These are the latest ones, which every ``keep`` spares, and those known to be lost.
     """
     unrecorded = sum(
         1 for _ in takewhile(lambda s: s.id[:SHORT_ID] not in remembered, listed[::-1])

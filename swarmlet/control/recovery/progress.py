@@ -53,7 +53,7 @@ def startable(view: StoreView) -> list[Service]:
     ]
 
 
-def awaited_starts(view: StoreView) -> Iterator[tuple[Service, str]]:
+def services_with_loading_volumes(view: StoreView) -> Iterator[tuple[Service, str]]:
     """Each service whose volumes are being loaded and whose images are back, with their node."""
     for group in filter(needs.is_loading, volumes.lost_groups(view)):
         for op in group.operations:

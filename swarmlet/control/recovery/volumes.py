@@ -152,7 +152,7 @@ def _failed_latest(
 ) -> VolumeOrigin | None:
     """A gap if the latest backup was reported as failed, and only a person can choose another."""
     if not latest.failure or good is None:
-        return None  # a restore of the only kind that there is warns of it
+        return None  # if all backups have failed, the latest is restored with a warning
     command = f"swarmlet volume restore {names[0]} --node NODE --backup"
     advice = (
         f"for the last good one, of {format_time(good.data_at)}: {command} {good.id[:8]}; "

@@ -91,7 +91,7 @@ def time_until_check(check: RepositoryCheck, now: Instant) -> int:
 
 
 def _reads_data(check: RepositoryCheck, now: Instant) -> bool:
-    """Only once a day, so that the cost does not grow with the number of checks."""
+    """Whether a check reads a share of the data. Checks after backups do not, to limit the cost."""
     return not remaining(check.scheduled_at, PERIOD, now)
 
 
@@ -105,12 +105,13 @@ def order(
         repository_id=check.repository_id,
         share=check.shares_read % SHARES + 1 if _reads_data(check, began_at) else 0,
         altered=check.altered,
-        expected=tuple((names, still_missed(check, idents)) for names, idents in expected),
+        expected=tuple((names, without_given_up(check, idents)) for names, idents in expected),
         to_forget=check.to_forget,
     )
 
 
 def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) -> CheckOrder:
+    """What the check of a repository of volumes is to do, for all groups that use it."""
     users = users_of(view, check)
     expected = []
     all_unexpired: list[str] = []
@@ -133,9 +134,9 @@ def volumes_order(view: StoreView, check: RepositoryCheck, began_at: Instant) ->
 def unexpired(
     view: StoreView, group: VolumeGroup, check: RepositoryCheck, now: Instant
 ) -> tuple[str, ...]:
-    """The backups of a group that are missed even after a backup whose reply was lost.
+    """The backups of a group whose absence is damage even after a backup whose reply was lost.
 
-    Else such a backup would end the alarm about them, or keep it from being raised.
+    These are the latest one while the default retention spares it, and those known to be lost.
     """
     record = group.backup_record(check.repository)
     if record is None:
@@ -157,8 +158,8 @@ def remembered_by_others(
     return tuple(ident for ident in idents if ident in remembered)
 
 
-def still_missed(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str, ...]:
-    """Those of some backups whose absence would be damage."""
+def without_given_up(check: RepositoryCheck, idents: Sequence[str]) -> tuple[str, ...]:
+    """Leave out the backups that were given up, whose absence is no longer damage."""
     return tuple(ident for ident in idents if ident not in check.given_up)
 
 
@@ -168,7 +169,7 @@ def requested(view: StoreView, check: RepositoryCheck) -> RepositoryCheck:
 
 
 def requested_by_user(view: StoreView, check: RepositoryCheck, *, forgets: bool) -> RepositoryCheck:
-    """Call for the next scheduled check now; it ``forgets`` what is known to be damaged by now."""
+    """Make the next scheduled check due. With ``forgets``, it removes the known damaged backups."""
     if forgets and check.damage:
         check = replace(check, to_forget=tuple(backup.id for backup in check.damage.backups))
     return replace(requested(view, check), scheduled_at=Instant(0))

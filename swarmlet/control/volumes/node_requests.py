@@ -158,8 +158,8 @@ def _backup_request(
             last = None  # an admin has begun the cluster's backups anew
     check = check_of(view, backup.repository, last.repository_id if last else repository_id)
     if last:
-        last = replace(last, kept=checks.still_missed(check, last.kept))
-    # A backup by hand has no retention, and keeps it so.
+        last = replace(last, kept=checks.without_given_up(check, last.kept))
+    # A backup by hand comes without a retention, and must not get the default one here.
     has_default = backup.retention == DEFAULT and keeps_by_default(view, group)
     if has_default or check.damage:  # what a damaged repository has may be the last that is whole
         backup = replace(backup, retention=None, keep=0)

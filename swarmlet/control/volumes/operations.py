@@ -201,7 +201,7 @@ def conclude(
     if op.kind is Kind.BACKUP and op.backup:
         if is_by_hand(group, op) and not reply.has_failed_part:
             message = "; ".join(filter(None, (message, _expiry_note(view, group, op.backup, now))))
-        if _settles_debt(view, group, op):
+        if _is_owed_backup(view, group, op):
             group = replace(group, owed_since=0)
     if reply.has_failed_part and not _tests_protection(view, group, op):
         return refuse(view, group, op, message, now)
@@ -215,11 +215,11 @@ def conclude(
 
 
 def is_by_hand(group: VolumeGroup, op: VolumeOperation) -> bool:
-    """Whether a backup is not only the schedule's."""
+    """Whether a user has asked for a backup, or a check that has found damage."""
     return bool(op.request_id) or 0 < group.owed_since <= op.attempt
 
 
-def _settles_debt(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
+def _is_owed_backup(view: StoreView, group: VolumeGroup, op: VolumeOperation) -> bool:
     """Whether a backup is the one that a group owes: late enough, and in the place for restores."""
     is_late_enough = 0 < group.owed_since <= op.attempt
     return is_late_enough and op.backup is not None and is_usual_backup(view, group, op.backup)
@@ -676,7 +676,7 @@ def _with_result(  # noqa: PLR0913 - options by keyword
         output=output,
         data_at=op.data_at,
         was_saved=was_saved,
-        # One that fails before a node is called has the group's version. It answers a call too.
+        # A backup that fails before it has an attempt must still end the wait of ``backup now``.
         attempt=(op.attempt or group.version) if op.kind is Kind.BACKUP else 0,
     )
     requested = group.requested

@@ -205,7 +205,7 @@ class _Planner:
         if request_id and last.request_id != request_id:
             return True  # a user's new request must not wait for the backoff of earlier failures
         if last.request_id != request_id and kind is not Kind.BACKUP:
-            return True  # nor the cluster's own work for that of a user's, unless it makes that up
+            return True  # a user's failed request delays only the backup that makes up for it
         is_installing = any(op.kind is kind and op.blocks_tasks for op in self._group.operations)
         longest = INSTALL_RETRY if is_installing else MAX_RETRY
         wait = min(FIRST_RETRY * 3 ** min(last.failures - 1, 10), longest)
@@ -616,7 +616,7 @@ class _Planner:
         """Fill in the spec and target of a backup or verification. Raises SwarmletError."""
         if op.kind is Kind.BACKUP and op.backup is None:
             backup = settings.backup_spec(self._view, self._group, {})
-            if not self._is_on_schedule():
+            if not self._is_schedule_due():
                 backup = settings.by_hand(self._view, self._group, backup)
             return replace(op, backup=backup)
         self._require_capable_node(op)
@@ -857,12 +857,12 @@ class _Planner:
         # A call for a backup does not wait for the backoff of the failures before it.
         is_new_call = group.owed_since > (last.attempt if last else 0)
         is_owed = bool(group.owed_since) or self._has_failed_schedule(last)
-        is_due = self._is_on_schedule() or is_owed or self._repeats_saved(last)
+        is_due = self._is_schedule_due() or is_owed or self._is_retry_of_saved_due(last)
         if is_due and (is_new_call or self._may_retry(Kind.BACKUP)):
             return self._new_operation(Kind.BACKUP, group.primary)
         return None
 
-    def _is_on_schedule(self) -> bool:
+    def _is_schedule_due(self) -> bool:
         schedule = labels.SCHEDULE.read(self._labels)
         if schedule is None:
             return False
@@ -877,7 +877,7 @@ class _Planner:
         # A user who cancels a backup lets the schedule begin anew.
         return labels.SCHEDULE.name in self._labels and 0 < self._group.scheduled_at < last.at
 
-    def _repeats_saved(self, last: OperationResult | None) -> bool:
+    def _is_retry_of_saved_due(self, last: OperationResult | None) -> bool:
         if last is None or not last.was_saved or last.failures >= SAVED_TRIES:
             return False
         return self._has_passed(last.at, SAVED_RETRY)

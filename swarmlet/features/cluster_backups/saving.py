@@ -91,7 +91,7 @@ class StateBackup:
         earlier = self._earlier = await repository.states()
         succession.require_own_place(leader.replica.view, leader.generation, earlier)
         self._images = {key: ident for state in earlier for key, ident in state.images.items()}
-        remembered = checks.still_missed(self._check, self.progress.kept)
+        remembered = checks.without_given_up(self._check, self.progress.kept)
         listed = [state.id for state in earlier]
         unexpired = timing.unexpired(self._check, remembered, earlier)
         excused = perhaps_expired(remembered, listed[-1:], unexpired)

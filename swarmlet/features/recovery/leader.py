@@ -90,7 +90,7 @@ class RecoveryLeader(LeaderTask):
     def _start_prefetches(self, nursery: trio.Nursery) -> None:
         """Have nodes pull the images of services while they load the volumes of these."""
         view = self._replica.view
-        for service, node_id in progress.awaited_starts(view):
+        for service, node_id in progress.services_with_loading_volumes(view):
             task = service_assignment(view, service, 1, node_id)
             if task.image_source and task.image_source.cached:
                 continue  # the store gives its copy only to a task, so the registry would be asked

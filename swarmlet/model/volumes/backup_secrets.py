@@ -188,7 +188,7 @@ def earlier_password(data: bytes) -> str:
     """The password as releases up to 0.5 read it in a secret, if today's differs; else ""."""
     prefix = f"{PASSWORD}="
     texts = [line.removeprefix(prefix) for line in _lines(data) if line.startswith(prefix)]
-    return _unless_present(texts[-1], data) if texts else ""
+    return _if_read_differently_today(texts[-1], data) if texts else ""
 
 
 def earlier_file_password(data: bytes) -> str:
@@ -197,10 +197,10 @@ def earlier_file_password(data: bytes) -> str:
     texts = [each["text"] for each in assignments if each["name"] == PASSWORD]
     if not texts or not is_plain_password(texts[-1]):
         return ""  # it read quotes as a shell does, and refused the rest
-    return _unless_present(texts[-1], data)
+    return _if_read_differently_today(texts[-1], data)
 
 
-def _unless_present(password: str, data: bytes) -> str:
+def _if_read_differently_today(password: str, data: bytes) -> str:
     try:
         return "" if password == password_in(data) else password
     except ValueError:

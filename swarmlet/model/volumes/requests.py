@@ -254,7 +254,7 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     backups: tuple[ListedBackup, ...] = ()
     #: The last backup of an earlier volume, if the one that was just made is marked as a new one's.
     earlier: ListedBackup | None = None
-    #: The backup was saved, but counts as failed: a part of its command has, or it is damaged.
+    #: The backup was saved, but counts as failed: it is damaged, or its command partly failed.
     has_failed_part: bool = False
     #: For how long a backup has paused tasks, in nanoseconds.
     pause: int = 0

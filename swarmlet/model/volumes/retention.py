@@ -68,9 +68,8 @@ class Retention(NamedTuple):
                 ends.append(schedule.next_after(ends[-1]))
         for count, period_of in self._periods():
             # It counts for its period only if no later backup falls into that.
-            if following != NEVER and period_of(_date_of(following)) != period_of(
-                _date_of(made_at)
-            ):
+            own_period = period_of(_date_of(made_at))
+            if following != NEVER and period_of(_date_of(following)) != own_period:
                 end = made_at
                 for _ in range(count):
                     end = _first_of_next_period(end, period_of, schedule)

@@ -109,7 +109,10 @@ class Inspector:
         self.repository = repository
 
     async def repair(self, altered: Collection[str] = (), *options: str) -> CheckFindings | None:
-        """Rebuild a stale index, and return what is still wrong. ``altered`` is known to be."""
+        """Rebuild a stale index, and return what is still wrong.
+
+        ``altered`` are the files that an earlier check has found altered.
+        """
         repository = self.repository
         findings = await inspect(repository, *options)
         suspects = _packs_among(altered) | (findings.altered if findings else frozenset())
@@ -130,7 +133,7 @@ class Inspector:
         return frozenset(pack for pack in listed if pack.startswith(tuple(packs)))
 
     async def read_again(self, altered: Collection[str]) -> list[str]:
-        """Those of some altered files that still are."""
+        """Read the files that were found altered, and return those that are still altered."""
         shares = {int(pack[:2], 16) + 1 for pack in await self._present(_packs_among(altered))}
         runs = [f"--read-data-subset={share}/{_FINEST_SHARES}" for share in sorted(shares)]
         still: list[str] = []
@@ -140,12 +143,12 @@ class Inspector:
         return still
 
     async def damaged(self, idents: Sequence[str], findings: CheckFindings | None) -> set[str]:
-        """Those of some snapshots that cannot be restored, given what is wrong."""
+        """The snapshots among ``idents`` that cannot be restored because of the ``findings``."""
         if findings is None or not idents:
             return set()
         broken = await self._unindexed(idents)
         rest = [ident for ident in idents if ident not in broken]
-        return broken | await self._users(findings.missing | findings.altered, rest)
+        return broken | await self._with_data_in(findings.missing | findings.altered, rest)
 
     async def _unindexed(self, idents: Sequence[str]) -> set[str]:
         """The snapshots with a folder that cannot be read, or with data that the index lacks."""
@@ -164,7 +167,7 @@ class Inspector:
             raise FailedPrecondition(restic_output.explain(warnings[0], "a backup cannot be read"))
         return set()
 
-    async def _users(self, packs: frozenset[str], idents: Sequence[str]) -> set[str]:
+    async def _with_data_in(self, packs: frozenset[str], idents: Sequence[str]) -> set[str]:
         """The snapshots with a file that has data in these packs."""
         if not packs or not idents:
             return set()
@@ -263,7 +266,7 @@ async def newest_whole(
     return findings, next(whole, "")
 
 
-# --- a check of its own ---------------------------------------------------------------------------
+# --- a scheduled or requested check---------------------------------------------------------------
 
 
 async def check(
@@ -281,7 +284,7 @@ async def check(
         snapshots = await repository.snapshots()
         unreadable = await _unreadable_files(repository)
         broken = await inspector.damaged([snapshot.id for snapshot in snapshots], findings)
-        if await _tidy(repository, snapshots, broken, order):
+        if await _update_notes_and_remove(repository, snapshots, broken, order):
             snapshots = await repository.snapshots()
             known = as_damage(findings).altered if findings else ()
             findings = await inspector.repair(known) if findings else None
@@ -304,7 +307,7 @@ async def _unreadable_files(repository: Repository) -> tuple[str, ...]:
     return tuple(f"snapshots/{ident}" for ident in listed if ident.startswith(starts))
 
 
-async def _tidy(
+async def _update_notes_and_remove(
     repository: Repository, snapshots: Sequence[Snapshot], broken: set[str], order: CheckOrder
 ) -> bool:
     """Bring the notes up to date, and remove damaged snapshots that nobody needs.

@@ -55,7 +55,7 @@ async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> No
         return
     repository = Repository(spec.repository, request.secret, await storage.restic_cache())
     reader = BackupReader(repository, request.name, storage.work_folder)
-    chosen = await reader.choose(spec.backup_id, is_used=True, refuted=request.refuted)
+    chosen = await reader.choose(spec.backup_id, for_restore=True, refuted=request.refuted)
     async with reader.explaining(chosen):
         await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
 

@@ -26,8 +26,10 @@ class BackupReader:
         self._work_folder = work_folder
         self._backups: list[Backup] = []
 
-    async def choose(self, ident: str, *, is_used: bool, refuted: Collection[str] = ()) -> Backup:
-        """The backup with this ID, or the latest for "". It ``is_used``, or only verified."""
+    async def choose(
+        self, ident: str, *, for_restore: bool, refuted: Collection[str] = ()
+    ) -> Backup:
+        """The backup with this ID, or the latest for "". A verification takes a failed one too."""
         own = [b for b in await self._repository.backups() if self._name in b.names]
         listed = choice.with_refuted([backup.listed for backup in own], refuted)
         self._backups = [
@@ -36,14 +38,16 @@ class BackupReader:
         if self._repository.unreadable and not ident:
             raise self._unknown_latest()
         chosen = choice.named(self._name, listed, ident)
-        if is_used and not ident:
+        if for_restore and not ident:
             choice.require_clear_latest(listed)
         return self._backups[listed.index(chosen)]
 
     def _unknown_latest(self) -> RepositoryDamaged:
         reason = f"the store has altered the file of snapshot {self._repository.unreadable[0][:8]}"
         whole = self._backups[-1] if self._backups else None
-        message = f"{reason}, which may be the latest backup; {_way_to(whole, 'can be listed')}"
+        message = (
+            f"{reason}, which may be the latest backup; {_advice_to_take(whole, 'can be listed')}"
+        )
         return RepositoryDamaged(message, Damage(reason=reason))
 
     @asynccontextmanager
@@ -69,15 +73,15 @@ class BackupReader:
             found = damage.as_damage(findings)
             if findings.has_stale_index and not (findings.missing or findings.altered):
                 # All data may still be there, and nobody must give up a backup for this.
-                way = _way_to(others.get(ident), "can be read now")
+                way = _advice_to_take(others.get(ident), "can be read now")
                 message = f"backup {title} cannot be read: {_INDEX_ADVICE}; {way}"
             else:
-                way = _way_to(others.get(ident), "is whole")
+                way = _advice_to_take(others.get(ident), "is whole")
                 message = f"backup {title} is damaged: {found.reason}; {way}"
             raise RepositoryDamaged(message, found) from exc
 
 
-def _way_to(backup: Backup | None, quality: str) -> str:
+def _advice_to_take(backup: Backup | None, quality: str) -> str:
     if backup is None:
         return f"no other backup of the volume {quality}"
     title = choice.title_of(backup.listed)

@@ -464,7 +464,8 @@ class Repository:
             is_leftover = is_own and snapshot.id not in kept
             if snapshot.id in expired:
                 ids.append(snapshot.id)
-            elif (is_idle_note or is_leftover) and not self.unreadable:  # it may be such a note
+            elif (is_idle_note or is_leftover) and not self.unreadable:
+                # An unreadable snapshot may be the note of a leftover, or the backup of a note.
                 ids.append(snapshot.id)
         # A prune is slow. A leftover alone is not worth one: it mostly shares a backup's data.
         await self.remove(ids, prunes=bool(expired))

@@ -98,11 +98,12 @@ class VolumeRestores:
             return _Unpacked(backup, [])
         repository = await self._repository(request)
         reader = BackupReader(repository, sources[0], self._storage.work_folder)
-        is_used = request.installs
-        chosen = await reader.choose(spec.backup_id, is_used=is_used, refuted=request.refuted)
+        chosen = await reader.choose(
+            spec.backup_id, for_restore=request.installs, refuted=request.refuted
+        )
         async with reader.explaining(chosen):
             warnings = await repository.restore(chosen, sources, work)
-        if chosen.failure and is_used:
+        if chosen.failure and request.installs:
             warnings.insert(0, choice.failure_warning(chosen.listed))
         return _Unpacked(chosen.listed, warnings, chosen.postdated_to)
 
