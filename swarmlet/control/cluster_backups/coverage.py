@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from swarmlet.control.cluster_backups import contents
 from swarmlet.control.volumes import protection
+from swarmlet.control.volumes.checks import usual_record
 from swarmlet.control.volumes.settings import is_lost, services_of
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model.objects import Service
@@ -88,6 +89,8 @@ def _status(view: StoreView, group: VolumeGroup, now: Instant) -> str:
     if labels.REPOSITORY.name not in settings:
         if protection.has_lost_latest(view, group):
             return "damaged"
+        if group.backups and usual_record(view, group) is None:
+            return "no longer checked"
         if not services_of(view, group):
             return "no service is kept with it"
         return "opted out" if view.cluster_backups else "no place"
@@ -149,14 +152,14 @@ def _left_behind(view: StoreView) -> Iterator[str]:
     ]
     elsewhere = [group.id for group in lacking if group.backups]
     nowhere = [g.id for g in lacking if g.result(OperationKind.BACKUP) and not g.backed_up_at]
-    titles = {"backed up only in another place": elsewhere, "not backed up": nowhere}
-    for title, names in titles.items():
-        if names:
-            yield (
-                f"{title}: {name_first(names)}; no service uses it, so remove it with swarmlet "
-                "volume rm, or run "
-                f"swarmlet volume backup --to {shlex.quote(repository)} {names[0]}"
-            )
+    remedy = f"if you still need it, run swarmlet volume backup --to {shlex.quote(repository)}"
+    if elsewhere:
+        yield (
+            f"backed up only in another place: {name_first(elsewhere)}; no service uses it, and "
+            f"that place is no longer checked; {remedy} {elsewhere[0]}"
+        )
+    if nowhere:
+        yield f"not backed up: {name_first(nowhere)}; no service uses it; {remedy} {nowhere[0]}"
 
 
 def _lacks_schedule(settings: Mapping[str, str]) -> bool:

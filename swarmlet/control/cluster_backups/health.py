@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control.cluster_backups.coverage import awaits_backup
 from swarmlet.control.volumes import checks, settings
 from swarmlet.model.paths import name_first
 from swarmlet.model.problems import ClusterProblem, ProblemKind
@@ -50,17 +51,17 @@ def repository_problems(view: StoreView) -> Iterator[ClusterProblem]:
     if not any(check.damage or check.failures for check in view.repository_checks.values()):
         return
     for check in repositories(view):
-        if problem := problem_of(check):
+        if problem := problem_of(view, check):
             yield problem
 
 
-def problem_of(check: RepositoryCheck) -> ClusterProblem | None:
+def problem_of(view: StoreView, check: RepositoryCheck) -> ClusterProblem | None:
     """Why backups in a repository cannot be restored, or why nobody knows whether they can."""
     failure = f"the last check came to no result: {check.error}" if check.failures else ""
     if check.damage:
         headline = f"backups in {check.repository} are damaged"
         reason = "; ".join(filter(None, (describe(check.damage), failure)))
-        advice = _remedy(check.damage)
+        advice = _remedy(view, check, check.damage)
     elif failure:
         headline = f"the backups in {check.repository} cannot be checked"
         reason = failure
@@ -89,13 +90,24 @@ def _name_backups(names: Sequence[str], backups: Sequence[DamagedBackup]) -> str
     return f"{name_first(titles, _NAMED)}{owner}"
 
 
-def _remedy(damage: Damage) -> str:
+def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
     if damage.altered:
         return (
             f"put back an earlier version of {name_first(damage.altered, _NAMED)}, or move it out "
             f"of the repository, so that its data can be saved again; then: {CHECK_COMMAND}"
         )
+    # Nobody must give up backups that the live data can still mend.
+    names = {name for backup in damage.backups for name in backup.names}
+    affected = [group for group, _ in checks.users_of(view, check) if names & set(group.names)]
+    if any(awaits_backup(view, group) for group in affected):
+        return f"wait for the backup that is under way, which may mend them; then: {CHECK_COMMAND}"
     advice = f"if the store can bring its files back, do that, then: {CHECK_COMMAND}"
+    by_hand = [g.id for g in affected if not settings.is_backed_up_to(view, g, check.repository)]
+    if by_hand:
+        advice = (
+            f"one new backup of {name_first(by_hand)} may mend them: swarmlet volume backup "
+            f"{by_hand[0]}; {advice}"
+        )
     if damage.backups:
         advice += f"; to give these backups up: {CHECK_COMMAND} --forget-damaged"
     return advice

@@ -116,7 +116,7 @@ def _last_backup(result: OperationResult | None) -> Json:
 
 
 def _repository(view: StoreView, check: RepositoryCheck) -> Json:
-    problem = health.problem_of(check)
+    problem = health.problem_of(view, check)
     return {
         "Repository": check.repository,
         "CheckedAt": _time(check.checked_at),
@@ -141,7 +141,7 @@ async def list_states(call: ApiCall) -> ApiResponse:
             "Images": len(state.images),
             "IsOwn": state.cluster_id == own_id,
             "IsDamaged": bool(
-                check and any(map(check.is_lost, (state.id, *state.images.values())))
+                check and any(map(check.is_damaged, (state.id, *state.images.values())))
             ),
         }
         for state in await repository.states()

@@ -76,10 +76,14 @@ class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
     def altered(self) -> tuple[str, ...]:
         return self.damage.altered if self.damage else ()
 
+    def is_damaged(self, backup_id: str) -> bool:
+        """Whether the known damage affects a backup."""
+        damaged = self.damage.backups if self.damage else ()
+        return any(backup.id == backup_id[:SHORT_ID] for backup in damaged)
+
     def is_lost(self, backup_id: str) -> bool:
-        """Whether a backup is known to be damaged or gone."""
-        damaged = (backup.id for backup in self.damage.backups) if self.damage else ()
-        return backup_id[:SHORT_ID] in {*damaged, *self.given_up}
+        """Whether a backup is damaged, or was gone and has been given up."""
+        return self.is_damaged(backup_id) or backup_id[:SHORT_ID] in self.given_up
 
 
 def check_key(repository: str, repository_id: str) -> str:

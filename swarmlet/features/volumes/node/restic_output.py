@@ -15,7 +15,9 @@ _REFUSED: Final = re.compile(
 _UNTRUSTED: Final = re.compile(r"x509: .*")
 
 #: What a file with other content than restic has written causes.
-_GARBLED: Final = re.compile("invalid data returned|ciphertext verification failed|wrong data")
+_GARBLED: Final = re.compile(
+    "invalid data returned|ciphertext verification failed|wrong data|nonce is invalid"
+)
 
 #: What a snapshot causes whose data the index does not know.
 _UNINDEXED: Final = re.compile(r"not found in (the )?(repository|index)|blob <\S+> not found")

@@ -341,7 +341,7 @@ async def list_backups(call: ApiCall) -> ApiResponse:
             "OfNewVolume": listed.is_of_new_volume,
             "VerifiedAt": verified_at if listed.id == group.verified_id else "",
             "Failure": listed.failure or "",
-            "Damaged": check.is_lost(listed.id),
+            "Damaged": check.is_damaged(listed.id),
         }
         for listed in choice.with_refuted(backups, [group.failed_id])
     ]

@@ -166,6 +166,22 @@ def test_a_lost_backup_of_a_volume_without_a_service_is_a_problem_until_it_has_a
     assert listed_reasons(world) == []
 
 
+def test_nobody_is_advised_to_give_up_backups_before_a_new_one_could_mend_them(world):
+    def advice():
+        return next(health.repository_problems(world.store)).advice
+
+    world.damage = lost("old")
+    world.hanging = {Kind.BACKUP}
+    check_now(world)
+    assert "--forget-damaged" not in advice()
+    world.hanging = set()
+    wait(world, 2)
+    assert "--forget-damaged" in advice()
+    world.ok(DeleteService(id="web"))
+    world.rest()
+    assert "may mend them: swarmlet volume backup data" in advice()
+
+
 def test_nothing_expires_while_a_repository_is_damaged(world):
     world.ok(SetClusterBackups(settings=replace(BACKUPS, keep="2")))
     wait(world, HOUR)

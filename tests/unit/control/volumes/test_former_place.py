@@ -26,6 +26,8 @@ def test_a_volume_without_a_service_gets_the_commands_for_both_places(world):
     assert "--from /place/volumes --secret SECRET" in refusal.value.advice
     for text in (" ".join(coverage.left_out(world.store)), refusal.value.advice):
         assert text.endswith("swarmlet volume backup --to /new/volumes data")
+    statuses = {v.names: v.status for v in coverage.volume_coverage(world.store, world.now)}
+    assert statuses[("data",)] == "no longer checked"
     advised = {labels.REPOSITORY.name: "/new/volumes"}
     assert settings.backup_spec(world.store, world.group(), advised).secret_id == CLUSTER_KEY
 

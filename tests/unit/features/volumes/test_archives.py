@@ -17,9 +17,10 @@ from swarmlet.control.volumes import operations
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.restic import NEW_VOLUME, Repository
 from swarmlet.model.specs import Availability
+from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import BackupRecord, VolumeGroup
 from swarmlet.model.volumes.requests import SNAPSHOTS
-from swarmlet.state.commands import PutSecret
+from swarmlet.state.commands import PutRepositoryCheck, PutSecret
 
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_secret
@@ -104,6 +105,18 @@ async def test_damage_that_a_reader_of_files_meets_becomes_a_problem(cluster, tm
     assert "is damaged" in (await read(cluster, "rows")).message
     (problem,) = health.repository_problems(cluster.world.store)
     assert pack.name[:8] in problem.advice
+
+
+@needs("restic")
+async def test_the_list_shows_a_returned_backup_as_whole_and_names_other_places(cluster, tmp_path):
+    put(cluster.engines["n1"].folder() / "rows", "one")
+    ident = await back_up(cluster, tmp_path)
+    check = RepositoryCheck(repository=str(tmp_path / "repository"), given_up=(ident[:8],))
+    group = operations.with_record(cluster.world.group(), BackupRecord(repository="/former"))
+    cluster.world.ok(operations.write(group), PutRepositoryCheck(check=check))
+    listing = (await ask(cluster.api, "GET", "/swarmlet/volumes/data/backups")).json
+    assert [backup["Damaged"] for backup in listing["Backups"]] == [False]
+    assert "--from /former --secret SECRET" in listing["Notes"][0]
 
 
 @needs("restic")
