@@ -180,6 +180,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         # The disk.
         (os, "fsync", partial(_sync, names=True)),
         (os, "fdatasync", partial(_sync, names=False)),
+        (os, "fchown", lambda *_: None),  # a daemon is root, and a test need not be
         (fallback, "mirror", _in_memory),
         (fallback, "_copy_of", _copy_in_memory),
         (disk, "FIRST_GROWTH", 4096),

@@ -1,0 +1,1 @@
+"""Scenarios of several commands and faults, whose outcome the daemons decide."""
