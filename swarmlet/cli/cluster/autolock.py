@@ -51,7 +51,7 @@ def unlock(app: App) -> None:
 
     Of a context's managers, it unlocks the first that is locked.
     """
-    app.expect_node_error(LOCKED)
+    app.expect_node_error(LOCKED.replace('"', "'"))  # a header has it with single quotes
     addresses = app.addresses
     locked = any(_is_locked(app, address) for address in addresses)
     if not locked:
