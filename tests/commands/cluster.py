@@ -140,6 +140,10 @@ class _TestedWorld(StoryWorld):
         with replaced(host_edges.replacements()), replaced(self.sites.replacements()):
             await super().run()
 
+    def _trusted_managers(self) -> list:
+        """Also those of a cluster that a command has restored or forced, if no other is left."""
+        return super()._trusted_managers() or [m for m in self.machines.values() if m.manager]
+
     async def check_end(self) -> None:
         """Do nothing: a test need not leave a cluster that works."""
 

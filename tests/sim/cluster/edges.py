@@ -202,7 +202,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (transport, "select", SimpleNamespace(poll=lambda: Poller(network), POLLIN=1)),
         *image_store.REPLACEMENTS,
         # The host.
-        (socket, "gethostname", lambda: here().name if is_daemon() else "laptop"),
+        (socket, "gethostname", lambda: here().hostname if is_daemon() else "laptop"),
         (addresses, "has_address", lambda host: host == here().address),
         (addresses, "source_address", lambda _: here().address),
         (addresses, "list_interfaces", returning([])),

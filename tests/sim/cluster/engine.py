@@ -15,6 +15,7 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 import trio
 from swarmlet.agent.core.serving import OpenPorts
+from swarmlet.api.core.log_lines import STDOUT, LogLine, frame_line
 from swarmlet.engine.client import Engine
 from swarmlet.engine.core.dialect import EngineRequest
 from swarmlet.engine.core.versions import OLDEST_API, EngineVersions
@@ -107,8 +108,11 @@ class MachineEngine(FakeEngine):
         self._ids = map(int.from_bytes, digests)
         self.root = root
         self.paused: set[str] = set()
-        #: The status with which each command in a container ends.
+        #: The status with which each command in a container ends, and what it prints.
         self.exit_code = 0
+        self.exec_output = b""
+        #: Further fields of its ``/info``.
+        self.settings: dict = {}
         (root / "volumes").mkdir(parents=True)
         #: The least and the most time that a database takes to shut down.
         self.shutdown_seconds = (0, 3)
@@ -190,7 +194,7 @@ class MachineEngine(FakeEngine):
         if path == "/info":
             sizes = {"NCPU": 4, "MemTotal": 8 << 30, "DockerRootDir": str(self.root)}
             system = {"Name": self.machine.name, "OSType": "linux", "Architecture": "amd64"}
-            return {"ServerVersion": "20.10", **system, **sizes}
+            return {"ServerVersion": "20.10", **system, **sizes, **self.settings}
         if path.startswith("/containers/") and path.endswith("/logs"):
             return self.logs.read(self._find(path.split("/")[2]), query)
         if path == "/volumes":
@@ -349,9 +353,11 @@ class _DirectClient(EngineHttpClient):
 
     @asynccontextmanager
     async def stream_bytes(self, request: EngineRequest, _silence: float = 0.0):
-        """A container's log. A command prints nothing."""
+        """A container's log, or the output of a command."""
         if request.path.startswith("/exec/"):
-            send, receive = trio.open_memory_channel(0)
+            send, receive = trio.open_memory_channel(1)
+            if output := self._engine.exec_output:
+                send.send_nowait(frame_line(LogLine(STDOUT, output)))
             send.close()
             yield receive
             return

@@ -132,6 +132,7 @@ class Machine:
     def __init__(self, world, number: int, root: Path) -> None:
         self.world = world
         self.name = f"n{number}"
+        self.hostname = self.name
         self.address = f"192.0.2.{10 + number}"
         self.root = root
         self.socket = root / "swarmlet.sock"

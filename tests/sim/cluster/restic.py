@@ -14,6 +14,7 @@ from swarmlet.features.volumes.node.files import ProgramFailed, ProgramStalled
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND
 
+from tests.sim.cluster.disk import read_image, write_image
 from tests.sim.cluster.engine import WRITES, read_writes
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.store import KINDS, RequestFailed, Store
@@ -244,6 +245,7 @@ class Restic:
         given = "".join(call.flag("time"))
         time = f"{given.replace(' ', 'T')}Z" if given else rfc3339(clock.wall_clock())
         contents = {"writes": writes, "files": files, "blobs": blobs, "is_whole": is_whole}
+        contents["folders"] = {name: read_image(path) for name, path in volumes.items()}
         ident = await self._add({"time": time, "tags": call.flag("tag"), **contents})
         if not is_whole and 3 not in call.options.get("allowed", ()):
             raise ProgramFailed("restic ended with status 3: input/output error", 3)
@@ -368,4 +370,5 @@ class Restic:
         for name, writes in snapshot["writes"].items():
             if f"/{name}" not in call.flag("exclude"):
                 (folder := Path(call.flag("target")[0], name, "_data")).mkdir(parents=True)
+                write_image(folder, snapshot["folders"][name])
                 (folder / WRITES).write_text("".join(f"{n}\n" for n in writes))

@@ -3,7 +3,7 @@
 from collections import defaultdict
 
 from msgspec.structs import replace
-from swarmlet.features.https.proxy.core.messages import ProxyStatus
+from swarmlet.features.https.proxy.core.messages import HealthStatus, ProxyStatus
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.features.https.status import node as route_checks
 
@@ -18,10 +18,16 @@ class Sites:
         self.dns: dict[str, tuple[str, ...]] = {}
         #: HAProxy's version by the machine's name; "" if it is not installed.
         self.haproxy = defaultdict(lambda: "3.0.11")
+        #: Whether a load balancer checks the health path of the nodes.
+        self.is_health_watched = False
 
     def replacements(self) -> list[tuple[object, str, object]]:
         def status(proxy: ProxyNode) -> ProxyStatus:
-            return _status(self.haproxy[here().name], proxy._networking.tables.services)
+            tables = proxy._networking.tables
+            shown = _status(self.haproxy[here().name], tables.services)
+            if self.is_health_watched and tables.own_peer:
+                return replace(shown, health=HealthStatus(tables.own_peer.drained, 0.0, True))
+            return shown
 
         return [
             (route_checks, "resolve", lambda host: self.dns.get(host.rstrip("."), ())),

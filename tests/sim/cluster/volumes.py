@@ -14,6 +14,7 @@ from swarmlet.features.volumes.node import clones, files, quiesce, stage, transf
 from swarmlet.model.volumes.records import task_volumes
 from swarmlet.security import backups
 
+from tests.sim.cluster import tar
 from tests.sim.cluster.accounts import Account, is_drained
 from tests.sim.cluster.backups import BackupLedger
 from tests.sim.cluster.edges import here, returning
@@ -96,6 +97,7 @@ class Volumes:
             *((os, name, partial(_sync, getattr(os, name))) for name in ("fsync", "fdatasync")),
             (backups, "_COST", {"n": 2, "r": 1, "p": 1}),
             (files, "run", self._run),
+            (files, "piped", tar.piped),
             *((vacancy, name, self._folder) for name in ("S3Folder", "_Folder")),
             (files, "require_program", lambda _: None),
             (files, "free_space", returning(1 << 40)),

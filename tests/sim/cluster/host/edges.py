@@ -13,6 +13,7 @@ from swarmlet.host import probe
 from swarmlet.model.diagnostics import Connectivity
 from swarmlet.model.forwarding import ForwardingTables
 from swarmlet.model.networks import NodeAddressKind, node_address
+from swarmlet.net.forwarder import ForwardingLogger
 from swarmlet.net.kernel.ping import PingResults
 from swarmlet.net.plan.facts import HostNetworkFacts
 from swarmlet.net.plan.planner import build_plan
@@ -39,6 +40,7 @@ class _CheckedKernel:
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
+        self.logger = ForwardingLogger()
         self._host = here().host
         self._facts = HostNetworkFacts()
 

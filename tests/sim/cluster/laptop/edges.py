@@ -6,6 +6,7 @@ import traceback
 
 from swarmlet.cli import app, diagnostics, logs, main
 from swarmlet.cli.compose import foreground
+from swarmlet.cli.machines import machine
 from swarmlet.cli.service import registry
 from swarmlet.client import connections
 
@@ -34,5 +35,6 @@ REPLACEMENTS = [
     (logs, "queue", threads),
     (diagnostics, "Thread", threads.Thread),
     (diagnostics, "SimpleQueue", threads.Queue),
+    (machine, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
     (registry, "ThreadPoolExecutor", threads.ThreadPoolExecutor),
 ]

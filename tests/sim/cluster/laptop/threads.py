@@ -4,7 +4,7 @@ import math
 from contextlib import AbstractContextManager
 from functools import partial
 from queue import Empty
-from types import GenericAlias
+from types import GenericAlias, SimpleNamespace
 
 import outcome
 import trio
@@ -76,15 +76,24 @@ class ThreadPoolExecutor(AbstractContextManager):
     def __exit__(self, *_) -> None:
         """Do nothing: ``map`` has waited for all calls."""
 
+    def shutdown(self, **_) -> None:
+        """Do nothing: its threads end with their command."""
+
+    def submit(self, function, item) -> SimpleNamespace:
+        reply = self._start(function, item)
+        return SimpleNamespace(result=lambda: reply.get().unwrap())
+
     def map(self, function, items) -> list:
-        def call(item, reply: Queue) -> None:
+        replies = [self._start(function, item) for item in items]
+        outcomes = [reply.get() for reply in replies]
+        return [each.unwrap() for each in outcomes]
+
+    def _start(self, function, item) -> Queue:
+        def call() -> None:
             wait(self._free_workers.acquire)
             reply.put(outcome.capture(function, item))
             self._free_workers.release()
 
-        replies = []
-        for item in items:
-            replies.append(Queue())
-            Thread(call, (item, replies[-1])).start()
-        outcomes = [reply.get() for reply in replies]
-        return [each.unwrap() for each in outcomes]
+        reply = Queue()
+        Thread(call).start()
+        return reply

@@ -1,0 +1,28 @@
+"""The tar through whose pipe a node sends files of a backup, and unpacks an upload."""
+
+import io
+import tarfile
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from trio.testing import MemoryReceiveStream, MemorySendStream
+
+
+@asynccontextmanager
+async def piped(*argv: str, end: str, cwd: Path):
+    """Stands in for ``files.piped``. It keeps no owners."""
+    if end == "stdout":
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w") as archive:
+            archive.add(cwd / argv[-1], argv[-1])
+        pipe = MemoryReceiveStream()
+        pipe.put_data(packed.getvalue())
+        pipe.put_eof()
+        yield pipe
+        return
+    pipe = MemorySendStream()
+    yield pipe
+    with tarfile.open(fileobj=io.BytesIO(pipe.get_data_nowait())) as archive:
+        for entry in filter(tarfile.TarInfo.isreg, archive):
+            (cwd / entry.name).parent.mkdir(parents=True, exist_ok=True)
+            (cwd / entry.name).write_bytes(archive.extractfile(entry).read())
