@@ -15,7 +15,6 @@ from tests.fakes import swarm
 from tests.fakes.api_server import Request
 from tests.fakes.images import listed_image
 from tests.unit.cli.test_help import paths
-from tests.unit.cli.test_notifications import STATUS as NOTIFICATIONS
 
 #: All commands of docker 28 except those of plugins, and some of its aliases.
 DOCKER = """
@@ -162,7 +161,16 @@ def _one_of_everything(api, tmp_path, monkeypatch):
     route = {"URL": "https://shop.localhost", "Host": "shop.localhost", "Path": "", "Port": 80}
     api.on("GET /swarmlet/routes", {"Routes": [{**route, "Service": "shop_web", "ServiceID": "s"}]})
     api.on("GET /swarmlet/grants", [{"Stack": "shop", "Kind": "port", "Value": "80", "Used": ""}])
-    api.on("GET /swarmlet/notifications", NOTIFICATIONS)
+    receiver = {"Name": "json", "Form": "json", "Address": "https://a.test/…", "ClusterName": "a"}
+    receiver |= {
+        "Waiting": 2,
+        "Dropped": 0,
+        "Error": "HTTP 404",
+        "FailingSince": "2020-01-01T00:00Z",
+    }
+    silence = {"Scope": "node", "Name": "w1", "Until": "2030-01-01T02:00:00.5Z"}
+    status = {"Receivers": [receiver], "Silences": [silence], "HeartbeatObstacle": ""}
+    api.on("GET /swarmlet/notifications", status)
     saved = {"Names": ["data"], "Repository": "", "BackedUpAt": "", "Status": "no place"}
     api.on("GET /swarmlet/cluster-backups", {"Place": "", "Volumes": [saved], "LeftOut": []})
     api.on("GET /swarmlet/images", [listed_image("n1")])

@@ -13,9 +13,10 @@ from swarmlet.cli.machines.core.facts import NodeFacts
 from swarmlet.cli.machines.core.plan import ClusterNode
 from swarmlet.cli.machines.remote import traffic as remote
 from swarmlet.cli.machines.traffic import TrafficCheck
+from swarmlet.host.core.network_checks import CheckTarget
 
 from tests.fakes import swarm
-from tests.unit.cli.test_diagnostics import peer, report
+from tests.unit.host.core.test_network_checks import peer, report
 
 
 def _routes(nodes, with_task):
@@ -94,7 +95,10 @@ class Cluster:
                 for node in self.services
             ]
         others = (other for other in "abc" if other != name)
-        peers = [peer(o, "none" if name + o in self.unpinged else "well") for o in others]
+        peers = [
+            peer(CheckTarget(o, ""), overlay="none" if name + o in self.unpinged else "well")
+            for o in others
+        ]
         return report(*peers) | self.reports.get(name, {})
 
     def check(self, names):

@@ -1,9 +1,8 @@
-"""``events``: the API's events as Docker's lines, as JSON, or through a template."""
+"""``events`` with a stream that comes in odd pieces, or breaks off."""
 
 import datetime as dt
 import json
 
-import pytest
 from swarmlet.model.json_types import Json
 
 from tests.fakes.api_server import Pieces
@@ -18,14 +17,9 @@ EVENT: Json = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _events(api):
-    """Serve two events, split across three chunks."""
+def test_events_that_are_split_across_chunks_get_one_line_each(api, cli):
     text = json.dumps(EVENT).encode() + b"\n"
     api.on("GET /events", Pieces([text[:20], text[20:] + text[:5], text[5:]]))
-
-
-def test_events_prints_one_line_per_event(cli):
     result = cli("events")
     first, second = result.out.splitlines()
     time, _, words = first.partition(" ")
@@ -33,23 +27,6 @@ def test_events_prints_one_line_per_event(cli):
     assert ".000000042" in time
     assert dt.datetime.fromisoformat(time).timestamp() == EVENT["time"], "in the user's zone"
     assert (second, result.status) == (first, 0)
-
-
-def test_events_supports_json_and_templates(cli):
-    assert [json.loads(line) for line in cli("events", "--format", "json").out.splitlines()] == [
-        EVENT,
-        EVENT,
-    ]
-    assert cli("events", "--format", "{{.Actor.Attributes.name}}").out == "web\nweb\n"
-
-
-def test_events_sends_its_filters_and_times(api, cli):
-    cli("events", "--since", "2026-01-01T00:00Z", "-f", "type=node", "-f", "type=service")
-    [request] = api.sent("GET /events")
-    assert request.filters == {"type": ["node", "service"]}
-    assert float(request.query["since"]) == EVENT["time"]
-    assert "until" not in request.query
-    assert cli("events", "-f", "colour=red").status == 2
 
 
 def test_interrupted_event_stream_is_an_error(api, cli):

@@ -1,0 +1,152 @@
+"""Stands in for ssh and for the scripts that it runs. The daemons behind it are real."""
+
+import shlex
+from collections import defaultdict
+from functools import partial
+from types import SimpleNamespace
+
+import trio
+from swarmlet import __version__
+from swarmlet.cli.errors import CliError
+from swarmlet.cli.machines.core.facts import NodeFacts, SystemFacts
+from swarmlet.cli.machines.machine import Machine
+from swarmlet.cli.machines.ssh import LoginFailed
+
+from tests.sim.cluster.laptop.blocking import wait
+from tests.sim.cluster.laptop.command import COMMAND
+
+
+class Logins:
+    """Each machine is reached by its name. Commands must be started with :meth:`run`."""
+
+    def __init__(self, cluster) -> None:
+        self.cluster = cluster
+        #: The changes that commands have begun on nodes and machines, as in ``"drain n2"``.
+        self.steps: list[str] = []
+        #: By step: what happens just before it, once.
+        self.before: dict = {}
+        #: The machines to which swarmlet was copied.
+        self.copies: list[str] = []
+        #: What a machine does when it is told to reboot.
+        self.fates = defaultdict(lambda: "returns")
+        #: The machines at which logins end, where those are others of the same host name.
+        self.detours: dict[str, str] = {}
+
+    def run(self, *words, **options):
+        return self.cluster.run(*words, on_request=self._note_request, **options)
+
+    def kill_before(self, step: str) -> None:
+        self.before[step] = lambda: COMMAND.get().kill()
+
+    def replacements(self) -> list[tuple[object, str, object]]:
+        def as_method(function):
+            return lambda *arguments, **options: function(*arguments, **options)  # noqa: PLW0108
+
+        names = ("connect", "upload", "check", "request")
+        return [(Machine, name, as_method(getattr(self, f"_{name}"))) for name in names]
+
+    def _step(self, step: str) -> None:
+        if step in self.before:
+            self.before.pop(step)()
+            wait(trio.sleep, 0)  # a command that was killed ends here
+        self.steps.append(step)
+
+    def _note_request(self, command, request):
+        names = {m.last_node_id: name for name, m in self.cluster.machines.items()}
+        match request.method, request.path.split("/")[1:]:
+            case "DELETE", ["nodes", ident]:
+                self._step(f"delete {names[ident]}")
+            case "POST", ["swarmlet", "nodes", _, "lead"]:
+                self._step("lead")
+            case "POST", ["nodes", ident, "update"]:
+                node = self.cluster.get(f"/nodes/{ident}")
+                for key in ("Availability", "Role"):
+                    step = f"{request.body[key]} {names[ident]}"
+                    # After a conflict, the same change is sent again.
+                    if request.body[key] != node["Spec"][key] and self.steps[-1:] != [step]:
+                        self._step(step)
+        return self.cluster._scripted_answer(command, request)
+
+    def _target(self, login: Machine):
+        machine = self.cluster.machines.get(self.detours.get(login.host, login.host))
+        if not (machine and machine.has_power):
+            raise LoginFailed(f"cannot run commands on {login.name}")
+        return machine
+
+    # The methods of ``Machine``.
+
+    def _connect(self, login: Machine) -> None:
+        machine = self._target(login)
+        login.system = SystemFacts(
+            hostname=self.cluster.machines[login.host].hostname,
+            boot_id=f"{machine.name}-{machine.boots}",
+            has_swarmlet="yes" if machine.node_id else "",
+            python="python3",
+            has_ip="yes",
+        )
+        run_bash = partial(self._run_bash, machine)
+        login._session = SimpleNamespace(uses_sudo=False, run_bash=run_bash, close=lambda **_: None)
+
+    def _upload(self, login: Machine) -> None:
+        self.copies.append(login.host)
+        login.check()
+
+    def _check(self, login: Machine) -> NodeFacts:
+        swarm = _call(self._target(login), "GET", "/info")["Swarm"]
+        is_member = swarm["LocalNodeState"] != "inactive"
+        login.node = NodeFacts(
+            version=__version__,
+            is_current=True,
+            node_id=swarm["NodeID"],
+            is_member=is_member,
+            has_state=is_member,
+            managers=[manager["NodeID"] for manager in swarm["RemoteManagers"] or ()],
+        )
+        return login.node
+
+    def _request(self, login: Machine, operation: str, **arguments):
+        machine = self._target(login)
+        if operation == "call_api":
+            self._step(f"{arguments['path']} {machine}")
+            return _call(machine, **arguments)
+        if operation == "uninstall":
+            self._step(f"uninstall {machine}")
+            return wait(machine.call, "POST", "/swarm/leave?force=1")
+        return {"connect": "", "install_packages": (0, "")}[operation]
+
+    # The scripts.
+
+    def _run_bash(self, machine, script: str, _within=0, text: str = "") -> tuple[int, str]:
+        if script.startswith("swarmlet "):
+            result = self.cluster.run(*shlex.split(script)[3:], on=machine.name, stdin=text)
+            return result.status, f"Welcome\n{result.err}{result.out}"
+        if script.endswith("; reboot"):
+            return self._reboot(machine)
+        if "swarmlet-reboot.log" in script:
+            program = script.partition('2>&1; "')[2].split()[0]
+            self._step(f"{program} {machine}")
+            return int(program == "false"), "no space"
+        assert script.endswith("check_sources"), script
+        return 0, ""
+
+    def _reboot(self, machine) -> tuple[int, str]:
+        self._step(f"reboot {machine}")
+        fate = self.fates[machine.name]
+        if fate == "refuses":
+            return 1, "inhibited"
+        if fate != "ignores":
+            wait(machine.shut_down)
+        if fate == "is cut off":
+            self.cluster.world.network.cuts |= {(machine.name, n) for n in self.cluster.machines}
+        if fate != "dies":
+            machine.power_on()
+        if fate == "has no daemon":
+            machine.is_enabled = False
+        raise KeyboardInterrupt if fate == "interrupted" else LoginFailed("lost")
+
+
+def _call(machine, method: str, path: str, body=None):
+    answer = wait(machine.call, method, path, body)
+    if not answer.ok:
+        raise CliError(f"{machine}: {answer.body}")
+    return answer.body

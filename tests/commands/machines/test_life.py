@@ -1,0 +1,282 @@
+"""Replacing, removing and adding a machine again."""
+
+from unittest.mock import Mock
+
+import pytest
+from swarmlet.cli.common import polling
+from swarmlet.cli.diagnostics import ChecksFailed
+from swarmlet.cli.machines.machine import Machine
+from swarmlet.cli.machines.traffic import TrafficCheck
+
+from tests.commands.outages import restart_daemon, take_down
+from tests.sim.cluster.image_store import push_to_store
+from tests.sim.cluster.keeper import writer_spec
+from tests.sim.cluster.laptop.blocking import wait
+from tests.sim.cluster.laptop.command import KILLED
+from tests.sim.cluster.users import service_spec
+
+UNINSTALL = ("node", "rm", "--uninstall", "--yes")
+REPLACE = ("node", "add", "--replace", "n3", "root@n4")
+NO_ROUTE = (404, {"message": "page not found"})
+
+
+@pytest.fixture(autouse=True)
+def traffic_check(monkeypatch):
+    """It sends real packets."""
+    monkeypatch.setattr(TrafficCheck, "run", Mock(return_value=True))
+    return TrafficCheck.run
+
+
+@pytest.fixture
+def make_encrypted(make_logins):
+    """Without encryption, no machine is added to a cluster with public addresses."""
+
+    def make(**options):
+        cluster, logins = make_logins(**options)
+        swarm = cluster.get("/swarm")
+        swarm["Spec"]["Labels"]["swarmlet.network.encrypt"] = "true"
+        cluster.post(f"/swarm/update?version={swarm['Version']['Index']}", swarm["Spec"])
+        return cluster, logins
+
+    return make
+
+
+def names(cluster):
+    return sorted(node["Description"]["Hostname"] for node in cluster.get("/nodes"))
+
+
+def add_database(cluster, name, policy="move", **more):
+    cluster.machines[name].engine.create_volume("data", {})
+    cluster.create(writer_spec("db", "data", {"swarmlet.volumes.policy": policy}, **more))
+    cluster.sleep(1.5)
+
+
+def topic(cluster, name, what):
+    return f"GET /swarmlet/nodes/{cluster.machines[name].node_id}/{what}"
+
+
+def test_rm_demotes_a_manager_only_if_it_is_down(make_logins):
+    cluster, logins = make_logins(managers=3)
+    assert logins.run("node", "rm", "--force", "n3").status
+    assert cluster.get("/nodes/n3")["Spec"]["Role"] == "manager"
+    take_down(cluster, "n3")
+    assert "2 managers, of which none may fail" in cluster.ok("node", "rm", "n3").err
+    assert names(cluster) == ["n1", "n2"]
+
+
+@pytest.mark.parametrize("words", [("node", "rm", "n3"), (*UNINSTALL, "n3"), REPLACE])
+def test_a_lost_node_with_the_only_data_needs_force(make_encrypted, words):
+    cluster, logins = make_encrypted(managers=3, spare=1)
+    add_database(cluster, "n3")
+    lost = cluster.machines["n3"]
+    cluster.ok("update", "--image-copies=1")
+    wait(push_to_store, lost, "app:1")
+    with cluster.world.isolated(lost):  # logins still reach it
+        cluster.until(lambda: lost.node_id in cluster.world.view.down_nodes())
+        refused = logins.run(*words)
+        assert (refused.status, logins.steps) == (1, [])
+        assert "n4" not in logins.copies
+        assert "if the machine joins again, swarmlet volume ls" in refused.err
+        forced = logins.run(*words, "--force")
+    assert (forced.status, "n3" in names(cluster)) == (0, False)
+    warnings = [line for line in forced.err.splitlines() if "leaves the cluster with it" in line]
+    for data, warning in zip(("volume data", "app:1"), warnings, strict=True):
+        assert data in refused.err
+        assert data in warning
+
+
+def test_forced_removal_does_not_warn_of_images_that_the_node_hands_over(make_logins):
+    cluster, _ = make_logins(workers=1)
+    cluster.ok("update", "--image-copies=1", "--image-worker-push=true")
+    wait(push_to_store, cluster.machines["n2"], "app:1")
+    assert cluster.get("/swarmlet/nodes/n2/image-losses")
+    assert cluster.run("node", "rm", "--force", "n2") == (0, "n2\n", "")
+
+
+def test_a_replacement_inherits_role_and_labels_although_each_step_is_interrupted(make_encrypted):
+    cluster, logins = make_encrypted(managers=3, spare=1)
+    cluster.ok("node", "update", "--label-add", "zone=c", "n3")
+    take_down(cluster, "n3")
+    cluster.machines["n4"].hostname = "n3"
+    steps = ["/swarm/join n4", "manager n4", "worker n3", "delete n3"]
+    for step in steps:
+        logins.kill_before(step)
+        assert logins.run(*REPLACE).status == KILLED
+    for _ in range(2):
+        assert "3 managers, of which 1 may fail" in logins.run(*REPLACE).err
+    assert logins.steps == steps
+    successor = cluster.get("/nodes/n3")
+    assert successor["ID"] == cluster.machines["n4"].node_id
+    assert successor["Spec"]["Labels"] == {"zone": "c"}
+
+
+def test_a_wrong_replacement_changes_and_copies_nothing(make_encrypted):
+    cluster, logins = make_encrypted(workers=2, spare=1)
+    cluster.machines["n3"].hostname = "n2"
+    restart_daemon(cluster, "n3")
+    cluster.until(lambda: names(cluster) == ["n1", "n2", "n2"])
+    for words, message in {
+        "--replace=n1 root@n4": "the node n1 is not down",
+        "--replace=no-such root@n4": "no nodes have the name no-such",
+        "--replace=n2 root@n4": "2 nodes have the name",
+        "--replace=n2 root@n4 root@other": "takes one machine",
+        "--replace= root@n4": "needs a node",
+        "--force root@n4": "--force needs it",
+    }.items():
+        assert message in logins.run("node", "add", *words.split()).err
+    assert (logins.steps, logins.copies) == ([], [])
+
+
+def test_a_public_cluster_and_a_taken_host_name_are_refused_before_anything_is_copied(make_logins):
+    cluster, logins = make_logins(spare=1)
+    assert "swarmlet update --encrypt" in logins.run("node", "add", "root@n2").err
+    cluster.machines["n2"].hostname = "n1"
+    assert "has the host name n1, like the node" in logins.run("node", "add", "root@n2").err
+    assert logins.copies == []
+
+
+def test_a_former_node_can_be_added_again(make_encrypted):
+    cluster, logins = make_encrypted(workers=1)
+    cluster.ok("node", "rm", "--force", "n2")
+    assert "was removed from this cluster" in logins.run("node", "add", "root@n2").err
+    assert logins.steps == ["/swarm/leave?force=1 n2", "/swarm/join n2"]
+    assert names(cluster) == ["n1", "n2"]
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_a_node_of_another_cluster_is_neither_added_nor_uninstalled(make_encrypted, is_locked):
+    cluster, logins = make_encrypted(spare=1)
+    cluster.ok("init", "--autolock", on="n2")
+    if is_locked:
+        restart_daemon(cluster, "n2")
+    for words in (("node", "add"), UNINSTALL):
+        assert "another cluster" in logins.run(*words, "root@n2").err
+    assert logins.steps == []
+
+
+def test_a_lost_node_is_not_replaced_by_one_that_carries_no_traffic(make_encrypted, traffic_check):
+    cluster, logins = make_encrypted(workers=2, spare=1)
+    take_down(cluster, "n3")
+    traffic_check.side_effect = ChecksFailed("no answer")
+    refused = logins.run(*REPLACE)
+    assert (refused.status, "n3" in names(cluster)) == (1, True)
+    assert "--skip-traffic-check" in refused.err
+    skipped = logins.run(*REPLACE, "--skip-traffic-check")
+    assert (skipped.status, "n3" in names(cluster)) == (0, False)
+    assert "It was not checked that clients reach" in skipped.err
+
+
+@pytest.mark.parametrize("name", ["n2", "root@n2"])
+def test_uninstall_goes_on_although_each_step_is_interrupted(make_logins, name):
+    cluster, logins = make_logins(managers=2)
+    steps = ["drain n2", "worker n2", "uninstall n2", "delete n2"]
+    for step in steps:
+        logins.kill_before(step)
+        assert logins.run(*UNINSTALL, name).status == KILLED
+    assert logins.run(*UNINSTALL, name).out == f"{name}\n"
+    assert (list(dict.fromkeys(logins.steps)), names(cluster)) == (steps, ["n1"])
+
+
+def test_uninstall_by_ssh_login_cleans_a_former_node_and_spares_a_node_with_its_name(make_logins):
+    cluster, logins = make_logins(workers=2)
+    cluster.ok("node", "rm", "--force", "n3")
+    assert "node rm --uninstall USER@HOST" in logins.run(*UNINSTALL, "n3").err
+    cluster.machines["n3"].hostname = "n2"
+    for _ in ("with its old state", "without any"):
+        assert logins.run(*UNINSTALL, "root@n3").status == 0
+    assert (logins.steps, names(cluster)) == (["uninstall n3"] * 2, ["n1", "n2"])
+
+
+def test_uninstall_first_repairs_a_daemon_that_cannot_start(make_logins, monkeypatch):
+    _, logins = make_logins(workers=1)
+    monkeypatch.setattr(Machine, "repair", lambda *_, **__: logins.steps.append("repair"))
+    logins.run(*UNINSTALL, "n2")
+    assert logins.steps == ["drain n2", "repair", "uninstall n2", "delete n2"]
+
+
+def test_uninstall_shows_what_would_be_lost_and_asks_first(make_logins):
+    cluster, logins = make_logins(managers=3)
+    add_database(cluster, "n3")
+    for name, volume in (("n3", "old"), ("n3", "a" * 64), ("n2", "cache")):
+        cluster.machines[name].engine.create_volume(volume, {})
+    for answer in (None, NO_ROUTE):
+        cluster.script(topic(cluster, "n3", "reboot"), answer)
+        result = logins.run("node", "rm", "--uninstall", "n3")
+        assert (result.status, logins.steps) == (7, [])
+        for text in ("the drain has copied it", "2 managers, of which none", "it: old (local)\n"):
+            assert text in result.err
+
+
+def test_uninstall_keeps_a_node_whose_data_the_drain_did_not_copy(make_logins):
+    cluster, logins = make_logins(workers=1)
+    logins.before["drain n2"] = lambda: add_database(cluster, "n2", "stay")
+    assert "swarmlet node activate n2" in logins.run(*UNINSTALL, "n2").err
+    assert logins.steps == ["drain n2"]
+
+
+@pytest.mark.parametrize("is_older", [False, True], ids=["field", "text of 0.4"])
+def test_uninstall_does_not_wait_for_ever_for_a_volume_that_no_node_takes(
+    make_logins, monkeypatch, is_older
+):
+    monkeypatch.setattr(polling, "SILENCE", 3.0)
+    cluster, logins = make_logins(workers=1)
+    if is_older:
+        waits = ["volume db: waiting for a node that suits"]
+        cluster.script(topic(cluster, "n2", "moving-volumes"), (200, waits))
+    else:
+        add_database(cluster, "n2")
+        logins.before["drain n2"] = lambda: cluster.ok("node", "drain", "n1")
+    assert "or add --force" in logins.run(*UNINSTALL, "n2").err
+    assert logins.steps == ["drain n2"]
+    assert "or add --force" not in logins.run(*UNINSTALL, "--force", "n2").err
+    assert names(cluster) == ["n1"]
+
+
+def test_forced_uninstall_waits_for_a_long_move_of_a_0_4_manager(make_logins, monkeypatch):
+    monkeypatch.setattr(polling, "SILENCE", 1.0)
+    cluster, logins = make_logins(workers=1)
+    stuck, copying = "volume db: waiting for a node", "volume big: move, node a: copying data"
+    answers = [[], *[[stuck, copying]] * 20]
+    cluster.script(topic(cluster, "n2", "moving-volumes"), lambda _: (200, answers.pop()))
+    assert (logins.run(*UNINSTALL, "--force", "n2").status, answers) == (0, [])
+
+
+def test_uninstall_names_no_interruption_that_ends_with_the_nodes_return(make_logins):
+    cluster, logins = make_logins(workers=1)
+    workers = {"Placement": {"Constraints": ["node.role==worker"]}}
+    agent = service_spec("agent", "serves:1", template=workers, Mode={"Global": {}})
+    cluster.post("/services/create", agent)
+    add_database(cluster, "n2")
+    assert len(cluster.get("/swarmlet/nodes/n2/reboot")["Gaps"]) == 2
+    of_0_4 = {"Interrupted": ["agent, until the node is back", "db, whenever it moves"]}
+    for answer in (None, (200, of_0_4)):
+        cluster.script(topic(cluster, "n2", "reboot"), answer)
+        lines = logins.run("node", "rm", "--uninstall", "n2").err.splitlines()
+        gaps = [line for line in lines if "interrupts" in line]
+        assert gaps == ["n2: interrupts db, whenever it moves"]
+
+
+def refusal(logins, name):
+    result = logins.run(*UNINSTALL, name)
+    assert logins.steps == []
+    assert "Nothing was changed." in result.err
+    return result.err
+
+
+def test_uninstall_refuses_the_only_manager_a_needed_node_and_a_wrong_machine(make_logins):
+    cluster, logins = make_logins(workers=1)
+    assert "is the only manager" in refusal(logins, "n1")
+    add_database(cluster, "n2", "stay")
+    assert "keep db on n2" in refusal(logins, "n2")
+    assert "keep db on n2" in refusal(logins, "root@n2")
+    logins.detours["n2"] = "n1"
+    assert "is not the node" in refusal(logins, "n2")
+    logins.detours["n2"] = "nowhere"
+    assert "leave out --uninstall" in refusal(logins, "n2")
+
+
+def test_uninstall_refuses_a_manager_that_the_command_or_the_quorum_needs(make_logins):
+    cluster, logins = make_logins(managers=3)
+    assert "only through n1" in refusal(logins, "n1")
+    take_down(cluster, "n2")
+    assert "would lose its quorum" in refusal(logins, "n3")

@@ -1,0 +1,48 @@
+"""Brings a cluster into the troubles that tests of many commands need."""
+
+from tests.fakes.fake_engine import Refusal
+from tests.sim.cluster.laptop.blocking import wait
+
+
+def take_down(cluster, *names: str) -> None:
+    """Cut the power of machines, and wait until the managers list their nodes as down."""
+    ids = {cluster.machines[name].node_id for name in names}
+    for name in names:
+        cluster.machines[name].power_off()
+    cluster.until(lambda: ids <= set(cluster.world.view.down_nodes()))
+
+
+def silence(cluster, name: str) -> None:
+    """Close a node's port for all others. It stays ready, since it calls the leader itself."""
+    cluster.world.network.closed_ports |= {(other, name) for other in cluster.machines}
+    cluster.world.network.changed()
+
+
+def lose_quorum(cluster) -> None:
+    """Leave n1 alone, of two managers."""
+    cluster.machines["n2"].power_off()
+    cluster.until(lambda: not cluster.world.leader())
+
+
+def restart_daemon(cluster, name: str = "n1") -> None:
+    machine = cluster.machines[name]
+    machine.kill()
+    cluster.until(lambda: machine.is_up)
+
+
+def recover_on_n2(cluster, *, is_rehearsal: bool = False) -> None:
+    """Lose the only node, and load its state into a spare machine, as ``setup --restore`` does."""
+    saved = cluster.get("/swarmlet/backup") | {"Source": "a.swarm", "Taken": "2030-01-01T00:00:00Z"}
+    cluster.machines["n1"].power_off()
+    for step, body in (("begin", saved | {"Rehearsal": is_rehearsal}), ("load", None)):
+        answer = wait(cluster.machines["n2"].call, "POST", f"/swarmlet/recovery/{step}", body)
+        assert answer.ok, answer
+
+
+def refusing(engine, calls: str, message: str):
+    """A block in which an engine fails the matching calls that the daemon passes on."""
+
+    def refuse() -> None:
+        raise Refusal(500, message)
+
+    return engine.fault(calls, refuse)

@@ -1,0 +1,143 @@
+"""``node update``, ``promote``, ``demote``, ``drain``, ``rm``, ``ps`` and ``inspect``."""
+
+import pytest
+from swarmlet.cli.common import polling
+
+from tests.commands.outages import silence, take_down
+from tests.sim.cluster.image_store import push_to_store
+from tests.sim.cluster.laptop.blocking import wait
+from tests.sim.cluster.laptop.connection import LOST
+from tests.sim.cluster.users import service_spec
+
+
+@pytest.fixture
+def cluster(make_cluster):
+    return make_cluster(workers=1)
+
+
+@pytest.fixture
+def update_route(cluster):
+    return f"POST /nodes/{cluster.machines['n2'].node_id}/update"
+
+
+def run_on_worker(cluster, **images):
+    """Start services on n2 that may move to n1. A task of ``slow:1`` needs 50 s for that."""
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    for port, (name, image) in enumerate(images.items(), 8000):
+        ports = [{"TargetPort": 80, "PublishedPort": port}]
+        cluster.create(service_spec(name, image, EndpointSpec={"Ports": ports}))
+    cluster.ok("node", "activate", "n1")
+
+
+def test_node_update_warns_of_a_label_without_effect(cli):
+    result = cli("node", "update", "--label-add", "swarmlet.gpus=1", "n2")
+    assert "swarmlet.gpus: has no effect on nodes" in result.err
+
+
+def test_each_change_of_a_node_keeps_the_rest_of_its_spec(cluster):
+    spec = cluster.get("/nodes/n2")["Spec"]
+    for words, change in [
+        ("update --label-add zone=a", {"Labels": {"zone": "a"}}),
+        ("drain", {"Availability": "drain"}),
+        ("promote", {"Role": "manager"}),
+        ("update --availability pause", {"Availability": "pause"}),
+    ]:
+        cluster.ok("node", *words.split(), "n2")
+        spec |= change
+        assert cluster.get("/nodes/n2")["Spec"] == spec
+
+
+def test_node_update_is_retried_after_a_version_conflict(cluster, update_route):
+    """Heartbeats can change a node's version at any moment."""
+
+    def label_first(_command, request):
+        if repr(request) == update_route and not cluster.sent(update_route):
+            node = cluster.get("/nodes/n2")
+            spec = node["Spec"] | {"Labels": {"zone": "a"}}
+            cluster.post(f"{request.path}?version={node['Version']['Index']}", spec)
+
+    cluster.ok("node", "drain", "n2", on_request=label_first)
+    assert len(cluster.sent(update_route)) == 2
+    spec = cluster.get("/nodes/n2")["Spec"]
+    assert (spec["Availability"], spec["Labels"]) == ("drain", {"zone": "a"})
+
+
+def test_draining_a_drained_node_sends_no_update(cluster, update_route):
+    cluster.ok("node", "drain", "n2")
+    cluster.ok("node", "drain", "n2")
+    assert len(cluster.sent(update_route)) == 1
+
+
+def test_demoting_a_worker_still_lets_the_daemon_finish_a_demotion(cli, cluster, update_route):
+    assert "already a worker" in cli("node", "demote", "n2").out
+    cluster.script(update_route, LOST)
+    assert cli("node", "demote", "n2")[:2] == (6, "")
+
+
+def test_node_rm_continues_after_one_node_fails(cli, cluster):
+    take_down(cluster, "n2")
+    result = cli("node", "rm", "no-such", "n2")
+    assert result[:2] == (1, "n2\n")
+    assert "1 of 2 failed" in result.err
+    assert len(cluster.get("/nodes")) == 1
+
+
+def test_drain_can_wait_until_the_node_is_empty(cli, cluster):
+    run_on_worker(cluster, web="serves:1", api="slow:1")
+    result = cli("node", "drain", "--wait", "n2")
+    counts = [line for line in result.err.splitlines() if "still running" in line]
+    assert counts == ["n2: 2 tasks still running", "n2: 1 task still running"]
+    assert result.out == "Node n2 is empty.\n"
+    assert not cluster.machines["n2"].engine.running()
+
+
+def test_a_drain_that_times_out_counts_the_tasks_that_are_left(cli, cluster):
+    run_on_worker(cluster, web="serves:1")
+    take_down(cluster, "n2")
+    result = cli("node", "drain", "--wait", "--timeout=1s", "n2")
+    assert result.status == 9
+    assert "error: n2 still runs 1 task" in result.err.splitlines()
+
+
+def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, cluster, monkeypatch):
+    monkeypatch.setattr(polling, "SILENCE", 2.0)
+    run_on_worker(cluster, web="serves:1")
+    take_down(cluster, "n2")
+    result = cli("node", "drain", "--wait", "n2")
+    assert result.status == 9
+    assert "n2 is drained, but it is down" in result.err
+
+
+@pytest.mark.parametrize("is_older", [False, True], ids=["field", "text of 0.4"])
+def test_drain_succeeds_when_the_node_has_left(cli, cluster, is_older):
+    run_on_worker(cluster, web="serves:1")
+    cluster.ok("leave", on="n2")
+    if is_older:
+        status = {"State": "down", "Message": "the node shut down"}
+        node = cluster.get("/nodes/n2") | {"Status": status}
+        cluster.script(f"GET /nodes/{node['ID']}", (200, node))
+    result = cli("node", "drain", "--wait", "n2")
+    assert result[:2] == (0, "Node n2 is empty.\n")
+    assert "n2 has left the cluster or shut down" in result.err
+
+
+@pytest.mark.parametrize("availability", ["active", "drain"])
+def test_drain_waits_for_copies_of_images_that_only_the_node_stores(cli, cluster, availability):
+    """That none can be made is a failure only while another node may need the image."""
+    silence(cluster, "n2")
+    cluster.ok("node", "update", "--availability", availability, "n2")
+    wait(push_to_store, cluster.machines["n1"], "app:1")
+    result = cli("node", "drain", "--wait", "n1")
+    assert "app:1, and no copy can be made" in result.err
+    assert result.status == (9 if availability == "active" else 0)
+
+
+def test_node_ps_defaults_to_the_daemons_node(cluster):
+    run_on_worker(cluster, web="serves:1")
+    cluster.create(service_spec("api", "serves:1"))
+    [row] = cluster.ok("node", "ps").out.splitlines()[1:]
+    assert "api.1" in row
+
+
+def test_node_inspect_pretty_prints_the_role(cli):
+    assert "Role:          worker" in cli("node", "inspect", "--pretty", "n2").out

@@ -1,0 +1,169 @@
+"""``swarmlet backup``: what it stores, what it tells a user to keep, and when it says "done"."""
+
+import base64
+
+import pytest
+
+from tests.commands.outages import take_down
+from tests.sim.cluster.archivist import PATH, PLACE, misbehaving
+from tests.sim.cluster.keeper import BACKUPS, writer_spec
+from tests.sim.cluster.laptop.blocking import wait
+from tests.sim.cluster.users import service_spec
+
+ENABLE = ("backup", "enable", "--env-file", "backup.env", PLACE)
+KEYS = "AWS_ACCESS_KEY_ID=a\r\nAWS_SECRET_ACCESS_KEY=b\r\n"
+
+
+@pytest.fixture(autouse=True)
+def env_file(tmp_path):
+    (tmp_path / "backup.env").write_text(KEYS)
+    return tmp_path / "backup.env"
+
+
+def add_volume(cluster, name, labels=()):
+    cluster.create(writer_spec(f"db-{name}", name, dict(labels)))
+    cluster.sleep(1.5)
+
+
+def last_backup(cluster, volume="data"):
+    return cluster.world.view.volumes.get(volume).backups[-1].backup_id[:8]
+
+
+def settings(cluster):
+    return cluster.world.view.cluster_backups
+
+
+@pytest.fixture
+def store(cluster):
+    """The store with the first backup of the volume ``data``."""
+    add_volume(cluster, "data")
+    cluster.ok(*ENABLE)
+    return cluster.world.volumes.restic.store
+
+
+def test_enable_takes_the_file_with_its_ca_and_prints_only_the_password_as_data(cluster, env_file):
+    add_volume(cluster, "data")
+    ca = cluster.get("/swarm")["TLSInfo"]["TrustRoot"]
+    env_file.write_text(f"{KEYS}RESTIC_CACERT=ca.pem")
+    env_file.with_name("ca.pem").write_text(ca)
+    result = cluster.ok(
+        "backup", "enable", "--env-file", env_file, PLACE, folder=env_file.parents[1]
+    )
+    assert result.out == f"RESTIC_PASSWORD={settings(cluster).password}\n"
+    assert b"AWS_ACCESS_KEY_ID=a\n" in settings(cluster).secret
+    assert ca.encode() in settings(cluster).secret
+    assert "- the certificate of the S3 server's CA" in result.err
+    assert f"setup --restore {PLACE}" in result.err
+    assert f"volume data: backed up as {last_backup(cluster)}" in result.err
+
+
+def test_enable_leaves_a_doubtful_password_to_a_look_at_the_place(cli, cluster, env_file):
+    env_file.write_text(f"export RESTIC_PASSWORD=s3$cret # mine\n{KEYS}")
+    assert "backup.env: line 1" in cli(*ENABLE).err, "the place has no backups that need it"
+    assert settings(cluster) is None
+    [request] = cluster.sent(f"POST {PATH}/enable")
+    assert b"=s3$cret\n" in base64.b64decode(request.body["Secret"])
+    assert b"=s3$cret # mine\n" in base64.b64decode(request.body["EarlierSecret"])
+
+
+def test_enable_takes_no_keys_from_the_environment(cli, cluster):
+    env = {"AWS_ACCESS_KEY_ID": "a", "AWS_SECRET_ACCESS_KEY": "for something else"}
+    assert "--env-file" in cli("backup", "enable", PLACE, env=env).err
+    assert cluster.sent(f"POST {PATH}/enable")[0].body["Secret"] == ""
+
+
+def test_a_new_schedule_pauses_no_tasks_unless_a_first_backup_is_missing(cluster, store):
+    first = last_backup(cluster)
+    assert "backed up as" not in cluster.ok(*ENABLE, "--schedule", "@hourly").err
+    assert (settings(cluster).schedule, last_backup(cluster)) == ("@hourly", first)
+    add_volume(cluster, "other")
+    assert "volume other: backed up as" in cluster.ok(*ENABLE, "--schedule", "@daily").err
+
+
+def test_the_password_is_printed_although_the_first_backup_fails(cli, cluster):
+    with misbehaving(cluster.world.volumes.state_restic.store, "refuses", ("Save", "data")):
+        result = cli("-q", *ENABLE)
+    assert result[:2] == (1, f"RESTIC_PASSWORD={settings(cluster).password}\n")
+    assert "Access Denied" in result.err
+
+
+def test_enable_goes_on_if_an_interrupted_one_has_ended_meanwhile(cluster):
+    def enable_first(_command, request):
+        if request.path == f"{PATH}/enable":
+            cluster.post(request.path, request.body)
+
+    result = cluster.ok(*ENABLE, on_request=enable_first)
+    assert "state and 0 stored images: backed up" in result.err
+
+
+def test_now_makes_a_new_backup_and_names_it(cluster, store):
+    first = last_backup(cluster)
+    result = cluster.ok("backup", "now")
+    assert f"volume data: backed up as {last_backup(cluster)}" in result.err
+    assert last_backup(cluster) != first
+    assert not cluster.sent("POST /swarmlet/volumes/data/backup"), "that is the leader's"
+
+
+def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster, store):
+    folder = {"Type": "bind", "Source": "/srv", "Target": "/srv"}
+    cluster.create(service_spec("web", "serves:1", container={"Mounts": [folder]}))
+    with misbehaving(store, "refuses", ("Save", "snapshots")):
+        result = cli("backup", "now")
+    assert result.status == 1
+    for text in ("stored images: backed up", "the store refuses", "/srv of web", "of volume data"):
+        assert text in result.err
+
+
+def test_now_takes_no_earlier_backup_for_one_that_was_cancelled(cluster, store):
+    cluster.world.volumes.restic.is_silent = True
+    command = cluster.start("backup", "now")
+    cluster.sleep(2)
+    cluster.ok("volume", "cancel", "data")
+    assert cluster.finish(command).status == 1
+    assert "volume data: its backup was cancelled" in command.err
+
+
+def test_backup_now_times_out_if_only_an_earlier_backup_exists(cli, cluster):
+    cluster.ok(*ENABLE)
+    cluster.world.volumes.state_restic.is_silent = True
+    assert cli("backup", "now", "--timeout", "5s").status == 9
+
+
+def test_ls_has_a_line_for_the_state_and_for_each_volume(cli, cluster, store):
+    add_volume(cluster, "logs", {"swarmlet.backup.to": "none"})
+    lines = [line.split() for line in cli("backup", "ls").out.splitlines()[1:]]
+    assert [" ".join(line[:2]) for line in lines] == ["cluster state", "volume data", "volume logs"]
+    assert lines[2][2:5] == ["never", "opted", "out"]
+
+
+def test_disable_asks_first(cli, cluster):
+    cluster.ok(*ENABLE)
+    assert cli("backup", "disable").status == 7
+    assert settings(cluster)
+
+
+def test_check_finds_damaged_backups_and_forgets_them_only_with_consent(cli, cluster, store):
+    assert cluster.ok("backup", "check").err.count("no file is missing") == 2
+    [damaged] = store.files["snapshots"]
+    store.lose("data")
+    result = cli("backup", "check")
+    [repository] = (each for each in cluster.get(PATH)["Repositories"] if each["Problem"])
+    assert result.status == 1
+    assert "damaged" in result.err
+    assert f"; {repository['Advice']}" in result.err
+    assert cli("backup", "check", "--forget-damaged").status == 7
+    assert damaged in store.files["snapshots"]
+    cli("backup", "check", "--forget-damaged", "--yes")
+    assert damaged not in store.files["snapshots"]
+
+
+def test_check_fails_if_no_node_can_check_a_repository(make_cluster):
+    cluster = make_cluster(workers=1)
+    cluster.machines["n2"].engine.create_volume("data", {})
+    wait(cluster.world.keeper.create_password)
+    add_volume(cluster, "data", BACKUPS)
+    cluster.ok("volume", "backup", "data")
+    take_down(cluster, "n2")
+    result = cluster.run("backup", "check")
+    assert result.status == 1
+    assert "not checked, because no " in result.err
