@@ -1,10 +1,30 @@
-"""Hypothesis examples that are drawn once for many tests."""
+"""Variants of Hypothesis's ``given`` for tests whose examples cost much."""
 
 from copy import deepcopy
 from functools import cache
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+
+from tests.cases import few_of
+
+#: How many examples of a costly test the first tier tries.
+FEW = 25
+
+
+def given_few(*strategies):
+    """Like ``given``, for a test that takes seconds. Only the release tier tries all examples."""
+
+    def decorate(check):
+        @pytest.mark.parametrize("examples", few_of(["few", "all"], always=["few"]))
+        def test(examples):
+            count = FEW if examples == "few" else settings().max_examples
+            settings(max_examples=count)(given(*strategies)(check))()
+
+        return test
+
+    return decorate
 
 
 def given_shared(*strategies):

@@ -7,7 +7,6 @@ used twice.
 from collections import Counter
 
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.agent.core.attachment_diff import diff_attachments, resolve_container_id
@@ -29,6 +28,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import Store
 
+from tests.examples import given_few
 from tests.fakes.world import START, a_network, a_node, address_owners
 from tests.property.test_addresses import check
 
@@ -201,7 +201,7 @@ lives = st.lists(
 )
 
 
-@given(lives)
+@given_few(lives)
 def test_cluster_and_engines_agree_on_container_addresses_after_any_events(life):
     cluster = Cluster()
     for event in life:

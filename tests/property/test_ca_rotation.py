@@ -11,7 +11,7 @@ from random import Random
 import pytest
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.model.objects import Cluster, Credentials, Node, NodeDescription
@@ -182,7 +182,6 @@ def settle(swarm: Swarm) -> None:
         swarm.check()
 
 
-@settings(deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(EVENTS), st.sampled_from(NAMES)), max_size=60))
 def test_nodes_trust_each_other_at_every_step_and_the_rotation_ends(story):
     """Whatever happens in whatever order."""

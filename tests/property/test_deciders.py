@@ -17,7 +17,7 @@ from swarmlet.state.commands import (
 )
 from swarmlet.state.store import SlotKey
 
-from tests.examples import given_shared
+from tests.examples import given_few, given_shared
 from tests.fakes.world import World, a_node, a_service, from_scratch
 from tests.property.commands import host_ports, labels, logs, nodes, placements
 from tests.property.test_state import Log, replay
@@ -38,7 +38,7 @@ def needs_further_decisions(command: AnyCommand) -> bool:
     return drops_schedule or isinstance(command, PutService)
 
 
-@given(logs, seconds, st.integers(0, 3))
+@given_few(logs, seconds, st.integers(0, 3))
 def test_a_control_loop_issues_no_more_commands_once_its_commands_are_applied(log, later, which):
     world = world_of(log, later)
     decide = world.deciders()[which]
@@ -209,7 +209,7 @@ def test_scheduled_tasks_fit_their_node_and_pending_tasks_fit_no_node(cluster, s
             assert not any(fits(world, task, node) for node in candidates)
 
 
-@given(clusters, st.integers(1, 12))
+@given_few(clusters, st.integers(1, 12))
 def test_tasks_are_spread_evenly(cluster, replicas):
     """Without preferences no suitable node has two tasks more than another."""
     world = World()
@@ -267,7 +267,7 @@ def test_spread_preferences_balance_tasks_at_each_label_level(cluster, depth, li
                 assert not room or counts[key] >= max(counts.values()) - 1
 
 
-@given(st.integers(0, 10), st.integers(0, 10))
+@given_few(st.integers(0, 10), st.integers(0, 10))
 def test_running_tasks_match_the_replica_count_after_each_scaling(first, second):
     world = World()
     world.nodes(a_node("n0"), a_node("n1"))

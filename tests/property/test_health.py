@@ -1,7 +1,6 @@
 """The API, command line and dashboard agree on a service's task counts in any state."""
 
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.api.core import dashboard as board
@@ -21,6 +20,7 @@ from swarmlet.model.service_health import ServiceState
 from swarmlet.model.specs import Placement, RestartPolicy, UpdateConfig
 from swarmlet.runtime.clock import SECOND
 
+from tests.examples import given_few
 from tests.fakes.world import World, a_job, a_node, a_service, result_of
 
 NODES = ("n0", "n1", "n2")
@@ -57,7 +57,7 @@ steps = st.lists(
 )
 
 
-@given(wishes, steps)
+@given_few(wishes, steps)
 def test_api_cli_and_dashboard_report_the_same_task_counts(wish, happened):
     world = World()
     world.nodes(*map(a_node, NODES))

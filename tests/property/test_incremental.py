@@ -5,7 +5,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example
 from hypothesis import strategies as st
 from swarmlet.control import dirty, orchestrator, scheduler
 from swarmlet.control.decision import Decision
@@ -15,6 +15,7 @@ from swarmlet.model.specs import Availability, Placement, UpdateConfig
 from swarmlet.state.commands import ChangeTasks, DeleteService
 from swarmlet.state.store import ChangeSet
 
+from tests.examples import given_few
 from tests.fakes.placement import policy
 from tests.fakes.volumes import VolumeWorld, with_volumes
 from tests.fakes.world import World, a_job, a_node, a_service, from_scratch
@@ -95,7 +96,7 @@ configs = st.builds(
 steps = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 8)), min_size=8, max_size=16)
 
 
-@given(st.sampled_from(["replicated", "global", "job"]), configs, steps)
+@given_few(st.sampled_from(["replicated", "global", "job"]), configs, steps)
 @example(  # the only unplaced task of the old version is beyond the first batch of slots
     "replicated",
     UpdateConfig(parallelism=0, order="stop-first", failure_action="pause"),
@@ -136,7 +137,7 @@ def test_incremental_control_loops_decide_the_same_as_a_full_scan(mode, config, 
         assert not scheduler.decide(world.store, world.now).commands
 
 
-@given(st.lists(st.tuples(st.integers(0, 7), st.integers(0, 11)), min_size=8, max_size=20))
+@given_few(st.lists(st.tuples(st.integers(0, 7), st.integers(0, 11)), min_size=8, max_size=20))
 def test_pending_tasks_are_placed_once_they_fit_and_otherwise_get_a_reason(steps):
     world = SteppedWorld()
     ssd = Placement(constraints=("node.labels.disk==ssd",))

@@ -6,7 +6,6 @@ from dataclasses import dataclass
 from itertools import count, cycle
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.model.objects import NodeState, Task, TaskState
 from swarmlet.model.specs import RestartPolicy
@@ -14,6 +13,7 @@ from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.task_claims import may_run
 
+from tests.examples import given_few
 from tests.fakes.leaders import Leaders
 from tests.fakes.world import a_job, a_node
 
@@ -125,14 +125,14 @@ stories = st.builds(
 )
 
 
-@given(stories, st.lists(st.integers(1, 8), max_size=8))
+@given_few(stories, st.lists(st.integers(1, 8), max_size=8))
 def test_a_job_completes_whichever_leaders_and_nodes_are_lost(story, gaps):
     job = Job(story, (sum(gaps[: i + 1]) for i in range(len(gaps))))
     job.to_the_end()
     job.check_end()
 
 
-@given(stories)
+@given_few(stories)
 def test_a_job_completes_if_the_leader_changes_after_every_command(story):
     job = Job(story, count(1))
     job.to_the_end()

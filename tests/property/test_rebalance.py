@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmlet.control.nodeset import NodeSet
 from swarmlet.model.specs import Placement, PlacementPreference, SpreadOver, UpdateConfig
 
+from tests.cases import few_of
 from tests.fakes.placement import PlacementWorld, policy
 from tests.fakes.world import a_node, a_service
 
@@ -37,7 +38,7 @@ def random_service(rng, name):
     )
 
 
-@pytest.mark.parametrize("seed", [*range(20), *DETOURS])
+@pytest.mark.parametrize("seed", few_of([*range(20), *DETOURS], always=[*range(4), *DETOURS]))
 def test_a_rebalance_never_moves_tasks_back_and_forth(seed):
     rng, world = random.Random(seed), PlacementWorld(2)
     for name in NAMES:

@@ -7,6 +7,7 @@ from swarmlet.model.basic_labels import STICKY
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.specs import Availability, RestartPolicy, UpdateConfig
 
+from tests.cases import few_of
 from tests.fakes.releasing import OLD, Releasing
 from tests.fakes.world import a_node
 
@@ -63,7 +64,7 @@ class Disturbed(Releasing):
                 self.analyse()
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", few_of(range(40), always=range(12)))
 def test_a_canary_release_never_exceeds_its_current_step_and_ends_on_one_version(seed):
     rng = random.Random(seed)
     world = Disturbed(

@@ -2,7 +2,6 @@
 
 from collections import Counter
 
-from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.control import lost_nodes
@@ -15,6 +14,7 @@ from swarmlet.state import snapshot
 from swarmlet.state.commands import ChangeTasks
 from swarmlet.state.store import SlotKey
 
+from tests.examples import given_few
 from tests.fakes.world import World, a_node, a_service
 
 NODES = [f"n{i}" for i in range(3)]
@@ -262,7 +262,7 @@ configs = st.builds(
 )
 
 
-@given(st.sampled_from([None, 1, 3, 4]), configs, st.lists(events, max_size=40))
+@given_few(st.sampled_from([None, 1, 3, 4]), configs, st.lists(events, max_size=40))
 def test_the_cluster_converges_after_any_sequence_of_events(replicas, config, story):
     """Then: so many running tasks in distinct slots, all of the last spec, and a short history."""
     sim = Sim(replicas, config)
@@ -273,7 +273,7 @@ def test_the_cluster_converges_after_any_sequence_of_events(replicas, config, st
     sim.check_converged()
 
 
-@given(st.integers(1, 4), configs, st.lists(st.integers(0, 3), max_size=60))
+@given_few(st.integers(1, 4), configs, st.lists(st.integers(0, 3), max_size=60))
 def test_an_update_without_faults_stops_no_more_replicas_than_its_parallelism(
     replicas, config, interleaving
 ):
@@ -306,7 +306,7 @@ turns = st.one_of(
 )
 
 
-@given(st.sampled_from([None, 1, 3, 4]), configs, st.lists(turns, max_size=40))
+@given_few(st.sampled_from([None, 1, 3, 4]), configs, st.lists(turns, max_size=40))
 def test_no_task_is_replaced_when_nodes_freeze_and_come_back(replicas, config, story):
     """Whichever nodes stand still, together or again and again, and whoever leads meanwhile."""
     sim = Sim(replicas, config)

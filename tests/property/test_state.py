@@ -10,7 +10,7 @@ from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import AnyCommand, Batch, decode, encode
 from swarmlet.state.store import Store
 
-from tests.examples import given_shared
+from tests.examples import given_few, given_shared
 from tests.fakes.world import address_owners
 from tests.property.commands import commands, instants, logs, resolved
 
@@ -170,7 +170,7 @@ def test_a_refused_command_changes_nothing(log, more):
             assert outcome is None or (objects(store), store.snapshot_pools()) == before
 
 
-@given(logs, st.integers(1, 4))
+@given_few(logs, st.integers(1, 4))
 def test_incrementally_updated_node_loads_equal_those_computed_from_scratch(log, stride):
     store = Store()
     nodes = NodeSet()

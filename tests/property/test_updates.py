@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from itertools import count
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 from swarmlet.control.lost_nodes import is_down
 from swarmlet.control.task_template import TaskTemplate
@@ -22,6 +21,7 @@ from swarmlet.state import snapshot
 from swarmlet.state.commands import AnyCommand
 from swarmlet.state.store import SlotKey
 
+from tests.examples import given_few
 from tests.fakes.leaders import Leaders
 from tests.fakes.world import a_node, a_service
 
@@ -220,7 +220,7 @@ stories = st.builds(
 )
 
 
-@given(stories, st.lists(st.integers(1, 8), max_size=8))
+@given_few(stories, st.lists(st.integers(1, 8), max_size=8))
 def test_leader_crashes_do_not_change_the_outcome_of_an_update(story, gaps):
     quiet = undisturbed(story)
     check_end(quiet)
@@ -262,7 +262,7 @@ def test_an_update_survives_the_loss_of_its_leader_at_every_step(
         assert update.outcome() == quiet.outcome(), step
 
 
-@given(stories)
+@given_few(stories)
 def test_an_update_survives_a_leader_lost_after_every_single_command(story):
     """No leader ever commits two."""
     update = Update(story, count(1))
@@ -270,7 +270,7 @@ def test_an_update_survives_a_leader_lost_after_every_single_command(story):
     assert update.outcome() == undisturbed(story).outcome()
 
 
-@given(stories)
+@given_few(stories)
 def test_an_update_continues_identically_from_a_restored_snapshot(story):
     """An update goes on alike from a snapshot; its decisions are functions of that."""
     update = Update(story, iter(()))
@@ -297,7 +297,7 @@ class Disturbed(Update):
         """Check nothing: a second update may begin while a slot has two tasks."""
 
 
-@given(
+@given_few(
     st.builds(Story, st.integers(1, 6), configs, st.just(()), st.just(True)),
     st.lists(st.tuples(st.integers(0, 12), st.sampled_from(NODES)), max_size=3),
     st.none() | st.integers(0, 12),

@@ -2,14 +2,15 @@
 
 import pytest
 
+from tests.cases import few_of
 from tests.sim.linearizable import Op, is_linearizable
 from tests.sim.raft import Registers, Sim, ViolationError, WatchedCore
 
-#: Covers 1, 3, 5 and 7 members, with and without membership changes.
+#: Each eight cover 1, 3, 5 and 7 members, with and without membership changes.
 SEEDS = range(80)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", few_of(SEEDS, always=SEEDS[:8]))
 def test_the_raft_simulation_violates_no_invariant(seed, monkeypatch):
     """Crashes, partitions, slow and torn disks, transfers and membership changes do no harm.
 

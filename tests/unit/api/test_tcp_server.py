@@ -36,7 +36,7 @@ from tests.unit.api.http_client import Client as HttpClient
 from tests.unit.api.http_client import ask, connected
 from tests.unit.api.routes.test_swarm import SPEC
 from tests.unit.rpc.test_admission import hello
-from tests.waiting import eventually
+from tests.waiting import PATIENCE, eventually
 
 PING = b"GET /_ping HTTP/1.1\r\nHost: x\r\n\r\n"
 
@@ -69,7 +69,7 @@ class Rig:
         return certs
 
     async def call(self, certs: Path, method: str, path: str, *, host: str = "127.0.0.1") -> Json:
-        client = Client(TlsAddress(host, self.port, certs), timeout=5)
+        client = Client(TlsAddress(host, self.port, certs), timeout=PATIENCE)
         return await trio.to_thread.run_sync(client.call, method, path)
 
     async def dial(self) -> trio.SocketStream:
@@ -131,7 +131,7 @@ async def test_a_client_with_a_certificate_of_the_cluster_gets_in(rig):
 
 async def test_the_history_records_the_name_of_a_remote_client(rig):
     certs = await rig.enroll("laptop")
-    client = Client(TlsAddress("127.0.0.1", rig.port, certs), timeout=5)
+    client = Client(TlsAddress("127.0.0.1", rig.port, certs), timeout=PATIENCE)
     await trio.to_thread.run_sync(client.post, "/services/create", SPEC)
     [change] = await rig.call(certs, "GET", "/swarmlet/services/web/history")
     author = change["Author"]
@@ -507,7 +507,7 @@ async def test_the_swarmlet_client_supports_raw_streams_with_half_close(rig, eng
         return bytes(output)
 
     engine.scripts["/v1.41/exec/e/start"] = echo
-    client = Client(TlsAddress("127.0.0.1", rig.port, await rig.enroll("laptop")), timeout=5)
+    client = Client(TlsAddress("127.0.0.1", rig.port, await rig.enroll("laptop")), timeout=PATIENCE)
     output = await trio.to_thread.run_sync(talk, client)
     assert output == b"first," + b"x" * size + b",last"
     del engine.scripts["/v1.41/exec/e/start"]

@@ -463,7 +463,9 @@ async def test_nodes_keep_the_tasks_of_a_lost_route_for_a_while(rig, is_removed,
         assert not agents.records["w2"].tables.services
 
 
-async def test_a_route_is_sent_again_when_its_secret_or_a_guard_on_its_host_changes(rig):
+async def test_a_route_is_sent_again_when_its_secret_or_a_guard_on_its_host_changes(
+    rig, autojump_clock
+):
     agents = Subscribers(rig)
     await rig.proposer.adopt_format(FORMAT)
     web = a_service("web", networks=("a",), labels=route_labels("shop.test"))

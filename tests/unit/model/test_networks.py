@@ -3,12 +3,20 @@
 import ipaddress
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 from swarmlet.model.networks import is_address
 
+#: The last digit is an Arabic one, which a careless regular expression accepts.
+NUMBERS = st.text("0123456789\u0663", min_size=1, max_size=4)
 
-@given(st.one_of(st.ip_addresses(v=4).map(str), st.from_regex(r"\d{1,4}(\.\d{1,4}){2,4}\n?")))
+
+@given(st.ip_addresses(v=4).map(str) | st.lists(NUMBERS, min_size=3, max_size=5).map(".".join))
+@example("1.2.3.4\n")
+@example(" 1.2.3.4")
+@example("1.2.3.\u0663")
+@example("1.2.3.04")
+@example("1.2.3.256")
 def test_is_address_agrees_with_the_ipaddress_module(text):
     """A regular expression replaces the module for speed: each task's address is checked."""
     try:

@@ -1,6 +1,5 @@
 """One entry in the table of labels gives a flag, a key of stack files, and their checks."""
 
-import ast
 import importlib
 import re
 from pathlib import Path
@@ -33,9 +32,8 @@ def module_name(path):
 def test_every_label_string_in_the_source_is_declared():
     """Declare a label that users set in a LabelGroup; list one that swarmlet writes in WRITTEN."""
     paths = list(PACKAGE.rglob("*.py"))
-    nodes = (node for path in paths for node in ast.walk(ast.parse(path.read_text())))
-    strings = {str(node.value) for node in nodes if isinstance(node, ast.Constant)}
-    names = {text for text in strings if re.fullmatch(r"swarmlet(\.[a-z][a-z0-9_-]*)+", text)}
+    source = "\n".join(path.read_text() for path in paths)
+    names = set(re.findall(r'"(swarmlet(?:\.[a-z][a-z0-9_-]*)+)"', source))
     assert {"swarmlet.version-of", "swarmlet.lb.sticky"} <= names
     declared = set().union(*SETTINGS.values(), *WRITTEN.values())
     assert names - declared - NOT_LABELS - set(map(module_name, paths)) == set()

@@ -33,6 +33,7 @@ from swarmlet.net.plan.links import LinkChanges, LinkState
 from swarmlet.net.plan.planner import MANY_TASKS
 from swarmlet.net.plan.ruleset import NftCommand, delete_script, to_script
 from swarmlet.net.repairs import VERIFY_AFTER
+from swarmlet.runtime import fallback
 
 from tests.unit.net.clusters import keys, large_service, network
 from tests.unit.net.kernel_model import apply_changes
@@ -550,7 +551,9 @@ async def test_missing_engine_firewall_rules_are_logged_once_per_disappearance(
         assert capsys.readouterr().out.count("engine-firewall-rules-missing") == logged
 
 
-def test_a_restarted_daemon_still_knows_that_the_engine_has_lost_its_rules(tmp_path):
+def test_a_restarted_daemon_still_knows_that_the_engine_has_lost_its_rules(tmp_path, monkeypatch):
+    monkeypatch.setattr(fallback, "MEMORY", tmp_path / "memory")
+
     def are_gone(*observations: bool) -> bool:
         rules = EngineRules(tmp_path)
         for are_present in observations:

@@ -112,6 +112,7 @@ def exchange(client: socket.socket, server: socket.socket, data: bytes = b"ping"
     return source
 
 
+@needs("root")
 async def test_tcp_half_closes_and_resets_are_relayed_in_both_directions(directory, task, port):
     async with daemon(directory, tables(port)):
         for first in (0, 1):
@@ -133,6 +134,7 @@ async def test_tcp_half_closes_and_resets_are_relayed_in_both_directions(directo
             client.recv(1)
 
 
+@needs("root")
 async def test_a_slow_reader_stops_its_writer_and_loses_nothing(directory, task, port):
     data = os.urandom(48 << 20)
     async with daemon(directory, tables(port)):
@@ -148,6 +150,7 @@ async def test_a_slow_reader_stops_its_writer_and_loses_nothing(directory, task,
             assert received == data[:sent]
 
 
+@needs("root")
 async def test_relayed_clients_survive_a_daemon_restart_and_an_upgrade(directory, task, port):
     async with daemon(directory, tables(port)) as relay:
         first = files.read_record(relay.record)
@@ -185,6 +188,7 @@ async def test_the_relay_follows_changes_and_upgrades_on_a_read_only_disk(direct
         assert not await trio.Path(f"/proc/{record.pid}/fd/0").exists()
 
 
+@needs("root")
 async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task, port):
     async with daemon(directory, tables(port)) as relay:
         with connection(task) as (client, _):
@@ -196,6 +200,7 @@ async def test_a_killed_relay_resets_its_clients_and_is_replaced(directory, task
             pass
 
 
+@needs("root")
 async def test_the_relay_reports_a_port_used_by_another_program_and_does_not_take_it_later(
     directory, task, port
 ):
@@ -210,6 +215,7 @@ async def test_the_relay_reports_a_port_used_by_another_program_and_does_not_tak
         socket.create_server(("::1", port), family=socket.AF_INET6).close()
 
 
+@needs("root")
 async def test_the_relay_runs_only_with_a_published_port_and_an_ipv6_address(directory, port):
     async with daemon(directory, tables()) as relay:
         await apply(relay, tables(port, address="2001:db8::1"))

@@ -9,6 +9,8 @@ from swarmlet.agent.core.stalls import ROUND, StallDetector
 from swarmlet.agent.networks.stall_watch import PINGS_IN_DOUBT
 from swarmlet.net.plan.traffic import REPORTS_PER_SECOND
 
+from tests.cases import few_of
+
 
 class Network:
     """Plays rounds of pings. ``lag`` are the whole rounds that a reply takes."""
@@ -79,10 +81,11 @@ def test_one_connection_to_a_node_that_never_answered_is_enough():
 
 @pytest.mark.parametrize("lag", [0, 1, 2, 4])
 @pytest.mark.parametrize("pause", [1, 12])
-def test_delay_and_lost_packets_are_no_stall(lag, pause):
-    """For two hours, with a connection in each round, or so few that each begins a new watch."""
+@pytest.mark.parametrize("minutes", few_of([15, 120], always=[15]))
+def test_delay_and_lost_packets_are_no_stall(lag, pause, minutes):
+    """With a connection in each round, or so few that each begins a new watch."""
     network = Network(lag=lag, loss=0.02)
-    for _ in range(72_000 // pause):
+    for _ in range(minutes * 600 // pause):
         assert not network.play(2)
         assert not any(network.rounds(pause - 1))
 

@@ -416,8 +416,9 @@ async def test_an_engine_without_its_firewall_rules_is_retried_and_reported(node
     assert "firewall rules" in (await node.networking.check()).engine
 
 
-async def test_the_agent_creates_and_removes_the_bridges_for_podman(directory):
+async def test_the_agent_creates_and_removes_the_bridges_for_podman(directory, monkeypatch):
     """Podman's network is unmanaged: it only connects containers to the existing bridge."""
+    monkeypatch.setattr(controller, "SWEEP_EVERY", 0.01)
     podman = FakePodman(directory / "podman.sock")
     async with podman.serve(), a_node(podman, directory) as node:
         node.send_records(FRONT)

@@ -390,7 +390,9 @@ async def test_an_older_dashboard_gets_no_problem_kind_that_it_cannot_decode(
 ):
     kinds = (ProblemKind.DISK_FULL, ProblemKind.RESTART_NEEDED, ProblemKind.NETWORK_BROKEN)
     found = tuple(ClusterProblem.of(kind, "a", "") for kind in kinds)
-    backend.parts[ProblemFinder] = mock.Mock(ProblemFinder, find=mock.AsyncMock(return_value=found))
+    finder = backend.parts[ProblemFinder] = mock.Mock(ProblemFinder)
+    finder.find.return_value = found
+    finder.refresh.return_value = True
     async with connected(api.http) as client:
         target = f"/swarmlet/board?{query}&eager=1"
         head = h11.Request(method="GET", target=target, headers=[("Host", "x")])

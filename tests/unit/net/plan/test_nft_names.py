@@ -3,7 +3,6 @@
 import re
 
 import pytest
-from hypothesis import given
 from msgspec.structs import replace
 from swarmlet.model.forwarding import NetworkPolicy
 from swarmlet.model.network_policies.labels import FROM, TO
@@ -13,6 +12,7 @@ from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.ruleset import diff_tables, replace_script, to_script
 from swarmlet.net.plan.traffic import LOG_PROBE
 
+from tests.examples import given_few
 from tests.unit.net.clusters import clusters, hosts
 
 POLICY = NetworkPolicy(sources=FROM.parse("api:80,outside"), destinations=TO.parse("db,nodes"))
@@ -32,7 +32,7 @@ def unprotected_names(script: str) -> set[str]:
     return {name for name in names if not name.startswith(("swl_", "swarmlet"))}
 
 
-@given(clusters(), clusters(), hosts())
+@given_few(clusters(), clusters(), hosts())
 def test_each_name_in_a_script_has_the_prefix(tables, other, host):
     services = {k: replace(s, policy=POLICY, on_demand=True) for k, s in tables.services.items()}
     first = build_plan(replace(tables, services=services), host).rules
@@ -45,7 +45,7 @@ def test_each_name_in_a_script_has_the_prefix(tables, other, host):
     assert unprotected_names(script) == set()
 
 
-@given(clusters(), hosts())
+@given_few(clusters(), hosts())
 def test_each_name_in_a_netlink_message_has_the_prefix(tables, host):
     idle = {key: replace(task, serving=False) for key, task in tables.tasks.items()}
     old, new = build_plan(replace(tables, tasks=idle), host), build_plan(tables, host)

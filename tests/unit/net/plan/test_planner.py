@@ -29,7 +29,7 @@ from swarmlet.net.plan.planner import ForwardingPlan, build_plan, removed_backen
 from swarmlet.net.plan.report import ObservedHost, find_drift, format_plan
 from swarmlet.net.plan.ruleset import Dnat, diff_tables, expected_listing, replace_script, to_script
 
-from tests.examples import given_shared
+from tests.examples import given_few, given_shared
 from tests.unit.net.clusters import clusters, hosts, network
 from tests.unit.net.kernel_model import apply_changes
 
@@ -76,7 +76,7 @@ def observed(expected: ForwardingPlan) -> ObservedHost:
     )
 
 
-@given(clusters(), hosts(), st.randoms())
+@given_few(clusters(), hosts(), st.randoms())
 def test_the_plan_does_not_depend_on_the_order_of_the_records(tables, host, order):
     shuffled = {}
     for name in ("peers", "networks", "services", "tasks"):
@@ -89,7 +89,7 @@ def test_the_plan_does_not_depend_on_the_order_of_the_records(tables, host, orde
     assert replace_script(other.rules) == replace_script(this.rules)
 
 
-@given(st.lists(st.tuples(clusters(), hosts()), min_size=2, max_size=3), st.data())
+@given_few(st.lists(st.tuples(clusters(), hosts()), min_size=2, max_size=3), st.data())
 def test_reusing_the_previous_plan_does_not_change_the_result(states, data):
     plan = ForwardingPlan()
     for state, host in states:
@@ -99,7 +99,7 @@ def test_reusing_the_previous_plan_does_not_change_the_result(states, data):
         assert plan == from_scratch
 
 
-@given(clusters(), hosts(), st.data())
+@given_few(clusters(), hosts(), st.data())
 def test_incremental_plans_after_task_and_service_changes_equal_plans_from_scratch(
     tables, host, data
 ):
@@ -156,7 +156,7 @@ def test_an_update_of_a_large_service_does_not_fill_the_memory():
     assert used[1] - used[0] < 100_000
 
 
-@given(clusters(), hosts(), st.data())
+@given_few(clusters(), hosts(), st.data())
 def test_incremental_plans_after_node_and_network_changes_equal_plans_from_scratch(
     tables, host, data
 ):
@@ -250,7 +250,7 @@ def with_duplicate_addresses(
     return tasks | {first: replace(tasks[first], attachments=tasks[other].attachments)}
 
 
-@given(clusters(), hosts(), st.data())
+@given_few(clusters(), hosts(), st.data())
 def test_a_changed_task_replans_only_its_own_service(tables, host, data):
     if not tables.tasks:
         return
@@ -296,7 +296,7 @@ def test_all_reachable_tasks_are_live_except_those_of_lost_nodes(tables, host):
     assert set(build_plan(tables, host).live) == reached(tables, host, living)
 
 
-@given(clusters(), hosts(), st.data())
+@given_few(clusters(), hosts(), st.data())
 def test_a_task_whose_container_died_gets_no_traffic_but_keeps_routes_and_bridges(
     tables, host, data
 ):
@@ -437,7 +437,7 @@ def test_an_applied_plan_leaves_no_further_commands_and_no_drift(tables, host):
     assert find_drift(expected, observed(expected)) == []
 
 
-@given(clusters(), hosts(), clusters(), hosts())
+@given_few(clusters(), hosts(), clusters(), hosts())
 def test_link_commands_turn_any_plan_into_any_other_and_back_into_nothing(
     tables, host, others, other_host
 ):
@@ -451,7 +451,7 @@ def test_link_commands_turn_any_plan_into_any_other_and_back_into_nothing(
         assert find_drift(old, observed(new))
 
 
-@given(clusters(), hosts(), st.data())
+@given_few(clusters(), hosts(), st.data())
 def test_a_task_that_starts_or_stops_serving_changes_only_its_services_chains(tables, host, data):
     if not tables.tasks:
         return
@@ -472,7 +472,7 @@ def test_a_task_that_starts_or_stops_serving_changes_only_its_services_chains(ta
         assert name in chains or name.startswith("swl_p_")
 
 
-@given(clusters(), hosts(), clusters())
+@given_few(clusters(), hosts(), clusters())
 def test_removed_backends_are_exactly_the_dead_tasks_and_former_backends(tables, host, others):
     old, new = build_plan(tables, host), build_plan(replace(others, me=tables.me), host)
     assert removed_backends(old, new) == (old.live.keys() - new.live.keys()) | {

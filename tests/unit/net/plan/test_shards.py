@@ -6,7 +6,6 @@ from fractions import Fraction
 from unittest import mock
 
 import pytest
-from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Reachability
@@ -18,6 +17,7 @@ from swarmlet.net.plan.planner import build_plan, removed_backends
 from swarmlet.net.plan.report import plan_to_json
 from swarmlet.net.plan.ruleset import diff_tables, to_script
 
+from tests.examples import given_few
 from tests.unit.net.clusters import clusters, hosts, large_service, replicas
 from tests.unit.net.kernel_model import apply_changes
 from tests.unit.net.plan.test_planner import with_a_change
@@ -69,7 +69,7 @@ def outcomes(chains, name):
     return chances
 
 
-@given(crowded(), hosts())
+@given_few(crowded(), hosts())
 def test_sharding_changes_only_the_chains_and_keeps_each_backends_probability(tables, host):
     # Only a service without shards falls back to tasks on suspect nodes.
     suspects = (p for p in tables.peers.values() if p.reach is Reachability.SUSPECT)
@@ -108,7 +108,7 @@ def with_any_change(state, first, data):
             return with_a_change(state, first, data)
 
 
-@given(crowded(), hosts(), st.data())
+@given_few(crowded(), hosts(), st.data())
 def test_incremental_plans_of_a_sharded_service_equal_plans_from_scratch(tables, host, data):
     """Also when the number of shards changes."""
     with tiny_shards():

@@ -2,7 +2,7 @@
 
 import itertools
 
-from hypothesis import assume, given
+from hypothesis import assume
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from swarmlet.model.forwarding import Attachment, ForwardingTables, PeerRecord, TaskRecord
@@ -14,7 +14,7 @@ from swarmlet.net.plan.links import Destination, NextHop, diff_links
 from swarmlet.net.plan.planner import build_plan
 from swarmlet.net.plan.report import format_plan, plan_to_json
 
-from tests.examples import given_shared
+from tests.examples import given_few, given_shared
 from tests.unit.net.clusters import clusters, hosts, key, keys, network
 from tests.unit.net.kernel_model import apply_changes
 
@@ -93,7 +93,7 @@ def test_tunnels_exist_exactly_when_encrypted_packets_may_pass_between_nodes(tab
     assert (ENCRYPTED_DEVICE in links.devices) == is_needed
 
 
-@given(clusters(), hosts(), st.integers(0, 1))
+@given_few(clusters(), hosts(), st.integers(0, 1))
 def test_a_peers_key_rotation_recreates_and_removes_nothing(tables, host, lane):
     others = [p for p in tables.peers.values() if p.number != tables.me]
     assume(others)

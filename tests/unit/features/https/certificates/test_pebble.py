@@ -116,8 +116,11 @@ async def test_lost_order_is_found_among_many_pages_of_others(cluster, monkeypat
         assert (pebble.orders, pebble.certificates) == (9, 9)
 
 
-async def test_two_leaders_at_once_get_one_certificate_for_each_name(cluster):
+async def test_two_leaders_at_once_get_one_certificate_for_each_name(cluster, monkeypatch):
+    grace = orderer.PREDECESSOR_GRACE
     async with cluster() as (rig, pebble):
+        # The other leader's order must reach the CA within this time, also on a busy machine.
+        monkeypatch.setattr(orderer, "PREDECESSOR_GRACE", grace)
         first, hosts = rig.scope, [f"n{number}.example.com" for number in range(3)]
         rig.elect(stop_previous=False)
         await rig.route(",".join(hosts))
