@@ -9,7 +9,7 @@ from swarmlet.control.cluster_backups.coverage import awaits_backup
 from swarmlet.control.volumes import checks, settings
 from swarmlet.model.paths import name_first
 from swarmlet.model.problems import ClusterProblem, ProblemKind
-from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
+from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck, rebuild_advice
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state.cluster_backups import progress_of
 from swarmlet.state.repositories import check_of
@@ -95,6 +95,11 @@ def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
         return (
             f"put back an earlier version of {name_first(damage.altered, _NAMED)}, or move it out "
             f"of the repository, so that its data can be saved again; then: {CHECK_COMMAND}"
+        )
+    if not damage.backups and (reason := obstacle(view, check)):
+        return (
+            f"no check can run, because {reason}; if a restore fails, only the index may be "
+            f"damaged: {rebuild_advice(check.repository)}"
         )
     # Nobody must give up backups that the live data can still mend.
     names = {name for backup in damage.backups for name in backup.names}

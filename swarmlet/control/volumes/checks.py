@@ -276,7 +276,16 @@ def after_failed_read(
     if group is None or record is None or record != usual_record(view, group):
         return None
     check = check_of(view, record.repository, record.repository_id)
-    return PutRepositoryCheck(check=after_use(view, check, found, needs_check=True))
+    return _put_and_heal(view, check, after_use(view, check, found, needs_check=True))
+
+
+def _put_and_heal(
+    view: StoreView, old: RepositoryCheck, new: RepositoryCheck
+) -> PutRepositoryCheck:
+    """The command that stores a record, and has the volumes with new damage backed up again."""
+    names = newly_damaged(old, new) or set()
+    heals = (group.id for group, _ in users_of(view, new) if not names.isdisjoint(group.names))
+    return PutRepositoryCheck(check=new, heals=tuple(heals))
 
 
 def conclude(
@@ -305,17 +314,18 @@ def _record_health(
         return []
     old = check_of(view, record.repository, record.repository_id)
     new = old
-    heals: list[str] = []
     if op.kind is Kind.CHECK and reply.error:
         new = after_failure(old, op.attempt, reply.error, now)
     elif op.kind is Kind.CHECK:
         new = after_verdict(old, op.attempt, op.data_at, reply.damage)
-        names = newly_damaged(old, new) or set()
-        heals = [user.id for user, _ in users_of(view, new) if not names.isdisjoint(user.names)]
     elif op.kind is Kind.BACKUP and not reply.error:
         new = after_backup(view, old, reply.damage, now, needs_check=reply.needs_check)
     elif reply.damage:
         new = after_use(view, old, reply.damage, needs_check=op.kind is not Kind.BACKUP)
     elif (before := view.volumes.get(group.id)) and before.failed_id != group.failed_id:
         new = requested(view, old)  # it notes that in the repository, where a new cluster looks
-    return [] if new == old else [PutRepositoryCheck(check=new, heals=tuple(heals))]
+    if new == old:
+        return []
+    if op.kind is Kind.BACKUP:  # it has healed what it could, and must not cause another one
+        return [PutRepositoryCheck(check=new)]
+    return [_put_and_heal(view, old, new)]

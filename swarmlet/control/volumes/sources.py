@@ -14,6 +14,7 @@ from swarmlet.control.volumes import settings
 from swarmlet.model.quantities import format_bytes
 from swarmlet.model.specs import Availability
 from swarmlet.model.volumes import choice, earlier_volume
+from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import (
     OperationKind,
     SourceKind,
@@ -108,7 +109,10 @@ def _own_volumes(
 
 
 def with_backups(
-    group: VolumeGroup, repository: str, backups: Sequence[ListedBackup] | None
+    group: VolumeGroup,
+    repository: str,
+    backups: Sequence[ListedBackup] | None,
+    check: RepositoryCheck | None = None,
 ) -> VolumeGroup:
     """Record what the group's repository lists now. ``backups`` is None if it cannot be read."""
     source = VolumeSource(kind=SourceKind.BACKUP, repository=repository)
@@ -120,8 +124,9 @@ def with_backups(
         own = own or backups[-1]
         source = replace(source, data_at=own.data_at, backup_id=own.id)
     elif backups:
-        # A restore also asks for an ID if the latest was reported as failed.
-        good = choice.last_good(choice.with_refuted(backups, [group.failed_id])) or backups[-1]
+        # A restore also needs an ID if the latest is damaged, or was reported as failed.
+        whole = [b for b in backups if not (check and check.is_damaged(b.id))] or backups
+        good = choice.last_good(choice.with_refuted(whole, [group.failed_id])) or whole[-1]
         ident = "" if good.id == backups[-1].id else good.id
         source = replace(source, data_at=good.data_at, backup_id=ident)
     others = (other for other in group.found if other.kind is not SourceKind.BACKUP)

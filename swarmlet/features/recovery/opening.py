@@ -18,6 +18,7 @@ from swarmlet.model.cluster_backups.layout import SavedState
 from swarmlet.model.encryption import encryption_of
 from swarmlet.model.recovery import FoundBackup, FoundVolume, Recovery, RecoveryRequest
 from swarmlet.model.stacks import stack_of
+from swarmlet.model.volumes.checks import rebuild_advice
 from swarmlet.runtime.clock import Instant, format_time
 from swarmlet.state import fsm, snapshot
 from swarmlet.state.commands import FORMAT, Batch
@@ -78,27 +79,40 @@ async def _read_state(
         if not restic_output.shows_damage(exc.stderr):
             raise
         failure = exc
-    message = f"the state {chosen.id[:8]} of {format_time(chosen.taken_at)} is damaged"
+    title = f"the state {chosen.id[:8]} of {format_time(chosen.taken_at)}"
+    advice = []
+    if restic_output.may_be_only_the_index(failure.stderr):
+        # All data may still be there, and nobody must give up a cluster for this.
+        message = f"{title} cannot be read, perhaps only because the index is damaged"
+        advice.append(f"{rebuild_advice(repository.location)}, then try again")
+    else:
+        message = f"{title} is damaged"
     others = [
         state for state in states if state.cluster_id == chosen.cluster_id and state != chosen
     ]
-    while others:
-        state = succession.latest(others)
-        others.remove(state)
+    if whole := await _newest_readable(repository, others):
+        time = format_time(whole.taken_at)
+        advice.append(f"the newest state that is whole is of {time}: --backup {whole.id[:8]}")
+    else:
+        advice.append("no other state can be read now")
+    raise FailedPrecondition(f"{message}: {failure.message}", advice="; ".join(advice)) from failure
+
+
+async def _newest_readable(
+    repository: ClusterRepository, states: Sequence[SavedState]
+) -> SavedState | None:
+    untried = list(states)
+    while untried:
+        state = succession.latest(untried)
+        untried.remove(state)
         try:
             await repository.read_state(state.id)  # states are small, so each can be tried
         except files.ProgramFailed as exc:
             if not restic_output.shows_damage(exc.stderr):
                 raise
         else:
-            raise FailedPrecondition(
-                f"{message}: {failure.message}",
-                advice=f"the newest state that is whole is of {format_time(state.taken_at)}: "
-                f"--backup {state.id[:8]}",
-            ) from failure
-    raise FailedPrecondition(
-        f"{message}, and so is every other one: {failure.message}"
-    ) from failure
+            return state
+    return None
 
 
 def _choose(place: str, states: Sequence[SavedState], ident: str) -> SavedState:

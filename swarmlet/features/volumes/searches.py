@@ -10,7 +10,7 @@ from typing import Final
 
 import trio
 
-from swarmlet.control.volumes import grouping, operations, settings, sources
+from swarmlet.control.volumes import checks, grouping, operations, settings, sources
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.errors import SwarmletError
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
@@ -159,7 +159,8 @@ class DataSearch:
     async def _find_latest(self, group: VolumeGroup, spec: BackupSpec) -> None:
         """Record the latest backup of a lost volume, as the node that would restore it finds it."""
         node_id = sources.restoring_node(self._view(), group)
-        inputs = (spec, node_id, group.lost_at, group.outdated)
+        check = checks.usual_check(self._view(), group)
+        inputs = (spec, node_id, group.lost_at, group.outdated, check and check.damage)
         if not node_id or not self._is_due(group.id, inputs, _REPOSITORY_RECHECK):
             return
         backups = await self._list(node_id, group.id, spec)
@@ -167,7 +168,7 @@ class DataSearch:
         def change(group: VolumeGroup) -> VolumeGroup:
             if not sources.is_sought(self._view(), group):
                 return group
-            return sources.with_backups(group, spec.repository, backups)
+            return sources.with_backups(group, spec.repository, backups, check)
 
         await self._change(group.id, change)
 

@@ -1,5 +1,6 @@
 """What the cluster knows about the health of a backup repository (docs/design/backups.md)."""
 
+import shlex
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
@@ -88,6 +89,14 @@ class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_
 
 def check_key(repository: str, repository_id: str) -> str:
     return f"{repository_key(repository)} {repository_id}"
+
+
+def rebuild_advice(repository: str) -> str:
+    """How a user mends a repository's index while the cluster cannot run a check."""
+    return (
+        "export the password and the keys, and run "
+        f"restic -r {shlex.quote(repository)} rebuild-index"
+    )
 
 
 class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):

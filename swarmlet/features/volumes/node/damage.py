@@ -241,17 +241,17 @@ async def _heal(
 # --- in a restore ---------------------------------------------------------------------------------
 
 
-async def newest_whole(
+async def trace_failure(
     repository: Repository,
     failure: files.ProgramFailed,
     failed: str,
     others: Sequence[str],
     work_folder: WorkFolder,
-) -> tuple[CheckFindings, str]:
-    """The damage for which a snapshot could not be read, and the last of ``others`` that is whole.
+) -> tuple[CheckFindings, set[str]]:
+    """The damage for which a snapshot could not be read, and the ``others`` that it affects.
 
-    That is "" if none is. Raises ``failure`` if damage is not its cause. It writes nothing, since
-    a rehearsal must not, and other restores may be under way.
+    Raises ``failure`` if damage is not its cause. It writes nothing, since a rehearsal must not,
+    and other restores may be under way.
     """
     if not restic_output.shows_damage(failure.stderr):
         raise failure
@@ -261,9 +261,7 @@ async def newest_whole(
         findings = await inspect(inspector.repository, *options)
         if findings is None or not await inspector.damaged([failed], findings):
             raise failure
-        broken = await inspector.damaged(others, findings)
-    whole = (ident for ident in reversed(others) if ident not in broken)
-    return findings, next(whole, "")
+        return findings, await inspector.damaged(others, findings)
 
 
 # --- a scheduled or requested check---------------------------------------------------------------

@@ -4,16 +4,24 @@ from collections.abc import AsyncGenerator, Collection
 from contextlib import asynccontextmanager
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import damage, files
 from swarmlet.features.volumes.node.restic import Backup, Repository
 from swarmlet.model.volumes import choice
-from swarmlet.model.volumes.checks import Damage
+from swarmlet.model.volumes.checks import (
+    MAX_LISTED,
+    SHORT_ID,
+    Damage,
+    DamagedBackup,
+    rebuild_advice,
+)
 
 _INDEX_ADVICE: Final = (
     "the store has lost data, or only the repository's index is damaged; try again after "
-    "swarmlet backup check, or during a recovery after restic rebuild-index"
+    "swarmlet backup check; if that cannot run, as without the volume's node"
 )
 
 
@@ -64,20 +72,29 @@ class BackupReader:
                 if other != backup and not other.failure
             }
             try:
-                findings, ident = await damage.newest_whole(
+                findings, broken = await damage.trace_failure(
                     self._repository, exc, backup.id, list(others), self._work_folder
                 )
             except (FailedPrecondition, OSError):
                 raise exc from None  # why the search has failed too says less
             title = choice.title_of(backup.listed)
             found = damage.as_damage(findings)
+            whole = next((b for b in reversed(others.values()) if b.id not in broken), None)
             if findings.has_stale_index and not (findings.missing or findings.altered):
                 # All data may still be there, and nobody must give up a backup for this.
-                way = _advice_to_take(others.get(ident), "can be read now")
-                message = f"backup {title} cannot be read: {_INDEX_ADVICE}; {way}"
+                remedy = f"{_INDEX_ADVICE}, {rebuild_advice(self._repository.location)}"
+                way = _advice_to_take(whole, "can be read now")
+                message = f"backup {title} cannot be read: {remedy}; {way}"
             else:
-                way = _advice_to_take(others.get(ident), "is whole")
+                way = _advice_to_take(whole, "is whole")
                 message = f"backup {title} is damaged: {found.reason}; {way}"
+                # While the volume's node is lost, no check runs that would name them.
+                damaged = tuple(
+                    DamagedBackup(id=b.id[:SHORT_ID], names=b.names, data_at=b.data_at)
+                    for b in self._backups
+                    if b == backup or b.id in broken
+                )
+                found = replace(found, backups=damaged[-MAX_LISTED:])
             raise RepositoryDamaged(message, found) from exc
 
 

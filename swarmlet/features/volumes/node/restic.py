@@ -23,7 +23,6 @@ import trio
 from swarmlet.engine.core.convert import parse_instant
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.node import files, restic_output, vacancy
-from swarmlet.model.cluster_backups.layout import enclosing_place
 from swarmlet.model.volumes.backup_secrets import (
     CA_KEY,
     PASSWORD,
@@ -207,6 +206,10 @@ class Repository:
         #: The names of lost machines, each with the time until which its locks count as abandoned.
         self.lost_hosts: Mapping[str, Instant] = {}
 
+    @property
+    def location(self) -> str:
+        return self._location
+
     def with_cache(self, cache: Path) -> Self:
         """The same repository with another cache. An empty one shows what a new machine gets."""
         other = copy.copy(self)
@@ -317,7 +320,8 @@ class Repository:
         That must be ``ident``, unless it is "". ``anew`` is the command with which a user begins
         another repository, if this is not one of the cluster's two.
         """
-        enable = f"swarmlet backup enable {shlex.quote(enclosing_place(self._location))}"
+        place = self._location.rpartition("/")[0]
+        enable = f"swarmlet backup enable {shlex.quote(place)}"
         advice = (
             "mount its storage or bring its files back; if they are lost, begin anew: "
             f"{anew or enable}"

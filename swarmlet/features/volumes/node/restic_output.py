@@ -92,6 +92,12 @@ def shows_damage(errors: str) -> bool:
     return has_missing_file or is_garbled(errors) or _UNINDEXED.search(errors) is not None
 
 
+def may_be_only_the_index(errors: str) -> bool:
+    """Whether restic has met a garbled index, or one that lacks data which may still be there."""
+    has_bad_index = any(is_garbled(line) for line in errors.splitlines() if "index" in line)
+    return has_bad_index or _UNINDEXED.search(errors) is not None
+
+
 def is_hopeless(errors: str) -> bool:
     """Whether the store keeps refusing one request, or keeps saying that its file is not there."""
     tries = Counter(
@@ -134,8 +140,7 @@ def findings(errors: str) -> CheckFindings | None:
         # A download that breaks off is also reported as errors in its pack.
         if ident not in missing and "download" not in reason
     )
-    has_bad_index = any(is_garbled(line) for line in errors.splitlines() if "index" in line)
-    has_stale_index = bool(missing) or has_bad_index or _UNINDEXED.search(errors) is not None
+    has_stale_index = bool(missing) or may_be_only_the_index(errors)
     has_verdict = "repository contains errors" in errors and not has_store_failed(errors)
     if not (has_stale_index or altered or has_verdict):
         return None

@@ -38,7 +38,6 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
     volume_name,
 )
 from swarmlet.model.access.grants import VOLUME
-from swarmlet.model.cluster_backups.layout import volumes_repository
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import choice, labels, places
 from swarmlet.model.volumes.records import (
@@ -407,9 +406,9 @@ def _likely_mistake(view: StoreView, repository: str) -> str:
     cluster = view.cluster_backups
     if cluster and repository.rstrip("/") in {cluster.place, cluster.cluster_repository}:
         return f"the cluster's backups of volumes are in {cluster.volumes_repository}"
-    inner = volumes_repository(repository.rstrip("/"))
-    if any(group.backup_record(inner) for group in view.volumes.ordered()):
-        return f"the backups of volumes in that place are in {inner}"
+    for record in (record for group in view.volumes.ordered() for record in group.backups):
+        if record.repository.rpartition("/")[0] == repository.rstrip("/"):
+            return f"that place has backups of volumes in {record.repository}"
     return _flaw_of(repository)
 
 

@@ -182,6 +182,14 @@ def test_nobody_is_advised_to_give_up_backups_before_a_new_one_could_mend_them(w
     assert "may mend them: swarmlet volume backup data" in advice()
 
 
+def test_damage_that_no_node_can_check_gets_the_command_of_restic_for_the_index(world):
+    for group in world.store.volumes.ordered():
+        world.node_state(group.primary, NodeState.DOWN)
+    world.ok(checks.after_failed_read(world.store, "data", "/place/volumes", lost()))
+    (problem,) = health.repository_problems(world.store)
+    assert problem.advice.endswith("restic -r /place/volumes rebuild-index")
+
+
 def test_nothing_expires_while_a_repository_is_damaged(world):
     world.ok(SetClusterBackups(settings=replace(BACKUPS, keep="2")))
     wait(world, HOUR)

@@ -8,6 +8,7 @@ from swarmlet.control.volumes import grouping, operations, protection, sources, 
 from swarmlet.control.volumes.settings import backup_spec
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.objects import NodeState
+from swarmlet.model.volumes.checks import Damage, DamagedBackup, RepositoryCheck
 from swarmlet.model.volumes.records import BackupSpec, StaleData, VolumeCopy
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import ListedBackup, NodeVolume
@@ -81,6 +82,16 @@ def test_the_last_good_backup_is_named_if_the_latest_has_failed_its_verification
         for n, letter in enumerate("ab")
     ]
     list_backups(world, listed)
+    assert commands(world) == [f"{TO_BACKUP} --backup aaaaaaaa"]
+
+
+def test_the_newest_whole_backup_is_named_if_the_latest_is_damaged():
+    world = backed_up()
+    world.node_state("n1", NodeState.DOWN)
+    listed = [ListedBackup(id=letter * 64, data_at=world.now, names=("data",)) for letter in "ab"]
+    damage = Damage(reason="lost", backups=(DamagedBackup(id="b" * 8),))
+    check = RepositoryCheck(repository="/b", damage=damage)
+    world.ok(operations.write(sources.with_backups(world.group(), "/b", listed, check)))
     assert commands(world) == [f"{TO_BACKUP} --backup aaaaaaaa"]
 
 

@@ -285,6 +285,14 @@ async def test_a_damaged_state_is_not_replaced_in_silence_but_the_newest_whole_o
     assert (await survey(api, place.body(Backup=whole[:8]))).id == whole
 
 
+async def test_a_lost_index_of_the_states_gets_the_command_that_rebuilds_it(api, place):
+    await place.save()
+    for path in place.folder.glob("cluster/index/*"):
+        path.unlink()
+    reply = await ask(api, "POST", "/swarmlet/recovery/survey", place.body())
+    assert f"restic -r {place.folder}/cluster rebuild-index" in str(reply.json)
+
+
 async def test_a_silent_repository_holds_up_no_service_that_has_its_data(
     api, backend, place, nursery, monkeypatch
 ):

@@ -95,7 +95,7 @@ async def read(cluster, path, **query):
 @needs("restic")
 async def test_damage_that_a_reader_of_files_meets_becomes_a_problem(cluster, tmp_path):
     (cluster.engines["n1"].folder() / "rows").write_bytes(os.urandom(20_000))
-    await back_up(cluster, tmp_path)
+    ident = await back_up(cluster, tmp_path)
     record = BackupRecord(repository=str(tmp_path / "repository"))
     cluster.world.ok(operations.write(operations.with_record(cluster.world.group(), record)))
     pack = max(tmp_path.glob("repository/data/*/*"), key=lambda path: path.stat().st_size)
@@ -105,6 +105,8 @@ async def test_damage_that_a_reader_of_files_meets_becomes_a_problem(cluster, tm
     assert "is damaged" in (await read(cluster, "rows")).message
     (problem,) = health.repository_problems(cluster.world.store)
     assert pack.name[:8] in problem.advice
+    assert ident[:8] in problem.reason
+    assert cluster.world.group().owed_since
 
 
 @needs("restic")
