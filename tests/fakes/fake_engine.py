@@ -186,14 +186,15 @@ class FakeEngine:
             return False
         self._at_once += 1
         self.most_at_once = max(self.most_at_once, self._at_once)
+        headers = []
         try:
             self._check_version(split.path)
-            status, answer = await self._answer(method, path, query, body)
+            status, answer, *headers = await self._answer(method, path, query, body)
         except Refusal as refusal:
             status, answer = refusal.status, json.dumps({"message": refusal.message}).encode()
         finally:
             self._at_once -= 1
-        await self._respond(wire, stream, status, answer)
+        await self._respond(wire, stream, status, b"" if method == "HEAD" else answer, *headers)
         return wire.our_state is h11.DONE and wire.their_state is h11.DONE
 
     def _check_version(self, path: str) -> None:
@@ -218,9 +219,9 @@ class FakeEngine:
         return (204, b"") if answer is None else (200, json.dumps(answer).encode())
 
     async def _respond(
-        self, wire: h11.Connection, stream: trio.SocketStream, status: int, answer: bytes
+        self, wire: h11.Connection, stream: trio.SocketStream, status: int, answer: bytes, *more
     ) -> None:
-        headers = [("Api-Version", self.api_version), ("Server", self.server)]
+        headers = [("Api-Version", self.api_version), ("Server", self.server), *more]
         headers += [] if status == 204 else [("Content-Length", str(len(answer)))]
         raw = wire.send(h11.Response(status_code=status, headers=headers)) or b""
         raw += (wire.send(h11.Data(data=answer)) or b"") if answer else b""

@@ -48,6 +48,7 @@ from swarmlet.security import tls
 from tests.sim.cluster import image_store
 from tests.sim.cluster.engine import Kernel
 from tests.sim.cluster.laptop import edges as laptop
+from tests.sim.cluster.load import Load
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.network import Listener, Poller
 from tests.sim.cluster.replacing import replaced
@@ -140,7 +141,11 @@ def _once_for_each_identity(load):
 
 
 def _read_counters(_counters, processes):
-    """Report one processor of use for each ``computes`` container, and none for the others."""
+    """Report one processor of use for each ``computes`` container, or a test's own loads."""
+    if loads := here().engine.loads:
+        by_task = {name: loads.get(process.container_id) for name, process in processes.items()}
+        counted = {name: load.counters() for name, load in by_task.items() if load}
+        return loads.get("host", Load()).counters(), counted
     now, containers = trio.current_time(), here().engine.containers
     busy = {ident for ident, container in containers.items() if container["Image"] == "computes:1"}
     tasks = {

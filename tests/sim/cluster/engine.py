@@ -28,6 +28,7 @@ from swarmlet.runtime.clock import Instant, format_time
 from trio.testing import memory_stream_pair
 
 from tests.fakes.fake_engine import FakeEngine, Refusal
+from tests.sim.cluster.container_files import ContainerFiles
 from tests.sim.cluster.container_logs import ContainerLogs
 from tests.sim.cluster.disk import Image, VolumeDisk
 from tests.sim.cluster.health_checks import run_health_checks
@@ -122,6 +123,9 @@ class MachineEngine(FakeEngine):
         self.programs: dict[str, str] = {}
         #: Each start and stop that it was asked for, as in ``("start", "web")``.
         self.journal: list[tuple[str, str]] = []
+        self.files = ContainerFiles(machine.root / "containers")
+        #: A ``Load`` by the ID of a container, and by "host".
+        self.loads = {}
         self.logs = ContainerLogs(self._now)
         self.disk = VolumeDisk(root)
         self.disk.sync_all()
@@ -190,6 +194,11 @@ class MachineEngine(FakeEngine):
     def folder(self, volume: str) -> Path:
         return self.root / "volumes" / volume / "_data"
 
+    async def _answer(self, method: str, path: str, query: dict, body: bytes) -> tuple:
+        if path.startswith("/containers/") and path.endswith("/archive"):
+            return self.files.answer(self._find(path.split("/")[2]), method, query, body)
+        return await super()._answer(method, path, query, body)
+
     def _handle(self, method: str, path: str, query: dict, body: dict):
         if path == "/info":
             sizes = {"NCPU": 4, "MemTotal": 8 << 30, "DockerRootDir": str(self.root)}
@@ -203,6 +212,10 @@ class MachineEngine(FakeEngine):
             return self.create_volume(body["Name"], body.get("Labels") or {})
         if method == "DELETE" and path.startswith("/volumes/"):
             return self._remove_volume(path.removeprefix("/volumes/"))
+        if path.startswith("/containers/") and path.endswith("/exec"):
+            self._find(path.split("/")[2])
+        if method == "GET" and path.startswith("/networks/"):
+            return {"Containers": {}} | super()._handle(method, path, query, body)
         if path.endswith("/exec") or path.startswith("/exec/"):  # each command ends at once
             return {"Id": "exec", "Running": False, "ExitCode": self.exit_code}
         if path == "/version":

@@ -162,6 +162,8 @@ class Command:
         app.monotonic = trio.current_time
         app.sleep = partial(wait, trio.sleep)
         try:
+            if main.COMPLETING in os.environ:
+                main.main()  # which exits
             self._exit(main.run(self.words, app=app))
         except SystemExit as end:
             self._exit(end.code or 0)

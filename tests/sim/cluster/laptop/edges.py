@@ -5,6 +5,7 @@ import socket
 import traceback
 
 from swarmlet.cli import app, diagnostics, logs, main
+from swarmlet.cli.common import completion
 from swarmlet.cli.compose import foreground
 from swarmlet.cli.machines import machine
 from swarmlet.cli.service import registry
@@ -31,7 +32,7 @@ REPLACEMENTS = [
     (connections, "_UnixConnection", Connection),
     (socket, "create_connection", _no_network),
     (main, "_crash", _fail_the_run),
-    *((module, "threading", threads) for module in (app, foreground, logs)),
+    *((module, "threading", threads) for module in (app, completion, foreground, logs)),
     (logs, "queue", threads),
     (diagnostics, "Thread", threads.Thread),
     (diagnostics, "SimpleQueue", threads.Queue),

@@ -33,9 +33,15 @@ class Thread:
 
     def __init__(self, target, args=(), daemon=True) -> None:
         self._function = partial(target, *args)
+        self._ended = Event()
+        self.join = self._ended.wait
 
     def start(self) -> None:
-        COMMAND.get().start_thread(self._function)
+        COMMAND.get().start_thread(self._run)
+
+    def _run(self) -> None:
+        self._function()
+        self._ended.set()
 
 
 class Timer(Thread):
