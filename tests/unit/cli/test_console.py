@@ -113,7 +113,7 @@ def test_the_log_of_the_daemon_is_escaped_too():
 
 @pytest.fixture
 def hostile(api, tmp_path):
-    """A cluster, and a stack file, in which all free text is hostile."""
+    """A broken server, and a stack file, in which all free text is hostile."""
     labels = {HOSTILE: HOSTILE}
     node = swarm.node("wrk-1", Labels=labels)
     node["Description"] |= {"Hostname": HOSTILE, "Engine": {"EngineVersion": HOSTILE}}
@@ -136,7 +136,6 @@ def hostile(api, tmp_path):
     stack = {"services": {"web": {"image": "a", "labels": labels}}}
     (tmp_path / "good.yml").write_text(json.dumps(stack))
     (tmp_path / "bad.yml").write_text(json.dumps({"services": {"web": labels}}))
-    return web
 
 
 @pytest.mark.parametrize(
@@ -171,20 +170,3 @@ def test_escape_sequences_in_data_are_printed_harmlessly(
     text = result.out + result.err
     assert "52;c;" in text, text
     assert not re.findall(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202e]", OWN_COLOURS.sub("", text))
-
-
-@pytest.mark.parametrize("terminal", [True, False])
-def test_escaped_json_output_decodes_to_the_same_values(cli, hostile, monkeypatch, terminal):
-    monkeypatch.setattr(console, "is_terminal", lambda err=False: terminal)
-    text = cli("service", "inspect", "it").out
-    assert json.loads(text) == [hostile]
-    assert ("\u202e" in text) != terminal
-
-
-def test_a_pipe_gets_the_data_of_a_config_unchanged(cli, hostile):
-    data = HOSTILE.replace("[35m", "[31m")
-    assert cli("config", "inspect", "--pretty", "it").out.endswith(f"Data:\n{data}")
-
-
-def test_a_template_may_have_colours_of_its_own(cli, hostile):
-    assert cli("service", "ls", "--format", "\x1b[1m{{.Name}}").out == "\x1b[1mweb\n"

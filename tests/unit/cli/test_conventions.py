@@ -1,20 +1,9 @@
 """The conventions that all commands share, checked for each command of the tree."""
 
-import json
-from functools import partial
-
-import click
 import pytest
-from swarmlet.cli.common.options import ObjectNameType
-from swarmlet.cli.main import LazyGroup
-from swarmlet.cli.main import cli as root
 from swarmlet.cli.tree import NO_OPTIONS
-from swarmlet.model.json_types import Json
 
-from tests.fakes import swarm
-from tests.fakes.api_server import Request
-from tests.fakes.images import listed_image
-from tests.unit.cli.test_help import paths
+from tests.fakes.command_tree import LISTS, command, paths
 
 #: All commands of docker 28 except those of plugins, and some of its aliases.
 DOCKER = """
@@ -117,66 +106,6 @@ def _options() -> dict[str, set[str]]:
     return {path: set(options.split()) for path, _, options in (x.partition(": ") for x in lines)}
 
 
-def command(path: str) -> click.Command:
-    """Load a command by its path, such as ``service ls``."""
-    current: click.Command = root
-    for name in path.split():
-        assert isinstance(current, LazyGroup)
-        inner = current.get_command(click.Context(current), name)
-        assert inner is not None, f"there is no {path}"
-        current = inner
-    return current
-
-
-def _list_unless(filters: str, item: Json, request: Request) -> Json:
-    return [] if filters in request.query.get("filters", "") else [item]
-
-
-@pytest.fixture(autouse=True)
-def _one_of_everything(api, tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setenv("COMPOSE_PROJECT_NAME", "shop")
-    web = swarm.service("shop_web", Labels={"com.docker.stack.namespace": "shop"})
-    shops = '"com.docker.stack.namespace=nope"'
-    api.on("GET /services", partial(_list_unless, shops, web))
-    api.on("GET /services/shop_web", web)
-    api.on(f"GET /services/{web['ID']}", web)
-    task = swarm.task(web, 1, age=3 * 86_400)  # an age in seconds would change between two lists
-    task["Status"]["ContainerStatus"] = {"ContainerID": "c1"}
-    api.on("GET /tasks", [task])
-    job = {"ID": "j", "Name": "dump", "Schedule": "@daily", "Zone": "UTC", "State": "scheduled"}
-    fields = ("State", "Message", "Source", "Issuer", "Fingerprint", "ExpiresAt", "RenewAt")
-    api.on("GET /swarmlet/certificates", [dict.fromkeys(fields, "") | {"Host": "shop.test"}])
-    api.on("GET /swarmlet/jobs", [{**job, "NextRun": "2030-01-01T00:00:00Z", "LastRun": None}])
-    api.on("GET /nodes/self", swarm.node("mgr-1"))
-    api.on(f"GET /nodes/{swarm.node('mgr-1')['ID']}", swarm.node("mgr-1"))
-    for path in ("/secrets", "/configs"):
-        stamps = {"CreatedAt": swarm.ago(60), "UpdatedAt": swarm.ago(60)}
-        stored = {"ID": "one", "Spec": {"Name": "site"}, **stamps}
-        api.on(f"GET {path}", partial(_list_unless, shops, stored))
-    stamps = {"CreatedAt": "2026-01-01", "ExpiresAt": "2030-01-01"}
-    volume = dict.fromkeys(("NodeID", "Role", "Status", "CreatedAt", "UpdatedAt"), "")
-    volume |= {"Name": "data", "Node": "mgr-1", "Size": 1, "Services": []}
-    api.on("GET /swarmlet/volumes", {"Volumes": [volume]})
-    route = {"URL": "https://shop.localhost", "Host": "shop.localhost", "Path": "", "Port": 80}
-    api.on("GET /swarmlet/routes", {"Routes": [{**route, "Service": "shop_web", "ServiceID": "s"}]})
-    api.on("GET /swarmlet/grants", [{"Stack": "shop", "Kind": "port", "Value": "80", "Used": ""}])
-    receiver = {"Name": "json", "Form": "json", "Address": "https://a.test/…", "ClusterName": "a"}
-    receiver |= {
-        "Waiting": 2,
-        "Dropped": 0,
-        "Error": "HTTP 404",
-        "FailingSince": "2020-01-01T00:00Z",
-    }
-    silence = {"Scope": "node", "Name": "w1", "Until": "2030-01-01T02:00:00.5Z"}
-    status = {"Receivers": [receiver], "Silences": [silence], "HeartbeatObstacle": ""}
-    api.on("GET /swarmlet/notifications", status)
-    saved = {"Names": ["data"], "Repository": "", "BackedUpAt": "", "Status": "no place"}
-    api.on("GET /swarmlet/cluster-backups", {"Place": "", "Volumes": [saved], "LeftOut": []})
-    api.on("GET /swarmlet/images", [listed_image("n1")])
-    api.on("GET /swarmlet/clients", [{"Name": "ci", "Expired": False, "Void": False, **stamps}])
-
-
 # -- what docker has -------------------------------------------------------------------------------
 
 
@@ -200,26 +129,6 @@ def test_every_docker_option_exists_or_fails_with_an_explanation(cli, path, opti
 
 # -- lists -----------------------------------------------------------------------------------------
 
-LISTS = [" ".join(path) for path in paths() if path[-1] in ("ls", "ps", "services")]
-
-#: The arguments that some list commands need.
-OF = {"service ps": ["shop_web"], "stack ps": ["shop"], "stack services": ["shop"]}
-
-
-@pytest.mark.parametrize("path", LISTS)
-def test_every_list_supports_tables_json_quiet_and_templates(cli, path):
-    line = [*path.split(), *OF.get(path, ())]
-    table = cli(*line).out.splitlines()
-    assert table[0] == table[0].upper()
-    rows = [json.loads(text) for text in cli(*line, "--format", "json").out.splitlines()]
-    assert len(rows) == len(table) - 1 > 0
-    assert cli("--format", "json", *line).out == cli(*line, "--format", "json").out
-    idents = [row.get("ID") or row["Name"] for row in rows]
-    assert cli(*line, "-q").out.splitlines() == idents
-    assert cli("-q", *line).out.splitlines() == idents
-    assert cli(*line, "--format", "{{json .}}").out.splitlines() == [json.dumps(r) for r in rows]
-    assert cli(*line, "--format", "{{.Nonsense}}").status == 2
-
 
 @pytest.mark.parametrize("path", LISTS)
 def test_every_list_has_watch_no_trunc_quiet_and_format_options(path):
@@ -227,77 +136,7 @@ def test_every_list_has_watch_no_trunc_quiet_and_format_options(path):
     assert {"-w", "--watch", "--no-trunc", "-q", "--quiet", "--format"} <= options
 
 
-FILTERED = [
-    " ".join(path)
-    for path in paths()
-    if any("--filter" in param.opts for param in command(" ".join(path)).params)
-]
-
-
-@pytest.mark.parametrize("path", FILTERED)
-def test_an_unknown_filter_lists_the_known_ones(cli, path):
-    result = cli(*path.split(), *OF.get(path, ()), "--filter", "colour=red")
-    assert (result.status, result.out) == (2, "")
-    assert "the keys are " in result.err
-
-
 # -- how commands end ------------------------------------------------------------------------------
-
-#: What a command needs beside a name.
-MORE = {
-    "service update": ["--image", "x"],
-    "node update": ["--role", "worker"],
-    "client update": ["--role", "viewer"],
-    "cp": ["nope:/file"],
-    "compose cp": ["nope:/file"],
-    "forward": ["nope"],
-    "network why": ["nodes"],
-    "stack rm": ["--yes"],
-    "volume move": ["data"],
-    "volume restore": ["--yes"],
-    "volume rm": ["--yes"],
-}
-#: Commands whose argument is a new name or a file, or is looked up in a stream.
-_NEW = {
-    "man",
-    "stats",
-    "system backup",
-    "system restore",
-    "system support-bundle",
-    "stack deploy",
-    "stack validate",
-    "secret create",
-    "config create",
-    "context create",
-    *("grant add", "grant ls", "grant rm"),
-}
-NAMED = [
-    " ".join(path)
-    for path in paths()
-    if " ".join(path) not in _NEW
-    and any(
-        isinstance(p, click.Argument) and isinstance(p.type, ObjectNameType)
-        for p in command(" ".join(path)).params
-    )
-]
-
-
-def _line(path: str) -> list[str]:
-    last = {"service scale": "nope=2", "forward": "0:80"}.get(path, "nope")
-    return [*path.split(), *MORE.get(path, ()), last]
-
-
-@pytest.mark.parametrize("path", NAMED)
-def test_missing_object_is_exit_status_3(cli, path):
-    result = cli(*_line(path))
-    assert (result.status, result.out) == (3, ""), result.err
-    assert "fix:" in result.err
-
-
-@pytest.mark.parametrize("path", [path for path in NAMED if not path.startswith("context")])
-def test_a_daemon_that_is_not_there_is_exit_status_6(cli, tmp_path, path):
-    result = cli("-H", f"unix://{tmp_path}/none", *_line(path))
-    assert (result.status, result.out) == (6, ""), result.err
 
 
 @pytest.mark.parametrize("path", [" ".join(path) for path in paths()])

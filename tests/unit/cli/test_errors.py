@@ -118,7 +118,7 @@ def test_non_http_response_is_reported(tmp_path):
 
 
 @pytest.mark.parametrize(("status", "message", "code", "exit_status"), REFUSALS)
-def test_api_errors_keep_their_message_and_map_to_an_exit_status(
+def test_errors_without_a_code_keep_their_message_and_map_to_an_exit_status(
     api, cli, status, message, code, exit_status
 ):
     api.refuse("GET /services/web", status, message)
@@ -128,41 +128,14 @@ def test_api_errors_keep_their_message_and_map_to_an_exit_status(
     assert f"code: {code}   exit status {exit_status}" in result.err
 
 
-def test_daemons_error_code_and_advice_override_the_defaults(api, cli):
-    api.refuse(
-        "DELETE /services/web", 503, "the swarm has no leader", code="no-quorum", advice="start it"
-    )
-    result = cli("service", "rm", "web")
-    assert result.status == 5
-    assert "fix:  start it" in result.err
-
-
-def test_docker_commands_in_api_errors_are_rewritten_to_swarmlet(api, cli):
-    api.refuse(
-        "GET /services",
-        503,
-        'rpc error: code = Unavailable desc = Use "docker swarm init" first',
-    )
-    assert cli("service", "ls").err.startswith('error: Use "swarmlet init" first\n')
+def test_the_prefix_of_an_error_of_dockers_swarm_is_left_out(api, cli):
+    api.refuse("GET /services", 503, "rpc error: code = Unavailable desc = no leader")
+    assert cli("service", "ls").err.startswith("error: no leader\n")
 
 
 def test_api_error_cannot_send_escape_sequences_to_the_terminal(api, cli):
     api.refuse("GET /services", 500, "\x1b[2Jboom\x07")
     assert "\x1b" not in cli("service", "ls").err
-
-
-def test_node_error_header_is_printed_as_a_warning(api, cli):
-    api.headers["Swarmlet-Error"] = "there are two clusters"
-    result = cli("node", "ls")
-    assert result.status == 0
-    assert result.err == "warning: there are two clusters\n"
-
-
-def test_a_stale_answer_warns_once_and_succeeds(api, cli):
-    api.headers["Swarmlet-Stale"] = "1 of 3 managers answers"
-    result = cli("node", "ls")
-    assert result.status == 0
-    assert result.err == ("warning: no quorum, so this may be old: 1 of 3 managers answers\n")
 
 
 @pytest.mark.parametrize(

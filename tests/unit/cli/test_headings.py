@@ -3,13 +3,12 @@
 import re
 from fnmatch import filter as matching
 
-import click
 import pytest
 from scripts.reference_pages import commands as reference
 from swarmlet.cli.service.flags import HEADINGS
 from swarmlet.cli.tree import COMMAND_HEADINGS, ROOT
 
-from tests.unit.cli.test_conventions import command
+from tests.fakes.command_tree import flags_of
 
 
 def sections(help_text: str) -> dict[str, list[str]]:
@@ -18,11 +17,6 @@ def sections(help_text: str) -> dict[str, list[str]]:
     return {
         heading: re.findall(r"^  (\S+(?: \S+)*)", body, re.MULTILINE) for heading, body in found
     }
-
-
-def flags_of(path: str) -> list[str]:
-    options = [param for param in command(path).params if isinstance(param, click.Option)]
-    return [max(option.opts, key=len) for option in options]
 
 
 def test_the_help_begins_with_the_daily_commands_and_ends_with_the_options(cli):

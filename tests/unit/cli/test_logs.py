@@ -1,10 +1,6 @@
-"""``service logs``, ``task logs`` and ``stack logs``: prefixes, order and errors.
-
-Without ``merged``, the fake manager is of a release that has only Docker's routes for logs.
-"""
+"""The commands for logs with an older manager, which has only Docker's routes; times; escapes."""
 
 import datetime as dt
-import json
 import struct
 import subprocess
 import sys
@@ -56,43 +52,11 @@ def shop(api):
     return tasks
 
 
-def merged(api, *updates):
-    data = b"".join(json.dumps(update).encode() + b"\n" for update in updates)
-    api.on("GET /swarmlet/logs", Pieces([data[:20], data[20:]]))
-
-
-def _task(ident: str, *, ended: bool = False) -> Json:
-    return {"ID": ident * 25, "Name": "web.1", "Service": "web", "Node": "w1", "Ended": ended}
-
-
-def _entry(ident: str, text: str) -> Json:
-    return {"Time": "2026-01-31T12:00:00Z", "Task": ident * 25, "Stream": 1, "Text": text}
-
-
-def test_log_prefixes_add_the_task_id_for_ended_tasks_and_duplicate_names(api, cli):
-    tasks = [_task("a", ended=True), _task("b"), _task("c")]
-    merged(api, {"Tasks": tasks, "Lines": [_entry(i, f"{i}\n") for i in "abc"]})
-    assert cli("service", "logs", "web").out.splitlines() == [
-        "web.1.aaaaaaa@w1 | a",
-        "web.1@w1         | b",
-        "web.1.ccccccc@w1 | c",
-    ]
-
-
-def test_the_parts_of_a_long_line_are_printed_as_one_line(api, cli):
-    lines = [_entry("a", "x" * 5000), _entry("a", "y" * 5000), _entry("b", "other\n")]
-    merged(api, {"Tasks": [_task("a"), _task("b")], "Lines": lines})
-    assert cli("service", "logs", "--raw", "web").out == "x" * 5000 + "y" * 5000 + "\nother\n"
-
-
-@pytest.mark.parametrize(("failed", "status"), [(False, 0), (True, 1)])
-def test_missing_lines_are_reported_on_stderr(api, cli, failed, status):
-    merged(api, {"Missing": [{"Message": "node w2 is down", "Failed": failed}]})
-    result = cli("stack", "logs", "--until", "100", "--grep", "a&b", "-i", "--last", "5", "shop")
-    assert (result.status, result.out, "node w2 is down" in result.err) == (status, "", True)
-    [request] = api.sent("GET /swarmlet/logs")
-    expected = {"stack": "shop", "until": "100", "grep": "a&b", "ignore-case": "1", "last": "5"}
-    assert expected.items() <= request.query.items()
+def test_missing_lines_that_the_manager_does_not_call_a_failure_are_only_reported(api, cli):
+    update = b'{"Missing": [{"Message": "lines were rotated away", "Failed": false}]}\n'
+    api.on("GET /swarmlet/logs", Pieces([update[:20], update[20:]]))
+    result = cli("stack", "logs", "shop")
+    assert (result.status, result.out, "rotated away" in result.err) == (0, "", True)
 
 
 def test_a_search_is_refused_if_the_manager_is_older(cli, shop):
@@ -287,38 +251,3 @@ def test_invalid_since_and_tail_are_usage_errors(cli, shop):
     assert result.status == 2
     assert "use 10m (ago), 12:30, 2026-01-31" in result.err
     assert cli("service", "logs", "--tail", "-1", "shop_web").status == 2
-
-
-def test_why_and_ps_no_trunc_show_the_last_log_lines_of_a_failed_task(api, cli):
-    web = swarm.service("web")
-    old, new = (
-        swarm.task(web, 1, "failed", err="task: non-zero exit (3)", age=age, number=number)
-        for number, age in ((1, 9), (2, 5))
-    )
-    failing = swarm.reason("failing", "web.1", new["Status"]["Err"], state="failed")
-    api.on("GET /services", [web])
-    api.on("GET /services/web", swarm.health(web, "starting", failing | {"TaskID": new["ID"]}))
-    api.on("GET /tasks", [old, new])
-    api.on(f"GET /tasks/{new['ID']}", new)
-    frames = [_line(new, "01", "no database"), _line(new, "02", "giving up", stream=2)]
-    api.on(f"GET /tasks/{new['ID']}/logs", Pieces(frames))
-    why = cli("service", "why", "web").out.splitlines()
-    assert why[-3:-1] == ["  | no database", "  | giving up"]
-    shown = cli("service", "ps", "--no-trunc", "web").out.splitlines()
-    assert '"task: non-zero exit (3): no database / giving up"' in shown[1]
-    assert '"task: non-zero exit (3)"' in shown[2]
-    assert "giving up" not in cli("service", "ps", "web").out
-
-
-def test_why_names_the_requirement_that_no_node_meets(api, cli):
-    web = swarm.service("web")
-    reason = swarm.reason(
-        "no-place", "web.1", "no suitable node (insufficient resources on 1 node)"
-    )
-    lacking = {"Lacking": ["no node meets node.labels.disk==ssd"]}
-    api.on("GET /services/web", swarm.health(web, "waiting", reason | lacking, running=0))
-    assert (
-        "    no node meets node.labels.disk==ssd" in cli("service", "why", "web").out.splitlines()
-    )
-    [request] = api.sent("GET /services/web")
-    assert request.query["health"] == "why"

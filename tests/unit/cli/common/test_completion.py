@@ -1,107 +1,33 @@
-"""Shell completion: the candidates, their descriptions, and the timeout."""
+"""Completion in real shells and through ssh, and the arguments that have none."""
 
 import os
 import shlex
 import subprocess
 import sys
-import threading
 from collections.abc import Iterator
 from pathlib import Path
 
 import click
 import pytest
-from swarmlet.cli import contexts, shells
+from swarmlet.cli import contexts
 from swarmlet.cli.common.options import ObjectNameType
 from swarmlet.cli.main import LazyGroup
 from swarmlet.cli.main import cli as root
 from swarmlet.cli.tree import COMPLETING
 
 from tests.fakes import swarm
+from tests.fakes.command_tree import paths
 from tests.needs import needs
-from tests.unit.cli.test_help import paths
 
 
 @pytest.fixture(autouse=True)
 def _shop(api, tmp_path, monkeypatch):
-    """A daemon with a stack, tasks, a client, a secret and a config."""
+    """A daemon with two services."""
     monkeypatch.setenv("SWARMLET_HOST", f"unix://{tmp_path}/api.sock")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     labels = {"com.docker.stack.namespace": "shop"}
     web = swarm.service("shop_web", replicas=3, running=2, Labels=labels)
     api.on("GET /services", [web, swarm.service("other")])
-    api.on("GET /tasks", [swarm.task(web, 1), swarm.task(web, 2, "starting")])
-    api.on("GET /swarmlet/clients", [{"Name": "laptop", "ExpiresAt": "2030-01-01T00:00:00Z"}])
-    for path in ("/secrets", "/configs"):
-        stored = {"Spec": {"Name": f"site{path[:3]}"}, "CreatedAt": swarm.ago(7200)}
-        api.on(f"GET {path}", [stored])
-
-
-def complete(line: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> str:
-    """Return zsh's candidates for a line as ``value|description``, or ``file`` or ``dir``."""
-    monkeypatch.setenv("COMP_WORDS", f"swarmlet {line}")
-    monkeypatch.setenv("COMP_CWORD", str(len(f"swarmlet {line}|".split()) - 1))
-    shells.print_completions(root, "zsh_complete")
-    lines = capsys.readouterr().out.rstrip("\n").split("\n")
-    items = zip(lines[::3], lines[1::3], lines[2::3], strict=True) if lines != [""] else ()
-    return "; ".join(
-        f"{value}|{help_}" if kind in ("plain", "open") else kind for kind, value, help_ in items
-    )
-
-
-@pytest.mark.parametrize(
-    ("line", "expected"),
-    [
-        ("serv", "service|Scale, change, roll back and examine services"),
-        ("service ps shop", "shop_web|2/3 nginx:1.29"),
-        ("service ps other shop", "shop_web|2/3 nginx:1.29"),
-        ("service scale shop", "shop_web=|2/3"),
-        ("service create --network shop", "shop_default|overlay, swarm"),
-        ("service create --config s", "site/co|created 2 hours ago"),
-        ("service create --constraint node.hostname==w", "node.hostname==wrk-1|_"),
-        ("service create --update-order st", "stop-first|_; start-first|_"),
-        ("node drain ", "mgr-1|manager, ready, active; wrk-1|worker, ready, active"),
-        ("exec shop_web.", "shop_web.1|running on wrk-1; shop_web.2|starting on wrk-1"),
-        ("stack rm ", "shop|1 service"),
-        *((f"{verb} shop_", "shop_web|2/3 nginx:1.29") for verb in ("run", "forward")),
-        *((f"{verb} shop", "shop_web|2/3 nginx:1.29; shop|1 service")
-          for verb in ("logs", "restart", "stop", "start")),
-        ("cp sh", "shop_web\\:|2/3 nginx:1.29; file"),
-        ("cp shop_web:/a ./sh", "file"),
-        ("cp a shop_web:/", ""),
-        ("secret inspect s", "site/se|created 2 hours ago"),
-        ("client rm ", "laptop|until 2030-01-01"),
-        ("context use d", "default|this machine's daemon"),
-        ("service ls --fo", "--format|Output format: table, json or a template."),
-        ("service ls -f m", "mode=|_"),
-        ("service ls -f mode=rep", "mode=replicated|_; mode=replicated-job|_"),
-        ("node ls -f name=w", "name=wrk-1|worker, ready, active"),
-        ("service ps -f node=w", "node=wrk-1|worker, ready, active"),
-        ("--format j", "json|_"),
-        ("stack deploy -c ", "file"),
-        ("client create --out ", "dir"),
-        ("service nonsense ", ""),
-        ("-H nonsense service ps ", ""),
-    ],
-)  # fmt: skip
-def test_completion_offers_matching_candidates_with_descriptions(
-    line, expected, monkeypatch, capsys
-):
-    assert complete(line, monkeypatch, capsys) == expected
-
-
-def test_a_projects_services_are_completed_from_its_file(api, tmp_path, monkeypatch, capsys):
-    (tmp_path / "a.yml").write_text("services: {web: {}, worker: {profiles: [x]}, db: {}}")
-    assert complete(f"compose -f {tmp_path}/a.yml logs w", monkeypatch, capsys) == "web|_; worker|_"
-    assert complete(f"compose -f {tmp_path}/b.yml logs w", monkeypatch, capsys) == ""
-    assert api.requests == []
-
-
-def test_completion_offers_nothing_if_the_daemon_does_not_answer(api, monkeypatch, capsys):
-    finished = threading.Event()
-    api.on("GET /services", lambda _: finished.wait(60))
-    monkeypatch.setattr("swarmlet.cli.common.completion.TIMEOUT", 0.05)
-    assert complete("service ps ", monkeypatch, capsys) == ""
-    finished.set()
 
 
 def _arguments() -> Iterator[tuple[str, click.Parameter]]:

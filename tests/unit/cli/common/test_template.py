@@ -7,8 +7,6 @@ from swarmlet.cli.common.template import FormatTemplate
 from swarmlet.cli.errors import BadValue
 from swarmlet.model.templates import RESULT
 
-from tests.fakes import swarm
-
 LABELS = {"zone": "a", "my-team": "shop", "a.b": "dotted"}
 DATA = {"Name": "web", "Port": 8080, "Args": ["x", "y"], "Env": None, "Labels": LABELS}
 
@@ -61,9 +59,3 @@ def test_misspelled_field_is_an_error_that_lists_the_fields(source):
     with pytest.raises(BadValue) as caught:
         FormatTemplate(source).render(DATA)
     assert caught.value.why == "the fields are Args, Env, Labels, Name, Port"
-
-
-def test_table_template_prints_titles_through_functions(api, cli):
-    api.on("GET /services", [swarm.service("web")])
-    result = cli("service", "ls", "--format", 'table {{printf "%s/%s" .Name .Mode}}')
-    assert result.out == "NAME/MODE\nweb/replicated\n"

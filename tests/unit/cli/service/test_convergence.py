@@ -1,11 +1,8 @@
 """When a service counts as converged or as failed, and what a wait prints meanwhile."""
 
-from collections.abc import Callable
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from swarmlet.api.core.legacy_health import health_of
 from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiService, decode
 from swarmlet.cli.service import convergence
@@ -13,19 +10,13 @@ from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem
 from swarmlet.cli.service.progress import render_progress
 from swarmlet.cli.service.wait import PlainProgress
 from swarmlet.cli.service.why import explanation_lines
-from swarmlet.model.json_types import Json
 from swarmlet.model.objects import TaskState
 from swarmlet.model.service_health import HealthReport
 
 from tests.fakes import swarm
-from tests.unit.cli.conftest import Result
+from tests.unit.cli.service.progress import NODES, progress_of
 
-NODES = {n["ID"]: n for n in (swarm.node("mgr-1"), swarm.node("wrk-1"))}
-
-
-def progress_of(service: Json, tasks: list[Json], nodes: Json = None) -> ServiceProgress:
-    health = health_of(service, (nodes or NODES).values(), tasks)
-    return convergence.parse_progress(decode(service | {"Health": health}, ApiService))
+WEB = swarm.service("web")
 
 
 def test_all_replicas_running_is_converged():
@@ -223,96 +214,7 @@ def test_the_live_view_fits_the_screen():
     assert len(render_progress(services, stable_in=3.0, height=24).plain.splitlines()) <= 24
 
 
-# --- waiting without --timeout ------------------------------------------------------------------
-
-WEB = swarm.service("web")
-RUNNING = swarm.health(WEB, "running")
-
-
-@pytest.fixture
-def create(api, cli, monkeypatch):
-    """Create a service that reports ``reason`` for half an hour, and then runs."""
-    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)
-
-    def run(reason: Callable[[], Json], state: str, *options: str) -> Result:
-        def answer(request: Json) -> Json:
-            lacking = ["no node meets a==b"] if request.query["health"] == "why" else []
-            detail = reason() | {"Lacking": lacking}
-            stuck = swarm.health(WEB, "starting", detail, running=0, OtherTasks={state: 1})
-            return stuck if cli.now < 1800 else RUNNING
-
-        api.on("POST /services/create", {"ID": WEB["ID"]})
-        api.on(f"GET /services/{WEB['ID']}", answer)
-        return cli("service", "create", "--no-resolve-image", *options, "web")
-
-    return run
-
-
-def no_place() -> Json:
-    return swarm.reason("no-place", "web.1", "no suitable node")
-
-
-def test_a_task_without_a_node_ends_the_wait_and_names_the_constraint(create):
-    result = create(no_place, "pending")
-    assert result.status == 9
-    assert "web made no progress for 150 s" in result.err
-    assert "web.1: no suitable node; no node meets a==b" in result.err
-
-
-@pytest.mark.parametrize(("blocked", "status"), [(False, 0), (True, 9)])
-def test_promote_waits_through_a_long_canary_step_unless_it_is_blocked(
-    api, cli, monkeypatch, blocked, status
-):
-    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 200.0)
-    step = swarm.health(WEB, "updating", Release={"Blocked": blocked})
-    step["UpdateStatus"] = {"State": "updating", "Message": "step 2 of 2"}
-    api.on("GET /services/web", step)
-    api.on(f"POST /services/{WEB['ID']}/update", {})
-    api.on(f"GET /services/{WEB['ID']}", lambda _: step if cli.now < 1800 else RUNNING)
-    result = cli("service", "promote", "web")
-    assert result.status == status
-    assert "step 2 of 2" in result.err
-
-
-def test_a_timeout_replaces_the_progress_deadline(create):
-    assert create(no_place, "pending", "--timeout=1h").status == 0
-
-
-@pytest.mark.parametrize("cause", ["failing", "restarting"])
-def test_a_crash_loop_ends_the_wait(create, cli, cause):
-    result = create(lambda: swarm.reason(cause, "web.1") | {"TaskID": str(cli.now)}, "ready")
-    assert result.status == 9
-    assert "web made no progress for 150 s" in result.err
-
-
-def test_a_slow_start_after_one_failure_is_waited_for(create):
-    assert create(lambda: swarm.reason("failing", "web.1"), "preparing").status == 0
-
-
 def test_task_that_keeps_exiting_with_0_is_reported_as_a_problem():
     ended = [swarm.task(WEB, 1, "complete", desired="shutdown", number=n) for n in (1, 2)]
     [problem] = progress_of(WEB, [*ended, swarm.task(WEB, 1, "ready", age=1)]).problems
     assert str(problem) == "web.1 on wrk-1: ended with exit code 0, and is started again (2 times)"
-
-
-def test_ps_no_trunc_names_the_unmet_constraint(api, cli):
-    task = swarm.task(WEB, 1, "pending", host="", err="no suitable node")
-    reason = no_place() | {"TaskID": task["ID"], "Lacking": ["no node meets a==b"]}
-    api.on("GET /services/web", WEB)
-    api.on(f"GET /services/{WEB['ID']}", swarm.health(WEB, "waiting", reason))
-    api.on("GET /tasks", [task])
-    assert '"no suitable node; no node meets a==b"' in cli("service", "ps", "--no-trunc", "web").out
-
-
-@pytest.mark.parametrize(("state", "status"), [("starting", 9), ("updating", 0)])
-def test_waiting_for_a_task_that_never_listens_fails_except_during_an_update(
-    api, cli, monkeypatch, state, status
-):
-    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 50.0)
-    deaf = swarm.reason("unready", "web.1", "it does not listen at port 80", state="starting")
-    stuck = swarm.health(WEB, state, running=0, FailingChecks=[deaf])
-    api.on("POST /services/create", {"ID": WEB["ID"]})
-    api.on(f"GET /services/{WEB['ID']}", lambda _: stuck if cli.now < 1800 else RUNNING)
-    result = cli("service", "create", "--no-resolve-image", "web")
-    assert result.status == status
-    assert "it does not listen at port 80" in result.err

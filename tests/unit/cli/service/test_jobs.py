@@ -1,11 +1,11 @@
-"""Jobs on the command line: the requests, the end of the wait, and the lists."""
+"""The progress of jobs, mistakes in their options, and their history from other releases."""
 
 import pytest
 from swarmlet.cli.service.convergence import ServiceProgress
 from swarmlet.model.json_types import Json
 
 from tests.fakes import swarm
-from tests.unit.cli.service.test_convergence import progress_of
+from tests.unit.cli.service.progress import progress_of
 
 
 def a_job(total: int | None = 3, at_a_time: int = 2, **template: Json) -> Json:
@@ -23,73 +23,12 @@ def a_task(job: Json, slot: int, state: str, **how: Json) -> Json:
     return task if slot else {key: value for key, value in task.items() if key != "Slot"}
 
 
-@pytest.mark.parametrize(
-    ("options", "mode"),
-    [
-        (["replicated-job"], {"ReplicatedJob": {"TotalCompletions": 1, "MaxConcurrent": 1}}),
-        (
-            ["replicated-job", "--replicas=5"],
-            {"ReplicatedJob": {"TotalCompletions": 5, "MaxConcurrent": 5}},
-        ),
-        (
-            ["replicated-job", "--replicas=5", "--max-concurrent=2"],
-            {"ReplicatedJob": {"TotalCompletions": 5, "MaxConcurrent": 2}},
-        ),
-        (["global-job"], {"GlobalJob": {}}),
-    ],
-)
-def test_a_job_is_created_as_dockers_client_does_it(api, cli, options, mode):
-    api.on("POST /services/create", {"ID": "j"})
-    cli("service", "create", "-d", "--no-resolve-image", "--mode", *options, "sums")
-    assert api.sent("POST /services/create")[0].body["Mode"] == mode
-
-
 @pytest.mark.parametrize("mode", ["replicated", "global", "global-job"])
 def test_max_concurrent_is_refused_except_for_replicated_jobs(api, cli, mode):
     result = cli("service", "create", "--mode", mode, "--max-concurrent=2", "sums")
     assert result.status == 2
     assert "--mode replicated-job" in result.err
     assert not api.sent("POST /services/create")
-
-
-def test_the_wait_ends_when_the_job_is_complete(api, cli):
-    """A completed job needs no monitor time."""
-    job = a_job(total=2, at_a_time=1)
-    api.on("POST /services/create", {"ID": job["ID"]})
-    api.on(f"GET /services/{job['ID']}", job)
-    states = iter([["running"], ["complete", "running"], ["complete", "complete"]])
-    api.on("GET /tasks", lambda _: [a_task(job, i, s) for i, s in enumerate(next(states))])
-    how = ("--no-resolve-image", "--mode=replicated-job", "--replicas=2")
-    result = cli("service", "create", *how, "sums")
-    assert result.err.splitlines() == [
-        "service sums: 0/2  1 running · 1 waiting",
-        "service sums: 1/2  1 running",
-        "service sums: 2/2  completed",
-        "service sums: 2/2 job complete",
-    ]
-
-
-def test_scaling_a_job_changes_its_total_completions(api, cli):
-    job = a_job(total=2)
-    api.on("GET /services/sums", job)
-    api.on(f"POST /services/{job['ID']}/update", {})
-    assert cli("service", "scale", "-d", "sums=7").status == 0
-    [sent] = api.sent(f"POST /services/{job['ID']}/update")
-    assert sent.body["Mode"] == {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 7}}
-
-
-@pytest.mark.parametrize(
-    ("total", "counts", "shown"),
-    [
-        (5, (1, 2, 3), "replicated job   1/2 (3/5 completed)"),
-        (None, (1, 2, 3), "global job   1/2 (3/5 completed)"),
-    ],
-)
-def test_service_ls_shows_the_completions_of_a_job(api, cli, total, counts, shown):
-    names = ("RunningTasks", "DesiredTasks", "CompletedTasks")
-    status = dict(zip(names, counts, strict=True))
-    api.on("GET /services", [{**a_job(total), "ServiceStatus": status}])
-    assert shown in cli("service", "ls").out
 
 
 # --- progress -----------------------------------------------------------------------------------

@@ -1,13 +1,9 @@
-"""``cp`` follows the rules of ``docker cp``, and a task's archive stays inside its target."""
+"""``cp`` with a broken server: an archive that is cut, or that reaches out of its target."""
 
-import base64
 import io
-import json
 import tarfile
-from unittest import mock
 
 import pytest
-from swarmlet.client.api import Client, RemoteError
 
 from tests.fakes import swarm
 from tests.fakes.api_server import Pieces
@@ -58,41 +54,11 @@ def files(folder):
     return {str(p.relative_to(folder)): p.read_text() for p in folder.rglob("*") if p.is_file()}
 
 
-@pytest.mark.parametrize(
-    ("data", "source", "target", "written"),
-    [
-        (FILE, "/a.txt", "dir", ["dir/a.txt"]),
-        (FILE, "/a.txt", "other", ["other"]),
-        (FILE, "/a.txt", "old", ["old"]),
-        (SITE, "/site", "dir", ["dir/site/a.txt", "dir/site/b"]),
-        (SITE, "/site", "other/", ["other/a.txt", "other/b"]),
-        (SITE, "/site/.", "dir", ["dir/a.txt", "dir/b"]),
-        (SITE, "/", "dir", ["dir/site/a.txt", "dir/site/b"]),
-    ],
-    ids=range(7),
-)
-def test_a_copy_lands_where_docker_puts_it(cli, sends, here, *, data, source, target, written):
-    sends(data)
-    assert cli("cp", f"web:{source}", target).status == 0
-    assert files(here) == {"old": "old"} | dict.fromkeys(written, "new")
-    assert (here / written[0]).stat().st_mode & 0o7777 == 0o755
-
-
-@pytest.mark.parametrize(
-    ("data", "target", "reason"),
-    [
-        (FILE, "missing/", "there is no folder"),
-        (FILE, "missing/a", "there is no folder"),
-        (SITE, "old", "a folder cannot replace"),
-        (FILE[:513], "old", "ends early"),
-    ],
-    ids=range(4),
-)
-def test_a_copy_that_fails_leaves_the_files_as_they_were(cli, sends, here, data, target, reason):
-    sends(data)
-    done = cli("cp", "web:/x", target)
+def test_an_archive_that_is_cut_within_a_file_leaves_the_old_file(cli, sends, here):
+    sends(FILE[:513])
+    done = cli("cp", "web:/x", "old")
     assert done.status
-    assert reason in done.err
+    assert "ends early" in done.err
     assert files(here) == {"old": "old"}
 
 
@@ -126,118 +92,3 @@ def test_no_entry_reaches_a_file_outside_the_target(cli, sends, here, entries):
     assert ((here / "old").read_text(), (here / "old").stat().st_nlink) == ("old", 1)
     assert sorted(path.name for path in here.iterdir()) == ["dir", "old"]
     assert [path.name for path in (here / "dir").iterdir()] == ["x"]
-
-
-@pytest.fixture
-def uploads(sends, monkeypatch):
-    """The task has the folder /srv, a link to it and a file. Returns what it has got."""
-    known = {"/srv": (1 << 31, ""), "/link": (1 << 27, "/srv"), "/srv/file": (0o644, "")}
-    got = []
-
-    def head(_path, query, _header):
-        if query["path"] not in known:
-            raise RemoteError(404, "status 404", code="", advice="")
-        mode, target = known[query["path"]]
-        return base64.b64encode(json.dumps({"mode": mode, "linkTarget": target}).encode())
-
-    def upload(_path, query, chunks):
-        assert query["noOverwriteDirNonDir"] == "true"  # or a file could replace a whole folder
-        with tarfile.open(fileobj=io.BytesIO(b"".join(chunks))) as tar:
-            got.append((query["path"], tar.getnames()))
-
-    monkeypatch.setattr(Client, "head", mock.Mock(side_effect=head))
-    monkeypatch.setattr(Client, "upload", mock.Mock(side_effect=upload))
-    return got
-
-
-@pytest.mark.parametrize(
-    ("source", "target", "expected"),
-    [
-        ("old", "/srv", ("/srv", ["old"])),
-        ("old", "link", ("/srv", ["old"])),
-        ("old", "/srv/file", ("/srv", ["file"])),
-        ("dir", "/srv", ("/srv", ["dir", "dir/a"])),
-        ("dir/", "/srv/new", ("/srv", ["new", "new/a"])),
-        ("dir/.", "/srv", ("/srv", ["a"])),
-        ("dir/.", "/srv/new", ("/srv", ["new", "new/a"])),
-    ],
-)
-def test_a_copy_into_a_task_lands_where_docker_puts_it(
-    cli, uploads, here, source, target, expected
-):
-    (here / "dir/a").write_text("a")
-    assert cli("cp", source, f"web:{target}").status == 0
-    assert uploads == [expected]
-
-
-@pytest.mark.parametrize(
-    ("words", "reason"),
-    [
-        (("dir", "web:/srv/file"), "a folder cannot replace"),
-        (("old", "web:/missing/"), "there is no folder web:/missing"),
-        (("dir", "web:/missing/new"), "there is no folder web:/missing"),
-        (("missing", "web:/srv"), "cannot read missing"),
-        (("old", "./a:b"), "exactly one"),
-        (("web:/a", "web:/b"), "exactly one"),
-        (("old", "web:"), "a path is empty"),
-    ],
-)
-def test_a_wrong_copy_sends_nothing(cli, uploads, here, words, reason):
-    assert reason in cli("cp", *words).err
-    assert uploads == []
-
-
-def test_a_copy_into_one_of_several_replicas_says_so(api, cli, uploads, here):
-    web = swarm.service("web", replicas=2)
-    api.on("GET /tasks", [swarm.task(web, 1), swarm.task(web, 2)])
-    assert "only one got the copy" in cli("cp", "old", "web:/srv").err
-    assert cli("cp", "old", "web.2:/srv").err == ""
-
-
-def test_an_unknown_task_is_not_taken_for_a_missing_folder(api, cli, uploads, here):
-    api.refuse("GET /containers/wbe/json", 404, "No such container: wbe", code="engine-error")
-    done = cli("cp", "old", "wbe:/missing/a")
-    assert (done.status, uploads) == (3, [])
-    assert "No such container: wbe" in done.err
-
-
-def test_a_missing_source_is_named_as_it_was_typed(cli, sends, here, api):
-    task = swarm.task(swarm.service("web"), 1)
-    api.refuse(f"GET /containers/{task['ID']}/archive", 404, "Could not find the file in 1fecb0c6")
-    done = cli("cp", "web:/www/*.html", ".")
-    assert done.status == 3
-    assert "there is no file or folder web:/www/*.html" in done.err
-
-
-def mount(api, **types):
-    """Give the task mounts of these types; ``a_b`` is at /a/b."""
-    web = swarm.service("web")
-    web["Spec"]["TaskTemplate"]["ContainerSpec"]["Mounts"] = [
-        {"Type": kind, "Target": "/" + name.replace("_", "/")} for name, kind in types.items()
-    ]
-    api.on("GET /tasks", [swarm.task(web, 1)])
-
-
-@pytest.mark.parametrize(
-    "words",
-    [
-        ("old", "web:/srv"),
-        ("old", "web:/link"),
-        ("dir/.", "web:/srv"),
-        ("web:/srv/file", "dir"),
-        ("web:srv", "dir"),
-        ("web:/dev/shm/a", "dir"),
-    ],
-)
-def test_files_in_memory_are_refused_as_the_engine_would_miss_them(api, cli, uploads, here, words):
-    mount(api, srv="tmpfs")
-    done = cli("cp", *words)
-    assert (done.status, uploads, files(here)) == (1, [], {"old": "old"})
-    assert "only in memory" in done.err
-    assert "swarmlet exec web" in done.err
-
-
-def test_a_volume_inside_a_tmpfs_is_on_disk(api, cli, uploads, here):
-    mount(api, srv="tmpfs", srv_dir="volume")
-    assert cli("cp", "dir", "web:/srv").status == 0
-    assert uploads == [("/srv", ["dir"])]

@@ -49,58 +49,12 @@ def test_a_program_that_is_missing_leads_to_another_image(commands, tmp_path):
     assert b"swarmlet exec --image busybox web" in errors
 
 
-@pytest.mark.parametrize(
-    "line", ["exec db ls", "exec --image busybox db ls", "run db ls", "cp db:/a .", "cp . db:/"]
-)
-def test_a_name_without_its_stack_leads_to_the_full_name(api, cli, line):
-    api.refuse("POST /swarmlet/services/db/run", 404, "service db not found")
-    done = cli(*line.split())
-    assert done.status == 3
-    assert "begins with its stack" in done.err
-
-
-@pytest.mark.parametrize(
-    "line",
-    [
-        *("exec db ls", "exec db.1 ls", "exec --image busybox db ls", "run db ls", "cp . db:/"),
-        *("forward db 0:80", "logs db", "restart db", "stop db", "start db", "task why db.1"),
-        *("service inspect db", "task logs db.1"),
-    ],
-)
-def test_a_name_without_its_stack_names_the_real_services_and_changes_none(api, cli, line):
-    def missing(_request):
-        about = {"kind": "service", "names": ["db"]}
-        return 404, {"message": "service db not found", "missing": about}
-
-    api.on("GET /services", [swarm.service(name) for name in ("blog_db", "mongodb", "wiki_db")])
-    api.on("GET /services/db", missing)
-    no_task = {"message": "task db.1 not found", "missing": {"kind": "task", "names": ["db.1"]}}
-    api.on("GET /swarmlet/logs", (404, no_task))
-    for verb in ("run", "forward"):
-        api.on(f"POST /swarmlet/services/db/{verb}", missing)
-    done = cli(*line.split())
-    assert done.status == 3
-    assert "fix:  a service's name begins with its stack: blog_db, wiki_db\n" in done.err
-    assert not [request for request in api.requests if "_db" in request.path]
-
-
 def test_an_option_after_the_task_is_named_as_the_mistake(api, web, tmp_path):
     api.on(f"POST /containers/{web['ID']}/exec", {"Id": "x"})
     api.on("POST /exec/x/start", Upgraded(lambda connection: None))
     api.on("GET /exec/x/json", {"ExitCode": 127})
     status, _, errors = _run(tmp_path, "web", "-it", "sh")
     assert (status, errors) == (127, b"-it was taken for the command: put options before web\n")
-
-
-def test_task_restart_takes_a_task_and_refuses_a_service_name(api, web, cli):
-    route = f"POST /swarmlet/tasks/{web['ID']}/restart"
-    api.on(route, None)
-    assert cli("task", "restart", "web.2").out == "web.2\n"
-    assert len(api.sent(route)) == 1
-    refused = cli("task", "restart", "web")
-    assert refused.status == 2
-    assert "swarmlet service update --force web" in refused.err
-    assert len(api.sent(route)) == 1
 
 
 def test_exec_passes_binary_data_and_the_end_of_stdin(commands, tmp_path):

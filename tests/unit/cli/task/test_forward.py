@@ -45,12 +45,6 @@ def test_an_older_manager_is_named_as_the_reason(cli, api, words):
     assert (done.status, "older release" in done.err) == (16, True)
 
 
-def test_run_with_the_name_of_an_image_leads_to_service_create(cli, api):
-    api.refuse("POST /swarmlet/services/busybox/run", 404, "service busybox not found")
-    done = cli("run", "--rm", "busybox")
-    assert (done.status, "swarmlet service create" in done.err) == (3, True)
-
-
 async def send_half(connection):
     """A task that answers each request with four bytes, and ends only one of the answers."""
 
