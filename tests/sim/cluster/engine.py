@@ -27,7 +27,7 @@ from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime.clock import Instant, format_time
 from trio.testing import memory_stream_pair
 
-from tests.fakes.fake_engine import FakeEngine, Refusal
+from tests.fakes.fake_engine import FakeEngine, Refusal, _has
 from tests.sim.cluster.container_files import ContainerFiles
 from tests.sim.cluster.container_logs import ContainerLogs
 from tests.sim.cluster.disk import Image, VolumeDisk
@@ -163,6 +163,8 @@ class MachineEngine(FakeEngine):
         reference = ImageReference.parse(name)
         if name.partition("/")[0] in STORE_ADDRESSES:
             release = registry.releases[reference.digest]
+        elif "engine" in registry.throttled:
+            raise Refusal(429, "toomanyrequests")
         else:
             release = await registry.find(reference, login)
         for spelling in (name, name.removesuffix(":latest")):
@@ -207,7 +209,9 @@ class MachineEngine(FakeEngine):
         if path.startswith("/containers/") and path.endswith("/logs"):
             return self.logs.read(self._find(path.split("/")[2]), query)
         if path == "/volumes":
-            return {"Volumes": list(self.volumes.values())}
+            labels = json.loads(query.get("filters", "{}")).get("label", ())
+            volumes = self.volumes.values()
+            return {"Volumes": [v for v in volumes if all(_has(v, label) for label in labels)]}
         if path == "/volumes/create":
             return self.create_volume(body["Name"], body.get("Labels") or {})
         if method == "DELETE" and path.startswith("/volumes/"):

@@ -60,6 +60,8 @@ class _Repository:
         self._login = login
 
     async def release(self, **parts: str) -> Release:
+        if "daemon" in _registry().throttled:
+            raise RegistryRefusal(f"{self._reference.registry} answers HTTP 429")
         try:
             return await _registry().find(self._reference._replace(**parts), self._login)
         except Refusal as refusal:

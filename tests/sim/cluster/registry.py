@@ -34,6 +34,8 @@ class Registry:
         self.failures: dict[str, tuple[int, str]] = {}
         #: The seconds that a server takes for an answer.
         self.delays: dict[str, float] = {}
+        #: Who may still look up digests, but download nothing: "daemon", "engine" or both.
+        self.throttled: set[str] = set()
         #: By digest, also those that only the cluster's own store has.
         self.releases: dict[str, Release] = {}
         self._published: dict[tuple[str, str], Release] = {}

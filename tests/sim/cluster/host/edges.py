@@ -22,6 +22,7 @@ from trio.testing import memory_stream_pair
 
 from tests.sim.cluster.edges import here, returning
 from tests.sim.cluster.engine import Kernel
+from tests.sim.cluster.host import task_files
 from tests.sim.cluster.laptop.connection import os_error
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.network import Listener
@@ -148,6 +149,7 @@ def replacements() -> list[tuple[object, str, object]]:
 
     return [
         *_REAL_CHECKS,
+        *task_files.REPLACEMENTS,
         (agent, "Forwarder", Forwarder),
         (agent, "ResolverSupervisor", _Resolver),
         (network_probe, "ping_peers", _ping_peers),
