@@ -23,12 +23,12 @@ def write_stack(folder, *names):
     return str(folder / "stack.yml")
 
 
-def test_certificate_that_lacks_a_name_stops_the_deployment_with_its_line(cli, api, tmp_path):
-    result = cli("stack", "deploy", "-c", write_stack(tmp_path, "a.test"), "shop")
+def test_certificate_that_lacks_a_name_stops_the_deployment_with_its_line(shop):
+    write_stack(shop.folder, "a.test")
+    with shop.unchanged():
+        result = shop.run("stack deploy -c stack.yml shop", 8)
     assert "stack.yml:9:" in result.err
     assert "its certificate is for a.test, not for www.a.test" in result.err
-    assert result.status != 0
-    assert not api.sent("POST /secrets/create")
 
 
 def test_certificate_for_all_names_is_accepted(cli, tmp_path):

@@ -1,0 +1,319 @@
+"""``compose`` run, stop, start, restart, down and rm, and what it shows."""
+
+import json
+from unittest import mock
+
+import pytest
+from swarmlet.cli.task import one_off
+
+# -- run -------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def one_offs(monkeypatch):
+    """The requests for one-offs, each of which ends with the status 7.
+
+    A real one needs sockets and an event loop of its own.
+    """
+    attend = mock.Mock(return_value=7)
+    monkeypatch.setattr(one_off, "attend", attend)
+    return lambda: [call.args[2] for call in attend.call_args_list]
+
+
+def test_run_before_up_starts_the_dependencies_and_not_the_service(compose, shop, one_offs):
+    assert compose("run --rm -T -e A=1 web migrate -v", 7).out == ""
+    shop.cluster.sleep(2)
+    assert shop.services() == ["db", "web"]
+    assert shop.take_events() == ["start db"]
+    [request] = one_offs()
+    assert (request.cmd, request.env) == (("migrate", "-v"), ("A=1",))
+    assert "by hand" not in compose("up -d").err
+    assert shop.take_events() == ["start web"]
+
+
+@pytest.mark.usefixtures("running")
+def test_run_has_the_edit_and_the_pull_that_the_service_lacks(compose, shop, one_offs):
+    newer = shop.move_tag("app:latest", "2")
+    compose("pull")
+    with shop.unchanged():
+        compose("run web migrate", 7, env={"COLOUR": "blue"})
+    container = one_offs()[0].task_template.container
+    assert (container.image, container.env) == (newer, ("COLOUR=blue",))
+
+
+def test_an_older_manager_gets_no_service_that_it_would_start(compose, shop):
+    shop.claim_version("0.4.0")
+    shop.write("services: {web: {image: 'db:17'}}")
+    assert "older release" in compose("run web", 1).err
+    assert shop.services() == []
+
+
+@pytest.mark.usefixtures("with_data", "running")
+def test_cp_says_how_to_edit_a_file_of_a_service_that_does_not_run(compose):
+    compose("stop db")
+    assert "--entrypoint tee db /data/conf <FILE" in compose("cp a db:/data/conf", 3).err
+
+
+# -- stop, start, restart --------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("running")
+def test_services_stop_before_their_dependencies_and_start_after_them(compose, shop):
+    assert compose("stop").out + compose("start web").out == ""
+    assert shop.take_events() == ["stop web", "stop db", "start db", "start web"]
+
+
+WITH_FILE = """
+services:
+  web:
+    image: app:latest
+    restart: always
+    environment: {COLOUR: "${COLOUR:-red}"}
+    volumes: ["./${CONF:-production}.conf:/app.conf:ro"]
+    configs: [site]
+    secrets: [key]
+configs: {site: {content: "${COLOUR:-red}"}}
+secrets: {key: {environment: KEY}}
+"""
+
+
+@pytest.fixture
+def has_edit(compose, shop):
+    """Deploys a service, and edits its file. Tells whether the service has got other secrets."""
+    shop.write(WITH_FILE)
+    (shop.folder / "production.conf").write_text("first")
+    shop.cluster.env["KEY"] = "first"
+    compose("up -d")
+    before = shop.container("web")["Secrets"]
+    (shop.folder / "production.conf").write_text("second")
+    return lambda: shop.container("web")["Secrets"] != before
+
+
+@pytest.mark.parametrize("lines", [["restart web"], ["stop web", "start"]])
+def test_a_new_start_takes_changed_files_but_no_other_edit(compose, shop, has_edit, lines):
+    before = shop.container("web")["Configs"]
+    shop.cluster.env["COLOUR"] = "blue"
+    for line in lines:
+        assert "--as-compose" not in compose(line).err
+    assert has_edit()
+    assert shop.container("web")["Configs"] == before
+    assert shop.container("web")["Env"] == ["COLOUR=red"]
+
+
+def test_restart_takes_no_other_path_and_no_secret_of_a_variable(compose, shop, has_edit):
+    (shop.folder / "development.conf").write_text("debug")
+    shop.cluster.env["CONF"] = "development"
+    shop.cluster.env["KEY"] = "second"
+    compose("restart")
+    assert not has_edit()
+
+
+@pytest.mark.parametrize("line", ["start", "restart"])
+@pytest.mark.parametrize(("restart", "state"), [("'no'", "failed"), ("always", "paused")])
+def test_a_service_that_is_down_gets_its_corrected_file(compose, shop, line, restart, state):
+    shop.write(WITH_FILE.replace("always", restart))
+    shop.cluster.env["KEY"] = "first"
+    settings = shop.folder / "production.conf"
+    settings.write_text("first")
+    compose("up -d")
+    if state == "paused":
+        shop.engine.programs[shop.running_images("web")[0].partition("@")[0]] = "crashes"
+        shop.run("service update --force --update-order=stop-first shop_web", 9)
+        shop.engine.programs.clear()
+    else:
+        shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.until(lambda: health(shop)["State"] == state and not health(shop)["RunningTasks"])
+    before = shop.container("web")["Secrets"]
+    settings.write_text("corrected")
+    compose(line)
+    assert shop.container("web")["Secrets"] != before
+    assert shop.running() == ["web"]
+
+
+def health(shop):
+    return shop.cluster.get("/services/shop_web?health=true")["Health"]
+
+
+def test_tasks_that_run_are_spared_by_start_and_by_the_restart_of_a_paused_update(
+    compose, shop, has_edit
+):
+    [first] = shop.containers()
+    compose("start")
+    shop.run(
+        "service update --image crashes:1 --update-order=start-first --health-cmd=check shop_web", 9
+    )
+    assert "to go on: swarmlet compose up -d" in compose("restart", 1).err
+    assert not has_edit()
+    assert first["State"]["Running"]
+
+
+@pytest.mark.parametrize(
+    ("theirs", "ours"),
+    [
+        ("--route a.test,port=80", "deploy: {x-swarmlet: {http: {hosts: a.test, port: 80}}}"),
+        ("--publish 8080:80", "ports: ['8080:80']"),
+    ],
+    ids=["route", "port"],
+)
+def test_what_is_taken_in_the_file_stops_only_a_command_that_applies_it(
+    compose, shop, theirs, ours
+):
+    text = "services: {web: {image: 'app:latest', restart: always, %s}}"
+    shop.write(text % "ports: ['8081:80']")
+    compose("up -d")
+    before = shop.service("web")["Endpoint"]
+    shop.run(f"service create -d --name other {theirs} app:1")
+    shop.write(text % ours)
+    for line in ("restart", "start", "up -d --no-recreate"):
+        compose("stop")
+        compose(line)
+        assert shop.service("web")["Endpoint"] == before
+        assert "web" in shop.running()
+    assert "is taken by other" in compose("up -d", 8).err
+
+
+@pytest.mark.usefixtures("running")
+def test_restart_takes_the_dependents_along_that_ask_for_it(compose, shop):
+    compose("up -d tools")
+    shop.take_events()
+    compose("restart db")
+    assert shop.take_starts() == ["db", "web"]
+    compose("restart --no-deps db")
+    assert shop.take_starts() == ["db"]
+
+
+# -- down ------------------------------------------------------------------------------------------
+
+
+def test_down_leaves_a_service_of_another_profile_only_while_it_runs(compose, shop):
+    compose("--profile tools up -d")
+    assert "still deployed: tools" in compose("down").err
+    assert shop.services() == ["tools"]
+    compose("stop tools")
+    compose("down")
+    assert shop.services() == []
+
+
+@pytest.mark.usefixtures("running")
+def test_rm_removes_only_what_has_ended(compose, shop):
+    compose("stop web")
+    compose("rm -f")
+    assert shop.services() == ["db"]
+    compose("rm -fs db")
+    assert shop.services() == []
+
+
+@pytest.mark.usefixtures("with_data", "running")
+def test_down_v_says_how_to_remove_the_data_of_mounted_folders(compose):
+    assert "swarmlet volume rm shop_library-" in compose("down -v --yes").err
+
+
+@pytest.mark.usefixtures("with_data", "running")
+def test_down_v_names_the_cluster_and_removes_only_what_compose_would(compose, shop):
+    [db] = shop.containers("db")
+    mounted = {mount["Destination"]: mount["Name"] for mount in db["Mounts"]}
+    similar = ["shop_data_old", f"{mounted['/anonymous']}-aside-1"]
+    for name in similar:
+        shop.engine.create_volume(name, {"com.docker.stack.namespace": "shop"})
+    socket = str(shop.cluster.machines["n1"].socket)
+    with shop.unchanged():
+        assert socket in compose("down -v", 7).err
+    compose("down")
+    assert set(shop.engine.volumes) == {*mounted.values(), *similar}
+    assert socket in compose("down -v --yes").err
+    assert set(shop.engine.volumes) == {mounted["/library"], "shared", *similar}
+
+
+# -- what is shown ---------------------------------------------------------------------------------
+
+
+def test_ps_shows_the_present_container_of_each_replica(compose, shop):
+    shop.write("""
+        services:
+          db: {image: "completes:1"}
+          tools: {image: "app:1", profiles: [tools]}
+          web:
+            image: app:1
+            healthcheck: {test: check, interval: 1s, retries: 1}
+            deploy: {replicas: 2, restart_policy: {delay: 1h}}
+    """)
+    compose("up -d")
+    compose("restart web")
+    first, second = sorted(shop.containers("web"), key=lambda container: container["Name"])
+    shop.engine.end(second["Id"], 1)
+    shop.cluster.sleep(2)
+    rows = map(json.loads, compose("ps -a --format json").out.splitlines())
+    assert [(row["Service"], row["State"]) for row in rows] == [
+        ("db", "exited"),
+        ("web", "running"),
+        ("web", "restarting"),
+    ]
+    running, waiting = compose("ps -q").out.split()
+    assert running == first["Id"]
+    assert shop.engine.containers[waiting]["State"]["Status"] == "created"
+    assert compose("ps --services --filter status=exited").out == "db\n"
+    assert compose("ps -q tools").out == ""
+    first["Program"] = "deaf"
+    shop.cluster.sleep(5)
+    assert "(unhealthy)" in compose("ps").out
+
+
+@pytest.mark.usefixtures("running")
+def test_ps_shows_the_running_container_while_its_successor_has_no_node(compose, shop):
+    [web] = shop.containers("web")
+    shop.run(
+        "service update -d --update-order=start-first --constraint-add node.role==worker shop_web"
+    )
+    shop.cluster.until(lambda: "Pending" in shop.run("service ps shop_web").out)
+    assert compose("ps -q web").out == f"{web['Id']}\n"
+
+
+@pytest.mark.usefixtures("running")
+def test_logs_put_both_streams_on_stdout(compose, shop):
+    [web] = shop.containers("web")
+    shop.engine.logs.write(web, "the user\n")
+    shop.engine.logs.write(web, "the password\n", stream=2)
+    assert compose("logs --no-log-prefix --tail 2 web").out == "the user\nthe password\n"
+
+
+@pytest.mark.usefixtures("with_data")
+def test_config_lists_names_without_a_cluster(shop):
+    for line, words in [
+        ("config -q", ""),
+        ("config --services", "web db"),
+        ("config --services tools", "db tools"),
+        ("config --images", "app:latest db:17"),
+        ("config --volumes", "data shared"),
+        ("config --profiles", "tools"),
+    ]:
+        assert shop.run(f"-H unix:///none compose {line}").out.split() == words.split()
+
+
+def test_config_shows_the_files_as_compose_does_and_fails_for_a_mistake(cli, compose, shop):
+    text = "name: Blog\nservices: {web: {image: '${COMPOSE_PROJECT_NAME}'}}"
+    result = cli("compose", "-f", "-", "config", "--format", "json", stdin=text)
+    assert json.loads(result.out) == {"name": "blog", "services": {"web": {"image": "blog"}}}
+    (shop.folder / "compose.override.yml").write_text("services: {web: {imge: x}}")
+    assert "compose.override.yml:1" in compose("config -q", 8).err
+
+
+@pytest.mark.usefixtures("with_data")
+def test_a_mistake_or_a_refusal_names_a_way_and_changes_nothing(compose, shop):
+    for line, status, text in [
+        ("up -d wbe", 3, "did you mean web"),
+        ("exec web sh", 3, "swarmlet compose up -d web"),
+        ("start", 3, "the project shop is not deployed"),
+        ("up --scale tools=2", 2, "tools is not among"),
+        ("up --force-recreate --no-recreate", 2, "contradict"),
+        ("-p Shop ps", 2, "lower-case"),
+        (f"-p {'x' * 39} up", 2, "set COMPOSE_PROJECT_NAME"),
+        ("-f none.yml up", 8, "none.yml"),
+        ("--project-directory / up", 2, "has a compose.yaml"),
+        ("run -v .:/x web", 16, "compose.swarmlet.yml"),
+        ("run --service-ports web", 16, "has no --service-ports"),
+        ("up --exit-code-from web", 16, "swarmlet compose run SERVICE"),
+        ("create", 16, "swarmlet compose up -d SERVICE"),
+        ("--dry-run down", 16, "only up has it"),
+    ]:
+        with shop.unchanged():
+            assert text in compose(line, status).err

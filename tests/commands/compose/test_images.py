@@ -1,0 +1,112 @@
+"""Which image ``compose`` runs: when it pulls, when it builds, and when it keeps what it has."""
+
+import pytest
+
+from tests.sim.cluster.image_store import push_to_store
+from tests.sim.cluster.laptop.blocking import wait
+
+
+@pytest.mark.usefixtures("running")
+@pytest.mark.parametrize(
+    ("lines", "version"),
+    [
+        (["up -d", "down", "up -d"], "1"),
+        (["pull db", "up -d"], "1"),
+        (["pull", "restart"], "1"),
+        (["pull", "up -d"], "2"),
+        (["pull", "down", "up -d"], "2"),
+        (["down", "pull", "up -d"], "2"),
+        (["up -d --pull always"], "2"),
+        (["down --rmi all", "up -d"], "2"),
+    ],
+)
+def test_a_tag_that_has_moved_upgrades_nothing_before_a_pull(compose, shop, lines, version):
+    shop.move_tag("app:latest", "2")
+    for line in lines:
+        compose(line)
+    assert shop.version("web") == version
+
+
+@pytest.mark.usefixtures("running")
+def test_a_new_service_gets_the_image_that_others_of_its_tag_run(compose, shop):
+    shop.move_tag("app:latest", "2")
+    compose("up -d tools")
+    assert shop.version("tools") == "1"
+
+
+@pytest.mark.usefixtures("running")
+def test_an_old_pull_does_not_take_a_later_deployment_back(compose, shop):
+    shop.move_tag("app:latest", "2")
+    compose("pull")
+    shop.move_tag("app:latest", "3")
+    shop.run("stack deploy -c compose.yml shop")
+    compose("up -d tools web")
+    assert (shop.version("web"), shop.version("tools")) == ("3", "3")
+
+
+def test_a_pull_that_fails_for_one_image_changes_no_tag(compose, shop):
+    shop.write("services: {web: {image: 'app:latest'}, db: {image: 'reg.test/db:17'}}")
+    shop.move_tag("reg.test/db:17", "1")
+    compose("up -d")
+    shop.move_tag("app:latest", "2")
+    shop.cluster.world.registry.failures["reg.test"] = (500, "no route")
+    compose("pull", 1)
+    compose("up -d")
+    assert shop.version("web") == "1"
+    compose("pull --ignore-pull-failures")
+    compose("up -d")
+    assert shop.version("web") == "2"
+
+
+@pytest.mark.usefixtures("running")
+def test_an_image_that_was_pushed_to_the_cluster_needs_no_pull(compose, shop):
+    pushed = wait(push_to_store, shop.cluster.machines["n1"], "app:latest")
+    compose("up -d")
+    assert shop.images()["web"] == pushed
+
+
+@pytest.mark.parametrize(
+    ("service", "line", "is_built"),
+    [
+        ("{build: .}", "up -d", True),
+        ("{build: ., image: 'own:1'}", "up -d", True),
+        ("{build: ., image: 'own:1'}", "up -d --no-build", False),
+        ("{build: ., image: 'db:17'}", "up -d", False),
+        ("{build: ., image: 'db:17'}", "up -d --build", True),
+        ("{build: ., image: 'db:17', pull_policy: never}", "up -d", True),
+    ],
+)
+def test_up_builds_what_it_cannot_pull(compose, shop, builder, service, line, is_built):
+    shop.cluster.add_images("own:1")
+    shop.write(f"services: {{web: {service}}}")
+    assert "has no effect" not in compose(line).err
+    assert bool(builder.built()) == is_built
+    assert (shop.images()["web"] in builder.pushed.values()) == is_built
+
+
+@pytest.mark.parametrize(
+    ("policy", "line", "is_looked_up"),
+    [
+        ("never", "up -d", False),
+        ("missing", "up -d --pull never", False),
+        ("never", "up -d --pull missing", True),
+    ],
+)
+def test_an_image_that_is_never_pulled_gets_no_digest(compose, shop, policy, line, is_looked_up):
+    service = f"{{image: 'db:17', pull_policy: {policy}}}"
+    shop.write(f"services: {{web: {service}}}")
+    compose(line)
+    assert ("@" in shop.container("web")["Image"]) == is_looked_up
+
+
+def test_build_passes_its_options_on_and_takes_the_bases_along(compose, shop, builder):
+    shop.write("""
+        services:
+          base: {build: base}
+          other: {build: other}
+          web: {build: {context: web, additional_contexts: {base: "service:base"}}}
+    """)
+    compose("build --no-cache --build-arg A=1 web")
+    assert builder.built() == ["shop_base", "shop_web"]
+    words, _ = builder.commands[0]
+    assert words[-3:] == ("--build-arg=A=1", "--no-cache=true", str(shop.folder / "base"))

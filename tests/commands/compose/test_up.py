@@ -1,0 +1,165 @@
+"""What ``compose up`` starts, what it leaves alone, and how long it waits."""
+
+import msgspec
+import pytest
+from swarmlet.cli.swarm_import.core.facts import DataPlace, ImportRecord
+from swarmlet.cli.swarm_import.survey import RecordStore
+from swarmlet.model.access.roles import Caller, ClientRole
+from swarmlet.stack.compose.paths import MAX_STACK_NAME
+
+
+@pytest.mark.parametrize(
+    ("line", "created"),
+    [
+        ("up -d", "db web"),
+        ("up db -d", "db"),
+        ("up -d tools", "db tools"),
+        ("up --wait --no-deps web", "web"),
+        ("--profile tools up -d", "db tools web"),
+    ],
+)
+def test_up_creates_the_named_services_after_their_dependencies(compose, shop, line, created):
+    assert compose(line).out == ""
+    first, *others = shop.take_starts()
+    assert [first, *sorted(others)] == shop.services() == created.split()
+
+
+@pytest.mark.usefixtures("running")
+def test_up_changes_only_what_is_asked(compose, shop):
+    with shop.unchanged(but_history=True):
+        compose("up -d")
+    for line, starts in (
+        ("up -d --force-recreate web", ["web"]),
+        ("up -d --force-recreate --always-recreate-deps web", ["db", "web"]),
+        ("up -d --scale web=3", ["web", "web"]),
+    ):
+        compose(line)
+        assert shop.take_starts() == starts
+
+
+@pytest.mark.parametrize(
+    ("progress", "is_refused"),
+    [({}, True), ({"started": {"shop_db": []}}, False), ({"project": "blog"}, False)],
+)
+def test_up_does_not_start_on_the_first_copy_of_an_import(compose, shop, progress, is_refused):
+    with shop.cluster.app() as app:
+        store = RecordStore(app.client, "engine")
+        store.record = ImportRecord(project="shop", places={DataPlace("n1", "shop_data")})
+        store.save()
+        store.record = msgspec.structs.replace(store.record, **progress)
+        store.save()
+    assert ("import --undo" in compose("up -d db", int(is_refused)).err) is is_refused
+    assert bool(shop.services()) is not is_refused
+
+
+def test_the_replicas_of_a_service_that_scales_by_itself_cannot_be_set(compose, shop):
+    settings = "services: {web: {deploy: {x-swarmlet: {scale: {min: 0, idle: 10m}}}}}"
+    (shop.folder / "compose.swarmlet.yml").write_text(settings)
+    assert "scales with its load" in compose("up -d --scale web=3", 2).err
+    assert shop.services() == []
+
+
+@pytest.mark.usefixtures("running")
+def test_no_recreate_and_dry_run_do_not_apply_a_changed_variable(compose, shop):
+    shop.cluster.env["COLOUR"] = "blue"
+    with shop.unchanged(but_history=True):
+        compose("up -d --no-recreate")
+        assert "shop_web  would be updated" in compose("up --dry-run").out
+
+
+def test_only_services_that_the_files_lack_are_orphans(compose, shop):
+    (shop.folder / "old.yml").write_text("services: {old: {image: 'db:17', restart: always}}")
+    compose("-f compose.yml -f old.yml --profile tools up -d")
+    shop.take_events()
+    assert "shop_old  is not in the file" in compose("up -d db").err
+    compose("up -d --remove-orphans db")
+    shop.cluster.until(lambda: "old" not in shop.running())
+    assert shop.services() == ["db", "tools", "web"]
+    assert shop.take_events() == ["stop old"]
+
+
+def test_the_file_for_the_cluster_counts_in_a_plain_up(compose, shop):
+    (shop.folder / "compose.swarmlet.yml").write_text("services: {web: {deploy: {replicas: 3}}}")
+    compose("up -d")
+    assert shop.spec("web")["Mode"] == {"Replicated": {"Replicas": 3}}
+
+
+@pytest.mark.usefixtures("with_data")
+def test_the_longest_name_of_a_project_leaves_room_for_its_paths(compose):
+    compose(f"-p {'x' * MAX_STACK_NAME} up --dry-run")
+
+
+@pytest.mark.usefixtures("with_data", "running")
+def test_a_record_of_paths_that_is_hidden_from_a_viewer_is_not_taken_for_none(compose):
+    viewer = Caller(role=ClientRole.VIEWER, name="ann")
+    assert "does not tell which paths are data" in compose("up --dry-run", 1, caller=viewer).err
+
+
+def test_a_project_whose_name_leaves_no_room_for_a_service_is_refused(compose, shop):
+    shop.write("services: {database: {image: 'db:17'}}")
+    assert "swarmlet compose -p NAME" in compose(f"-p {'x' * 55} up -d", 8).err
+    compose("-p s up --dry-run")
+
+
+def test_a_service_with_a_dot_is_named_as_in_its_file(compose, shop):
+    shop.write("""
+        services:
+          a.db: {image: "db:17", restart: always}
+          a.web: {image: "db:17", restart: always, depends_on: [a.db]}
+    """)
+    compose("up -d a.web")
+    compose("stop a.db")
+    assert shop.take_events() == ["start a-db", "start a-web", "stop a-db"]
+
+
+def test_a_service_with_too_long_a_name_is_named_as_in_its_file(compose, shop):
+    name = "worker-" * 8 + "one"
+    shop.write(f"services: {{{name}: {{image: 'db:17'}}}}")
+    compose(f"up -d {name}")
+    compose(f"stop {name}")
+    [created, stopped] = (event.split()[1] for event in shop.take_events())
+    assert created == stopped
+    assert len(f"shop_{created}") == 63
+
+
+def test_without_wait_a_service_need_not_become_healthy(compose, shop):
+    shop.write("services: {web: {image: 'deaf:1', restart: always, healthcheck: {test: check}}}")
+    assert "shop_web was started, but does not serve yet" in compose("up -d").err
+    compose("up --wait --wait-timeout 25", 9)
+
+
+def test_even_without_wait_a_service_must_start(compose, shop):
+    shop.write(
+        "services: {web: {image: 'app:1', deploy: {placement: {constraints: [node.role==worker]}}}}"
+    )
+    assert "no suitable node" in compose("up -d --wait-timeout 25", 9).err
+
+
+def test_a_service_that_runs_only_between_its_crashes_has_not_converged(compose, shop):
+    shop.write("services: {web: {image: 'crashes:1', restart: always}}")
+    assert "shop_web was started, but does not serve yet" in compose("up -d").err
+
+
+@pytest.mark.parametrize(
+    ("image", "status", "reason"),
+    [("crashes:1", 0, "exit"), ("missing:1", 9, "denied"), ("unstartable:1", 9, "no such file")],
+)
+def test_only_wait_fails_for_a_service_that_has_started_and_exited(
+    compose, shop, image, status, reason
+):
+    shop.write({"services": {"web": {"image": image}}})
+    assert reason in compose("up -d", status).err
+    compose("up --wait", 9)
+
+
+def test_a_container_that_the_engine_refuses_again_and_again_has_not_started(compose, shop):
+    shop.write("services: {web: {image: 'unstartable:1', restart: always}}")
+    assert "no such file" in compose("up -d --wait-timeout 40", 9).err
+
+
+def test_ctrl_c_in_the_foreground_stops_the_services_in_order(cluster, shop):
+    command = cluster.start("compose", "up")
+    cluster.until(lambda: command.out.count("started") == 2)
+    command.interrupt()
+    assert cluster.finish(command).status == 130
+    assert shop.take_events() == ["start db", "start web", "stop web", "stop db"]

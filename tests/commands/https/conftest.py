@@ -1,0 +1,10 @@
+"""A cluster on which the stack ``shop`` is not deployed yet."""
+
+import pytest
+
+from tests.commands.stacks.shop import Shop
+
+
+@pytest.fixture
+def shop(cluster):
+    return Shop(cluster)

@@ -1,0 +1,35 @@
+"""Commands name the sites that lose visitors, or HTTP/2."""
+
+import pytest
+from swarmlet.cli.common.problems import ProblemReport
+from swarmlet.cli.https.route import route_findings
+
+from tests.commands.https.routes import create_site
+
+
+@pytest.fixture
+def cluster(make_cluster):
+    """Both nodes have an old HAProxy, and the name of the site points to the worker."""
+    cluster = make_cluster(workers=1)
+    cluster.world.sites.haproxy.update(n1="2.6.12-1+deb12u3", n2="2.6.12-1+deb12u3")
+    cluster.world.sites.dns["a.test"] = (cluster.machines["n2"].address,)
+    create_site(cluster, "a.test", replicas=1)
+    return cluster
+
+
+def test_route_ls_names_the_nodes_without_http2_and_the_remedy(cluster):
+    result = cluster.ok("route", "ls")
+    assert "a.test: no HTTP/2 with the HAProxy of n1, n2" in result.err
+    assert "Debian 13" in result.err
+
+
+def test_doctor_says_on_managers_and_workers_that_http2_is_missing(cluster):
+    for name in cluster.machines:
+        with cluster.app(on=name) as app:
+            findings = route_findings(app, ProblemReport(), cluster=False)
+        assert [f.result for f in findings if "no HTTP/2" in f.detail] == ["note"]
+
+
+@pytest.mark.parametrize("command", ["drain", "update --availability=drain", "rm --force"])
+def test_taking_a_node_out_names_the_sites_that_point_to_it(shop, command):
+    assert "interrupts a.test: DNS leads visitors only to n2" in shop.run(f"node {command} n2").err
