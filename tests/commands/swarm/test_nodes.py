@@ -5,6 +5,7 @@ from swarmlet.cli.common import polling
 
 from tests.commands.outages import silence, take_down
 from tests.sim.cluster.image_store import push_to_store
+from tests.sim.cluster.keeper import writer_spec
 from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.cluster.laptop.connection import LOST
 from tests.sim.cluster.users import service_spec
@@ -20,12 +21,10 @@ def update_route(cluster):
     return f"POST /nodes/{cluster.machines['n2'].node_id}/update"
 
 
-def run_on_worker(cluster, **images):
-    """Start services on n2 that may move to n1. A task of ``slow:1`` needs 50 s for that."""
+def run_on_worker(cluster):
+    """Start a service on n2 that may move to n1."""
     cluster.ok("node", "update", "--availability=pause", "n1")
-    for port, (name, image) in enumerate(images.items(), 8000):
-        ports = [{"TargetPort": 80, "PublishedPort": port}]
-        cluster.create(service_spec(name, image, EndpointSpec={"Ports": ports}))
+    cluster.create(service_spec("web", "serves:1", UpdateConfig={"Order": "stop-first"}))
     cluster.ok("node", "activate", "n1")
 
 
@@ -83,7 +82,11 @@ def test_node_rm_continues_after_one_node_fails(cli, cluster):
 
 
 def test_drain_can_wait_until_the_node_is_empty(cli, cluster):
-    run_on_worker(cluster, web="serves:1", api="slow:1")
+    run_on_worker(cluster)
+    engine = cluster.machines["n2"].engine
+    engine.shutdown_seconds = (5, 5)
+    engine.create_volume("data", {})
+    cluster.create(writer_spec("db", "data", {"swarmlet.volumes.policy": "stay"}))
     result = cli("node", "drain", "--wait", "n2")
     counts = [line for line in result.err.splitlines() if "still running" in line]
     assert counts == ["n2: 2 tasks still running", "n2: 1 task still running"]
@@ -92,7 +95,7 @@ def test_drain_can_wait_until_the_node_is_empty(cli, cluster):
 
 
 def test_a_drain_that_times_out_counts_the_tasks_that_are_left(cli, cluster):
-    run_on_worker(cluster, web="serves:1")
+    run_on_worker(cluster)
     take_down(cluster, "n2")
     result = cli("node", "drain", "--wait", "--timeout=1s", "n2")
     assert result.status == 9
@@ -101,7 +104,7 @@ def test_a_drain_that_times_out_counts_the_tasks_that_are_left(cli, cluster):
 
 def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, cluster, monkeypatch):
     monkeypatch.setattr(polling, "SILENCE", 2.0)
-    run_on_worker(cluster, web="serves:1")
+    run_on_worker(cluster)
     take_down(cluster, "n2")
     result = cli("node", "drain", "--wait", "n2")
     assert result.status == 9
@@ -110,7 +113,7 @@ def test_drain_does_not_wait_for_ever_for_a_node_that_is_down(cli, cluster, monk
 
 @pytest.mark.parametrize("is_older", [False, True], ids=["field", "text of 0.4"])
 def test_drain_succeeds_when_the_node_has_left(cli, cluster, is_older):
-    run_on_worker(cluster, web="serves:1")
+    run_on_worker(cluster)
     cluster.ok("leave", on="n2")
     if is_older:
         status = {"State": "down", "Message": "the node shut down"}
@@ -133,7 +136,7 @@ def test_drain_waits_for_copies_of_images_that_only_the_node_stores(cli, cluster
 
 
 def test_node_ps_defaults_to_the_daemons_node(cluster):
-    run_on_worker(cluster, web="serves:1")
+    run_on_worker(cluster)
     cluster.create(service_spec("api", "serves:1"))
     [row] = cluster.ok("node", "ps").out.splitlines()[1:]
     assert "api.1" in row

@@ -61,8 +61,10 @@ def test_restore_on_a_survivor_keeps_the_volumes_that_it_still_has(make_cluster)
     for name in ("data", "other"):
         engine.create_volume(name, {})
         cluster.create(writer_spec(f"db-{name}", name, {}))
+    cluster.sleep(2)  # both have data
     cluster.ok(*BACKUP)
     cluster.ok("volume", "move", "other", "n1")
+    cluster.sleep(5)  # n2 learns of the move
     cluster.machines["n1"].power_off()
     before = read_writes(engine.folder("data"))
     result = cluster.ok(*RESTORE, on="n2")
