@@ -51,19 +51,22 @@ def test_no_acknowledged_write_is_lost_while_leaders_lose_power(make_cluster):
     numbers = itertools.count()
     acknowledged = set()
 
-    async def write(machine, leader, last_write: int) -> None:
+    async def write(machine) -> None:
         for _ in range(5):
             name = f"write-{next(numbers)}"
             if (await machine.call("POST", "/configs/create", {"Name": name, "Data": "eA=="})).ok:
                 acknowledged.add(name)
-            if len(acknowledged) == last_write:
-                leader.power_off()
 
     async def write_through_all(leader) -> None:
-        """The leader fails in the moment of an answer, with other writes under way."""
+        """The leader fails with writes under way, and its last packets never leave."""
+        enough = len(acknowledged) + 2
         async with trio.open_nursery() as writers:
             for machine in cluster.machines.values():
-                writers.start_soon(write, machine, leader, len(acknowledged) + 5)
+                writers.start_soon(write, machine)
+            await cluster.world.until(lambda: len(acknowledged) >= enough, every=0.001)
+            with cluster.world.isolated(leader):
+                await trio.sleep(0.1)
+                leader.power_off()
 
     for _ in range(3):
         leader = cluster.world.leader()
