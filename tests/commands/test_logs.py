@@ -38,6 +38,13 @@ def test_log_prefixes_add_the_task_id_for_ended_tasks_and_duplicate_names(cluste
     ]
 
 
+def test_the_prefix_of_an_ended_task_has_its_id_even_without_a_successor(cluster, cli, engine):
+    start(cluster, "--restart-condition none")
+    fail(cluster, engine)
+    [task] = tasks(cluster)
+    assert cli("service", "logs", "web").out == f"web.1.{task['ID'][:7]}@n1 | started\n"
+
+
 def test_the_parts_of_a_long_line_are_printed_as_one_line(cluster, cli, engine):
     engine.logs.greetings["serves:1"] = ""
     start(cluster, "--replicas 2")
