@@ -149,3 +149,9 @@ def test_whoami_shows_the_limit_the_expiry_and_the_last_use(cluster):
     rights, certificate = cluster.ok("client", "whoami", caller=caller).out.splitlines()
     assert rights == "ci: deployer (deploy only) of shop"
     assert certificate.startswith("this certificate expires 2030-01-31, last used 2030-01-03")
+
+
+def test_remote_access_is_not_called_off_if_an_older_manager_cannot_tell(cluster):
+    assert "remote access is off" in cluster.ok("client", "create", "a", "--out=a").err
+    cluster.script("GET /swarmlet/daemon-ports", (404, {"message": "page not found"}))
+    assert "remote access is off" not in cluster.ok("client", "create", "b", "--out=b").err

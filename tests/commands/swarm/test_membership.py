@@ -196,3 +196,8 @@ def test_commands_find_their_own_node_without_calling_the_engine(cluster):
     for words in ("node ls", "node ps", "node inspect self", "join-token worker"):
         cluster.ok(*words.split())
     assert not cluster.sent("GET /info")
+
+
+def test_init_succeeds_with_an_older_daemon_that_reports_nothing_about_its_host(fresh):
+    fresh.script("GET /swarmlet/host", (404, {"message": "page not found"}))
+    assert fresh.ok("init").out.startswith("swarmlet join --token ")
