@@ -172,6 +172,7 @@ def test_what_is_data_is_remembered_until_the_volumes_are_removed(shop):
 
     deploy()
     shop.run("stack rm --yes shop")
+    assert [name.partition(".")[0] for name in files(shop)] == ["shop_swarmlet-paths"]
     (shop.folder / "data").mkdir()
     (shop.folder / "data/rows").touch()
     assert "./data is data" in deploy()
