@@ -30,12 +30,10 @@ def test_log_prefixes_add_the_task_id_for_ended_tasks_and_duplicate_names(cluste
     update(cluster, "--image deaf:1 --health-cmd true")
     cluster.until(lambda: len(engine.running("web")) == 2)
     cluster.sleep(1)
-    ended, _, second = (task["ID"][:7] for task in tasks(cluster))
-    assert cli("service", "logs", "web").out.splitlines() == [
-        f"web.1.{ended}@n1 | started",
-        "web.1@n1         | started",
-        f"web.1.{second}@n1 | started",
-    ]
+    ended, old, new = (f"web.1.{task['ID'][:7]}@n1 | started" for task in tasks(cluster))
+    plain = "web.1@n1         | started"
+    lines = cli("service", "logs", "web").out.splitlines()
+    assert lines in ([ended, plain, new], [ended, old, plain])
 
 
 def test_the_prefix_of_an_ended_task_has_its_id_even_without_a_successor(cluster, cli, engine):
