@@ -22,6 +22,7 @@ import pytest
 from msgspec.structs import replace
 from swarmlet.client.api import Client, DaemonUnreachable
 from swarmlet.errors import SwarmletError
+from swarmlet.model.basic_labels import DOWN_AFTER, SUSPECT_AFTER
 from swarmlet.model.json_types import Json
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import Playground
@@ -48,7 +49,7 @@ HEALTH_INTERVAL: Final = "--health-interval=4s"
 
 #: Turns off the longer waits for a node that may only stall: 30 s before its jobs and only tasks
 #: are replaced, and 15 s before the only worker of a manager is down.
-NO_STALLS: Final = ("update", "--down-after=3.3s")
+NO_STALLS: Final = ("update", "--suspect-after=1.7s", "--down-after=3.3s")
 
 #: Exceptions that mean that a polled condition is not true yet.
 NOT_YET: Final = (
@@ -406,6 +407,27 @@ class Cluster:
         )
 
     # -- faults ----------------------------------------------------------------------------------
+
+    def use_patient_timers(self, at: str = "m1") -> None:
+        """Keep a busy machine from making a node look lost, which would replace its tasks."""
+        self._set_timers(at, {SUSPECT_AFTER.name: "30", DOWN_AFTER.name: "60"})
+
+    def use_default_timers(self, at: str = "m1") -> None:
+        """Detect failures as soon as a new cluster does."""
+        self._set_timers(at, {})
+
+    def _set_timers(self, at: str, timers: dict[str, str]) -> None:
+        def update() -> bool:
+            swarm = self.client(at).get("/swarm")
+            labels = swarm["Spec"]["Labels"]
+            for label in (SUSPECT_AFTER, DOWN_AFTER):
+                labels.pop(label.name, None)
+            labels.update(timers)
+            version = {"version": str(swarm["Version"]["Index"])}
+            self.client(at).post("/swarm/update", swarm["Spec"], version)
+            return True
+
+        eventually(update, "a leader accepts the failure timers")
 
     def revive(self) -> None:
         """Connect and start all hosts, and wait until they are ready."""

@@ -19,9 +19,7 @@ from swarmlet.playground.playground import Playground, PlaygroundOptions
 from tests.e2e.cluster import Cluster, diagnosed
 from tests.e2e.failure_report import cluster_events
 from tests.e2e.laptop import Laptop
-from tests.e2e.processor_share import raise_processor_share
 from tests.e2e.quick_playground import QuickPlayground
-from tests.e2e.sharing import SharedCluster, sharers_of
 
 _numbers = itertools.count()
 
@@ -51,13 +49,25 @@ class MakePlayground(Protocol):
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport():
+def pytest_runtest_makereport(item):
     report = yield
     if report.failed:
+        item.add_marker("spoils_cluster")  # or what it has left would fail its neighbours too
         for playground in _playgrounds:
             if events := cluster_events(playground):
                 report.sections.append((f"events of playground {playground.layout.name}", events))
     return report
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_teardown(item):
+    """End the module's fixtures after a test that spoils them, so that the next gets new ones."""
+    try:
+        return (yield)
+    finally:
+        if item.get_closest_marker("spoils_cluster"):
+            # pytest has no public call for this. The fixtures of the session stay.
+            item.session._setupstate.teardown_exact(item.session)
 
 
 def unique_name() -> str:
@@ -95,7 +105,6 @@ def _create(managers: int, workers: int, options: PlaygroundOptions) -> Playgrou
     playground = QuickPlayground.create(
         unique_name(), managers=managers, workers=workers, options=options
     )
-    raise_processor_share()
     _playgrounds.append(playground)
     return playground
 
@@ -142,46 +151,37 @@ def make_shared_playground(capable):
         yield _maker(stack)
 
 
-@pytest.fixture(scope="session")
-def handed_on():
-    """The cluster that a module has left for the next one, by the modules that share it."""
-    clusters = {}
-    yield clusters
-    for cluster in clusters.values():
-        cluster.playground.down()
-
-
 @pytest.fixture(scope="module")
-def hosts(request, make_shared_playground, handed_on):
-    """A cluster for all tests of a module, and for the modules that share it (``sharing.py``).
+def hosts(request, make_shared_playground):
+    """A cluster with patient timers, for all tests of a module.
 
     The module's ``HOSTS`` gives the numbers of managers and workers, and its optional ``OPTIONS``
     the other playground options.
     """
-    path, (managers, workers) = request.node.nodeid, request.module.HOSTS
-    sharers = sharers_of(path)
-    if sharers == (path,):
-        options = getattr(request.module, "OPTIONS", None)
-        cluster = Cluster(
-            make_shared_playground(managers=managers, workers=workers, options=options)
-        )
-    elif cluster := handed_on.get(sharers):
-        assert (len(cluster.managers), len(cluster.hosts)) == (managers, managers + workers)
-        cluster.clear()
-    else:
-        cluster = handed_on[sharers] = SharedCluster(
-            _create(managers, workers, PlaygroundOptions())
-        )
+    managers, workers = request.module.HOSTS
+    options = getattr(request.module, "OPTIONS", PlaygroundOptions())
+    cluster = Cluster(make_shared_playground(managers=managers, workers=workers, options=options))
     with diagnosed(cluster.playground):
+        if options.init:
+            cluster.use_patient_timers()
         yield cluster
-    if path == sharers[-1] and sharers in handed_on:
-        handed_on.pop(sharers).playground.down()
 
 
 @pytest.fixture
-def cluster(hosts):
+def default_timers(request, hosts):
+    """For a test in which a failure must be detected: a silent node is down within seconds."""
+    hosts.use_default_timers()
+    yield
+    if not request.node.get_closest_marker("spoils_cluster"):
+        hosts.use_patient_timers()
+
+
+@pytest.fixture
+def cluster(request, hosts):
     """The module's cluster. After the test, its services, networks and node labels are removed."""
     yield hosts
+    if request.node.get_closest_marker("spoils_cluster"):
+        return
     hosts.wait_all_ready()
     hosts.remove_all()
     hosts.reset_nodes()

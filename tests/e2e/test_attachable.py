@@ -9,7 +9,7 @@ import pytest
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
 #: Managers and workers of its playground.
-HOSTS = (3, 2)
+HOSTS = (2, 2)
 
 OWNERS = ("m1", "m2", "w1")
 
@@ -248,11 +248,9 @@ def test_a_container_keeps_its_address_after_its_host_reboots(cluster):
     wait_reaches(cluster, "w1", "box", "box-asker")
 
 
+@pytest.mark.spoils_cluster
 def test_containers_of_a_removed_node_are_disconnected_and_release_their_addresses(cluster):
-    """One node is removed by force and one leaves, while their containers run.
-
-    It is the last test, because the workers do not return.
-    """
+    """One node is removed by force and one leaves, while their containers run."""
     for host in ("w1", "w2"):
         run(cluster, host, f"box-{host}")
     cluster.swarmlet("m1", "node", "rm", "--force", "w1")

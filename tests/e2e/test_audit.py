@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.e2e.cluster import IMAGE, Cluster
 
 HOSTS = (1, 1)
@@ -51,6 +53,7 @@ def test_a_revoked_certificate_is_recorded_with_its_name(hosts, tmp_path):
     assert entry["Address"]
 
 
+@pytest.mark.spoils_cluster
 def test_a_node_that_does_not_answer_is_named_and_fails_the_command(hosts):
     hosts.playground.stop_daemon("w1")
     done = hosts.swarmlet("m1", "audit", check=False)

@@ -3,6 +3,7 @@
 import re
 from functools import partial
 
+import pytest
 from cryptography import x509
 from swarmlet.api.core import messages
 from swarmlet.model.json_types import Json
@@ -10,6 +11,11 @@ from swarmlet.model.json_types import Json
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
 HOSTS = (3, 0)
+
+
+@pytest.fixture(autouse=True)
+def _without_autolock(hosts):
+    lock(hosts, on=False)
 
 
 def swarm(cluster: Cluster, host: str) -> Json:
@@ -66,12 +72,16 @@ def restart(cluster: Cluster, host: str) -> None:
     assert swarm(cluster, host)["LocalNodeState"] == "locked"
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_locked_manager_does_not_manage_the_cluster_until_it_is_unlocked(cluster):
     """Its containers keep running and get replacements meanwhile. A wrong key is refused."""
     cluster.docker("m1", "swarm", "update", "--cert-expiry=2h")
+    changes = {host: followed(cluster, host) for host in cluster.managers}
     unlock_key = lock(cluster, on=True)
     for host in cluster.managers:
-        eventually(partial(followed, cluster, host), f"{host} has new keys")
+        eventually(
+            lambda host=host: followed(cluster, host) > changes[host], f"{host} has new keys"
+        )
         fresh = certificate(cluster, host)
         life = fresh.not_valid_after_utc - fresh.not_valid_before_utc
         assert life.total_seconds() == 3 * 3600, "two hours, and one for clocks that differ"
@@ -132,6 +142,7 @@ def test_locked_managers_recover_from_a_power_cut_of_all_of_them(cluster):
     cluster.wait_connected()
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_locked_manager_can_leave(cluster):
     """Leaving needs --force, and removes the manager's containers.
 

@@ -34,7 +34,6 @@ services:
 @pytest.fixture(scope="module", autouse=True)
 def _busy(hosts):
     """Start the CPU-bound service first, because its metrics take 20 seconds."""
-    hosts.swarmlet("m1", "update", "--down-after", "30s")
     labels = ("max=2", "cpu=10%", "warmup=0s", "interval=1s")
     options = [f"--label=swarmlet.scale.{label}" for label in labels]
     hosts.create(

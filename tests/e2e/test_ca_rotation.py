@@ -7,6 +7,7 @@ import re
 import shutil
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 from swarmlet.model.json_types import Json
 from swarmlet.runtime.clock import Nanos, wall_clock
@@ -19,6 +20,15 @@ from swarmlet.state.snapshot import read_backup
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 
 HOSTS = (3, 2)
+
+
+@pytest.fixture(autouse=True)
+def _without_former_nodes(hosts):
+    """A host that has joined again has two nodes, so its name would be ambiguous."""
+    present = {hosts.client(host).node_id() for host in hosts.hosts}
+    for node in hosts.get("m1", "/nodes"):
+        if node["ID"] not in present:
+            hosts.docker("m1", "node", "rm", "--force", node["ID"])
 
 
 def root(cluster: Cluster, host: str = "m1") -> str:
@@ -81,6 +91,7 @@ def test_a_cluster_that_was_off_while_its_certificates_expired_comes_back(cluste
     assert cluster.started("kept") == before
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_cloned_node_runs_nothing_and_reports_how_to_recover(cluster):
     """The original node is not affected."""
     cluster.create("single", "--mode", "global", HOST_NETWORK)
@@ -121,6 +132,7 @@ def test_the_stock_client_replaces_the_ca(cluster):
     join(cluster, "w2", token(cluster), via="m1")
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_ca_rotation_survives_a_lost_leader_and_waits_for_a_down_node(cluster):
     """Meanwhile the cluster works, accepts joins, and restarts no container."""
     cluster.create("web", "--replicas", "4", "--constraint", "node.role==manager", HOST_NETWORK)
@@ -166,7 +178,7 @@ def test_a_removed_node_that_missed_two_ca_rotations_reports_it_and_keeps_its_co
     """The node cannot verify its removal. It can leave and join again as usual."""
     cluster.create("steady", "--mode", "global", HOST_NETWORK)
     cluster.wait_running("steady", 5)
-    itself = info(cluster, "w2")["NodeID"]  # an earlier node had the same hostname
+    itself = info(cluster, "w2")["NodeID"]
     cluster.playground.stop_daemon("w2", kill=True)
     cluster.docker("m1", "node", "rm", "--force", itself)
     for _ in range(2):

@@ -5,7 +5,7 @@ from functools import partial
 
 from tests.e2e import registry
 
-HOSTS = (1, 2)
+HOSTS = (1, 1)
 
 #: The image has its version in /word. ``db`` serves its files, and ``setup`` fetches one.
 COMPOSE = """

@@ -11,7 +11,7 @@ from swarmlet.stack.compose.paths import volume_key
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 
 #: Managers and workers of its playground.
-HOSTS = (1, 2)
+HOSTS = (1, 1)
 
 WITH_VOLUME = "busybox:with-volume"
 

@@ -103,6 +103,7 @@ def project(hosts, tmp_path):
     hosts.engine("w1", "import", *postgres.CHANGES, str(tmp_path / "root.tar"), postgres.IMAGE)
     project.compose("up", "-d")
     hosts.swarmlet("m1", "init", "--advertise-addr", hosts.address("m1"))
+    hosts.use_patient_timers()
     script = (
         "echo kept > /cache/note; cd /files; touch private; chown 70 private; chmod 600 private"
     )

@@ -4,6 +4,8 @@ import socket
 import subprocess
 import urllib.request
 
+import pytest
+
 from tests.e2e.cluster import Cluster, eventually
 
 HOSTS = (1, 1)
@@ -38,6 +40,7 @@ def test_remote_access_follows_the_setting_and_the_role(hosts, tmp_path):
     hosts.docker("m1", "node", "demote", "w1")
 
 
+@pytest.mark.spoils_cluster
 def test_metrics_start_once_their_port_is_free_and_after_a_restart_without_a_leader(hosts):
     netns = f"--net=/var/run/netns/{hosts.playground.layout.host('w1').netns}"
     with subprocess.Popen(["nsenter", netns, "busybox", "httpd", "-f", "-p", "9377"]) as other:

@@ -45,6 +45,7 @@ def all_answered(cluster: Cluster, entry: str) -> bool:
     return all(answer_of(*place) for _ in range(ROW))
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_no_connections_are_routed_to_tasks_whose_engine_has_stopped(cluster):
     """The tasks are not replaced, since the engine may be back soon."""
     pid = cluster.playground.host("w2").engine_pid
@@ -63,6 +64,7 @@ def test_no_connections_are_routed_to_tasks_whose_engine_has_stopped(cluster):
     assert not [failure for failure in visitor.failures if "timed out" in failure]
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_no_connections_are_routed_to_dead_hosts_even_without_a_manager(cluster):
     """No manager can report the failure, so the forwarding node detects it itself."""
     cluster.playground.kill("m1", "w2")

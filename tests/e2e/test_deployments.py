@@ -4,9 +4,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-import pytest
+from tests.e2e.cluster import Cluster, Done, eventually
 
-from tests.e2e.cluster import Cluster, Done, diagnosed, eventually
+HOSTS = (1, 0)
 
 #: The image has no user ``bad``, so ``web`` cannot start in that version.
 STACK = """\
@@ -32,13 +32,6 @@ services:
 configs:
   settings: {content: "of %(version)s"}
 """
-
-
-@pytest.fixture(scope="module")
-def cluster(make_shared_playground):
-    playground = make_shared_playground(managers=1, workers=0)
-    with diagnosed(playground):
-        yield Cluster(playground)
 
 
 def deploy(cluster: Cluster, folder: Path, version: str, *options: str) -> Done:

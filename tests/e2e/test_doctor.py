@@ -8,28 +8,27 @@ from collections.abc import Callable
 import pytest
 from swarmlet.model.json_types import Json
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import Cluster, eventually
 
 Defer = Callable[..., object]
+
+HOSTS = (2, 2)
 
 #: Where w2 listens.
 PORT = 2399
 
 
 @pytest.fixture(scope="module")
-def cluster(make_shared_playground):
+def cluster(hosts):
     """Two managers and two workers, one of which does not listen on the usual port."""
-    playground = make_shared_playground(managers=2, workers=2)
-    with diagnosed(playground):
-        cluster = Cluster(playground)
-        cluster.swarmlet("w2", "leave")
-        cluster.swarmlet("m1", "node", "rm", "w2")
-        listen = ("--listen-addr", f"0.0.0.0:{PORT}", "--advertise-addr", cluster.address("w2"))
-        token = cluster.swarmlet("m1", "join-token", "-q", "worker").stdout.strip()
-        cluster.swarmlet("w2", "join", "--token", token, *listen, f"{cluster.address('m1')}:2377")
-        cluster.wait_all_ready()
-        wait_well(cluster)
-        yield cluster
+    hosts.swarmlet("w2", "leave")
+    hosts.swarmlet("m1", "node", "rm", "w2")
+    listen = ("--listen-addr", f"0.0.0.0:{PORT}", "--advertise-addr", hosts.address("w2"))
+    token = hosts.swarmlet("m1", "join-token", "-q", "worker").stdout.strip()
+    hosts.swarmlet("w2", "join", "--token", token, *listen, f"{hosts.address('m1')}:2377")
+    hosts.wait_all_ready()
+    wait_well(hosts)
+    return hosts
 
 
 def doctor(cluster: Cluster, host: str, *words: str) -> tuple[int, list[Json]]:
@@ -169,6 +168,7 @@ def test_doctor_fix_restores_deleted_rules_and_devices(cluster):
     cluster.playground.run("w1", "ip", "link", "show", "swl0")
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_doctor_reports_a_down_node_once_and_not_for_each_pair(cluster, defer):
     defer(wait_well, cluster)
     defer(cluster.wait_connected)

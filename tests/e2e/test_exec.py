@@ -140,6 +140,7 @@ def test_a_remote_task_cannot_be_stopped_or_removed_as_a_container(cluster, name
     assert [task["ID"] for task in cluster.running("web")] == [names["task"]]
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_exec_in_a_task_of_a_lost_node_reports_that_the_node_is_down(cluster, names):
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")

@@ -84,6 +84,7 @@ def service(name: str, *, replicas: int = 1) -> dict[str, object]:
     }
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
     """Three leaders in a row lose power. Their writes survive and their tasks move."""
     cluster.create("web", HOST_NETWORK, "--replicas=6")
@@ -118,6 +119,7 @@ def alive_manager(cluster: Cluster) -> str:
     return next(h.name for h in cluster.playground.status() if h.state == "running")
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_tasks_of_a_worker_that_loses_power_move_and_do_not_restart_when_it_boots(cluster):
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
@@ -131,6 +133,7 @@ def test_tasks_of_a_worker_that_loses_power_move_and_do_not_restart_when_it_boot
     one_in_each_slot(cluster, "web", 5)
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
     """Replacements run while the node is cut off, and stop when it is back."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
@@ -148,6 +151,7 @@ def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_partitioned_minority_serves_stale_reads_and_refuses_writes(cluster):
     """One manager and a worker are split from the majority, which keeps working."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
@@ -202,6 +206,7 @@ def stale(cluster: Cluster, host: str) -> str:
     return "".join(reasons)
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_reads_work_without_a_quorum_and_writes_resume_with_it(cluster):
     """Two of three managers lose power: containers go on, reads are labelled, writes fail."""
     cluster.create("web", HOST_NETWORK, "--replicas=2", "--constraint=node.role==worker")
@@ -225,9 +230,8 @@ def test_reads_work_without_a_quorum_and_writes_resume_with_it(cluster):
     eventually(lambda: not stale(cluster, "m1"), "a leader confirms what m1 reads")
 
 
-def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(patient):
+def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
     """Everything was written to disk: same cluster, same tasks, same containers, started again."""
-    cluster = patient
     cluster.create("web", "--replicas=5", "--label=kept=yes")
     cluster.wait_running("web", 5)
     tasks = {task["ID"] for task in cluster.running("web")}
@@ -269,7 +273,7 @@ def test_a_manager_that_boots_alone_serves_its_stored_state(cluster):
 
 
 @pytest.fixture
-def patient(cluster):
+def slow_heartbeat(cluster, default_timers):
     """The cluster with five times the time before a silent node is down.
 
     Python itself takes seconds to start when the machine is short of processors; that must not
@@ -281,9 +285,9 @@ def patient(cluster):
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["SIGTERM", "SIGKILL"])
-def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(patient, kill):
+def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(slow_heartbeat, kill):
     """Each daemon restarts in turn, including the leader's."""
-    cluster = patient
+    cluster = slow_heartbeat
     cluster.create("web", HOST_NETWORK, "--replicas=5")
     cluster.wait_running("web", 5)
     started = cluster.started("web")
@@ -300,6 +304,7 @@ def test_a_daemon_that_restarts_restarts_no_container_and_no_node_goes_down(pati
     assert not [line for line in lines if "node-state" in line and "state=down" in line]
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_leader_whose_port_is_closed_hands_over_and_no_node_goes_down(cluster):
     """The former leader stays a manager; tasks and other nodes are not affected."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
@@ -358,6 +363,7 @@ def test_containers_come_back_with_an_engine_that_was_killed(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_leader_without_an_engine_keeps_leading_and_its_tasks_move(cluster):
     """The node counts as down because it cannot run tasks, but its daemon accepts writes."""
     leader = cluster.wait_leader()
@@ -376,6 +382,7 @@ def test_a_leader_without_an_engine_keeps_leading_and_its_tasks_move(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster):
     """SIGSTOP of the engine alone: it keeps every connection open, and its daemon lives."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
@@ -401,6 +408,7 @@ def test_a_hung_engine_loses_its_tasks_and_gets_no_more_until_it_answers(cluster
     assert cluster.playground.host("w1").daemon_pid == before.daemon_pid
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
     """SIGSTOP of the daemon alone: the node is silent, its containers run on; then it thaws."""
     cluster.create("web", HOST_NETWORK, "--replicas=5")
@@ -420,6 +428,7 @@ def test_a_frozen_node_goes_on_with_its_containers_when_it_thaws(cluster):
     one_in_each_slot(cluster, "web", 5)
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_the_dashboard_recovers_from_a_lost_leader_a_lost_quorum_and_a_daemon_restart(cluster):
     """The dashboard shows the last known state with a warning, and recovers by itself."""
     leader = cluster.wait_leader()

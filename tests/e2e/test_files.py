@@ -289,8 +289,8 @@ def test_secret_files_are_restored_after_a_power_cut(given):
     assert inside(given, "app", "cat /run/secrets/key") == SECRET
 
 
+@pytest.mark.spoils_cluster
 def test_a_node_that_leaves_keeps_no_secrets(hosts):
-    """It is the last test, because the worker does not return."""
     cluster = hosts
     cluster.docker("m1", "secret", "create", "key", "-", stdin=SECRET)
     cluster.create("app", "--constraint", "node.hostname==w1", "--secret", "key")

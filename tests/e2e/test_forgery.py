@@ -90,8 +90,10 @@ def given(cluster: Cluster) -> set[str]:
     }
 
 
-def test_pinned_mac_addresses_match_the_attached_containers(cluster):
+def test_pinned_mac_addresses_match_the_attached_containers(make_playground):
     """Also with several networks, and after restarts of a container, the daemon or the engine."""
+    cluster = Cluster(make_playground(managers=1, workers=0))
+    cluster.use_patient_timers()
     for network in ("ov", "ov2"):
         cluster.docker("m1", "network", "create", "-d", "overlay", "--attachable", network)
     cluster.create("web", "--network", "ov", "--network", "ov2", "--replicas", "2")
@@ -120,7 +122,7 @@ def test_pinned_mac_addresses_match_the_attached_containers(cluster):
 
 @pytest.fixture(scope="module")
 def neighbours(hosts):
-    """The server and client containers. They outlive a test, so their tests come last."""
+    """The server and client containers."""
     hosts.docker("m1", "network", "create", "-d", "overlay", "--attachable", "ov")
     return Neighbours(hosts)
 

@@ -195,6 +195,7 @@ def test_a_stack_keeps_its_build_and_sends_only_the_changed_layer_of_a_large_ima
     assert cluster.swarmlet("m1", "exec", "prod_app", "cat", "/word").stdout == "prod"
 
 
+@pytest.mark.spoils_cluster
 def test_docker_push_needs_a_login_and_the_image_survives_the_loss_of_its_node(hosts, tmp_path):
     name = "127.0.0.1:377/app:2"
     (tmp_path / "root.tar").write_bytes(layer_with(b"stock"))
@@ -204,6 +205,7 @@ def test_docker_push_needs_a_login_and_the_image_survives_the_loss_of_its_node(h
     assert "no basic auth credentials" in hosts.engine("w1", "push", name, check=False).stderr
     assert hosts.swarmlet("w1", "image", "login").stdout == "127.0.0.1:377\n"
     hosts.engine("w1", "push", name)
+    hosts.use_default_timers()
     hosts.playground.kill("w1")
     hosts.wait_state("w1", "down")
     assert {run_on(hosts, host, f"on-{host}", "app:2") for host in ("m1", "w2")} == {"stock"}
@@ -213,6 +215,7 @@ def test_docker_push_needs_a_login_and_the_image_survives_the_loss_of_its_node(h
     )
 
 
+@pytest.mark.spoils_cluster
 def test_a_leaving_node_hands_over_the_only_copy_of_an_image(hosts, tmp_path):
     own = normalize_architecture(platform.machine())
     for name, architecture in (("kept", own), ("foreign", "s390x")):

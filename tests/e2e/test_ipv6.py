@@ -81,7 +81,7 @@ def test_published_ports_work_on_every_ipv6_address_even_while_the_daemon_is_dow
             assert wait_served(first) == [before, before]
         finally:
             cluster.playground.start_daemon("m1")
-        cluster.wait_all_ready()
+        cluster.wait_connected()
         assert say(client) == before
     cluster.remove("web")
     eventually(lambda: not cluster.processes("m1", RELAY), "the relay ends with the last port")

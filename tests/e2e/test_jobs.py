@@ -1,5 +1,6 @@
 """Jobs reach their number of completions despite failures, and no task runs twice."""
 
+import pytest
 from swarmlet.model.json_types import Json
 
 from tests.e2e.cluster import HOST_NETWORK, IMAGE, NO_STALLS, Cluster, eventually
@@ -49,6 +50,7 @@ def test_the_stock_client_runs_a_job_to_its_end_and_again(cluster):
     assert "Jobs may not have an update config" in refused.stderr
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_job_survives_a_lost_leader_without_rerunning_completed_tasks(cluster):
     """The leader loses power while it runs some of the job's six tasks."""
     cluster.swarmlet("m1", *NO_STALLS)

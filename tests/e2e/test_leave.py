@@ -130,6 +130,7 @@ def init_cluster(hosts: Cluster, defer: Defer) -> None:
     """Create a cluster on m1, and dissolve it when the test ends."""
     hosts.swarmlet("m1", "init")
     defer(dissolve, hosts)
+    hosts.use_patient_timers()
 
 
 def dissolve(hosts: Cluster) -> None:

@@ -16,6 +16,7 @@ def test_health_is_checked_after_a_crash_of_the_engine(make_playground):
         managers=1, workers=0, options=PlaygroundOptions(engine_args=("--live-restore",))
     )
     cluster = Cluster(playground)
+    cluster.use_patient_timers()
     cluster.create("old", *CHECK, "test ! -e /tmp/sick")
     cluster.wait_running("old", 1)
     (before,) = cluster.containers("old")

@@ -123,7 +123,7 @@ def test_logs_outlive_a_scale_down_an_update_a_killed_daemon_and_their_service(c
 
     cluster.docker("m1", "service", "scale", "-d", "gone=1")
     cluster.bounce_daemon("w1", kill=True)
-    cluster.wait_all_ready()
+    cluster.wait_connected()
     cluster.swarmlet("m1", "service", "update", "--force", "gone")
     (last,) = cluster.wait_running("gone", 1)
     wait_logged(cluster, "gone", 1)
@@ -148,11 +148,10 @@ def test_service_logs_on_a_worker_fail_with_not_a_manager(cluster, web):
     assert "This node is not a swarm manager" in done.stderr
 
 
+@pytest.mark.spoils_cluster
 def test_service_logs_report_a_node_that_is_down(cluster, web):
-    """The available logs are shown, with an error that says that some are missing.
-
-    It is the last test, because the worker does not return.
-    """
+    """The available logs are shown, with an error that says that some are missing."""
+    cluster.use_default_timers()
     cluster.playground.kill("w1")
     cluster.wait_state("w1", "down")
     done = cluster.docker("m1", "service", "logs", "--raw", "--no-trunc", "web", check=False)

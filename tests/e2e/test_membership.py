@@ -12,25 +12,26 @@ from swarmlet.model.json_types import Json
 from swarmlet.playground.images import BUSYBOX
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import HOST_NETWORK, Cluster, diagnosed, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
+
+HOSTS = (3, 2)
+OPTIONS = PlaygroundOptions(init=False)
 
 FOREIGN = "SWMTKN-1-" + "1" * 50 + "-" + "a" * 25
 
 
-@pytest.fixture(scope="module")
-def hosts(make_shared_playground):
-    """Five hosts with daemons, and no cluster yet."""
-    playground = make_shared_playground(
-        managers=3, workers=2, options=PlaygroundOptions(init=False)
-    )
-    with diagnosed(playground):
-        yield Cluster(playground)
+@pytest.fixture
+def apart(hosts):
+    """No host is in a cluster."""
+    for host in reversed(hosts.hosts):
+        leave(hosts, host)
 
 
 @pytest.fixture
 def cluster(hosts):
     """The five hosts, restored to three managers and two workers after the previous test."""
     restore(hosts)
+    hosts.use_patient_timers()
     return hosts
 
 
@@ -93,6 +94,7 @@ def leave(cluster: Cluster, host: str) -> None:
         cluster.docker(host, "swarm", "leave", "--force")
 
 
+@pytest.mark.usefixtures("apart")
 def test_cluster_commands_outside_of_a_cluster_fail_with_a_clear_error(hosts):
     """The stock client gets Docker's error, and swarmlet's client also gets advice."""
     done = hosts.docker("m1", "node", "ls", check=False)
@@ -105,6 +107,7 @@ def test_cluster_commands_outside_of_a_cluster_fail_with_a_clear_error(hosts):
     assert "not part of a swarm" in done.stderr
 
 
+@pytest.mark.usefixtures("apart")
 def test_init_makes_a_cluster_of_one_that_runs_services(hosts):
     """One manager is a whole cluster; a second init is refused; it leaves by force only."""
     hosts.docker("m3", "swarm", "init", "--advertise-addr", hosts.address("m3"))
@@ -209,6 +212,7 @@ def test_a_manager_needs_force_to_leave_and_the_others_keep_their_quorum(cluster
         assert "manager" in done.stderr
     assert cluster.voters() == {"m1", "m2", "m3"}
 
+    cluster.use_default_timers()
     cluster.swarmlet("m2", "leave", "--force", "--yes")
     cluster.wait_state("m2", "down")
     cluster.swarmlet("m3", "leave", "--force", "--yes")
@@ -295,6 +299,7 @@ def test_the_leader_can_be_demoted_leave_and_be_removed_without_pauses(cluster):
     """Each command starts as soon as the previous one has returned."""
     leader = cluster.wait_leader()
     other = cluster.other_managers(leader)[0]
+    cluster.use_default_timers()
     cluster.swarmlet(leader, "node", "demote", leader)
     cluster.swarmlet(leader, "leave")
     cluster.wait_state(leader, "down", at=other)
@@ -365,6 +370,7 @@ def test_a_manager_removed_while_off_detects_its_removal_when_it_boots(cluster):
     """The node then reports an error and removes its containers."""
     cluster.create("web", "--replicas=5", HOST_NETWORK)
     cluster.wait_running("web", 5)
+    cluster.use_default_timers()
     cluster.playground.kill("m3")
     cluster.wait_state("m3", "down")
     cluster.wait_all_ready("m1", "m2")
@@ -421,6 +427,7 @@ def test_a_manager_restored_from_an_old_disk_stops_until_it_is_demoted_and_promo
 
 def test_a_node_that_is_off_can_be_demoted_but_not_promoted(cluster):
     """The demoted manager comes back as a worker; the worker can be promoted once it is back."""
+    cluster.use_default_timers()
     cluster.playground.kill("m3", "w1")
     for host in ("m3", "w1"):
         cluster.wait_state(host, "down")
@@ -502,6 +509,7 @@ def test_force_new_cluster_recovers_from_a_permanently_lost_quorum(cluster):
     cluster.create("web", "--replicas=3", "--secret=word", "--constraint=node.hostname!=m2")
     cluster.wait_running("web", 3)
     before = cluster.client("m1").get("/swarm")
+    cluster.use_default_timers()
     cluster.playground.kill("m2", "m3")
     survivors = {c["Id"] for host in ("m1", "w1", "w2") for c in cluster.containers_on(host, "web")}
     eventually(lambda: cluster.docker("m1", "swarm", "init", "--force-new-cluster"), "it is made")
@@ -534,6 +542,7 @@ def reports_two_clusters(cluster: Cluster, host: str) -> bool:
 
 def test_a_split_into_two_clusters_is_reported_until_one_is_given_up(cluster):
     """The manager that forced a new cluster is off when the others return; both sides write."""
+    cluster.use_default_timers()
     cluster.playground.kill("m1", "m2")
     eventually(lambda: cluster.docker("m3", "swarm", "init", "--force-new-cluster"), "it is made")
     cluster.create("made-by-m3", "--replicas=0", host="m3")

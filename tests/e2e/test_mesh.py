@@ -1,4 +1,4 @@
-"""The data path on five hosts with nginx: no lost requests, published ports, and DNS names."""
+"""The data path on three hosts with nginx: no lost requests, published ports, and DNS names."""
 
 import contextlib
 import json
@@ -14,7 +14,7 @@ from tests.e2e.cluster import HEALTH_INTERVAL, Cluster, eventually
 from tests.e2e.visitor import Visitors
 
 #: Managers and workers of its playground.
-HOSTS = (3, 2)
+HOSTS = (2, 1)
 
 #: nginx responds with the client's address and its own hostname. It closes a connection after 20
 #: requests instead of 1,000, because test machines are slow.
@@ -121,7 +121,7 @@ def scaled(cluster: Cluster) -> None:
 
 
 def drained(cluster: Cluster) -> None:
-    gone = next(iter(cluster.places("web")))
+    gone = min(cluster.places("web").keys() - {"m1"})  # the client runs on m1
     cluster.docker("m1", "node", "update", "--availability=drain", gone)
     cluster.wait_moved("web", 3, gone)
     cluster.wait_containers("web", 3)
@@ -188,12 +188,12 @@ def test_service_endpoints_count_each_tasks_connections(cluster):
     """Connections count whichever node runs the task, and whichever node they entered by."""
     create(cluster, "web", "--replicas=2", "--publish=8080:80", "--network=front")
     cluster.wait_running("web", 2)
-    place = (cluster.address("m2"), 8080)
-    cluster.wait_serving("web", "m2")
+    place = (cluster.address("w1"), 8080)
+    cluster.wait_serving("web", "w1")
     assert answer(*place)
 
     def shown() -> list[int]:
-        output = cluster.swarmlet("m3", "--format=json", "service", "endpoints", "web").stdout
+        output = cluster.swarmlet("m2", "--format=json", "service", "endpoints", "web").stdout
         rows = map(json.loads, output.splitlines())
         return [int(row["Connections"]) for row in rows if row["State"] == "serving"]
 

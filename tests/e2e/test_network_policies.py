@@ -233,7 +233,7 @@ def test_network_why_agrees_with_the_table(lab):
         ends = [end.replace("node", "nodes") for end in (source, target)]
         query = dict(zip(("from", "to", "port"), (*ends, str(port)), strict=True))
         report = client.get("/swarmlet/network/why", query)
-        assert report["Allowed"] == is_allowed(APPS, source, target, "tcp", port), report
+        assert report["Allowed"] == is_allowed(lab.apps, source, target, "tcp", port), report
 
 
 def test_network_why_agrees_with_real_connections_for_each_kind_of_service(lab):
@@ -384,6 +384,7 @@ def test_a_services_first_policy_applies_from_the_first_packet_of_its_new_task(l
     lab.cluster.remove("early")
 
 
+@pytest.mark.spoils_cluster
 def test_policies_hold_after_a_reboot_without_managers(lab):
     for host in lab.cluster.hosts:
         lab.cluster.playground.kill(host)

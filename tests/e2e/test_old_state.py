@@ -2,6 +2,7 @@
 
 import shutil
 
+import pytest
 from swarmlet.errors import AFTER_ROLLBACK
 
 from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
@@ -50,8 +51,9 @@ def test_a_sole_manager_restored_from_an_old_disk_stops_until_force_new_cluster(
     cluster.remove("early")
 
 
+@pytest.mark.spoils_cluster
 def test_a_cluster_and_its_secret_can_be_restored_from_a_demoted_managers_raft_log(hosts):
-    """The only other manager is lost after the demotion. This test leaves the cluster broken."""
+    """The only other manager is lost after the demotion."""
     cluster = hosts
     directory = cluster.playground.layout.host("w1").state_dir
     cluster.docker("m1", "secret", "create", "word", "-", stdin="sesame")

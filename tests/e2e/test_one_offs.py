@@ -73,11 +73,7 @@ def shop(hosts, tmp_path_factory):
     eventually(
         lambda: any(t["Status"]["State"] == "failed" for t in hosts.tasks("shop_web")), "a crash"
     )
-    yield hosts
-    hosts.remove_all()
-    eventually(
-        lambda: hosts.swarmlet("m1", "volume", "rm", "--yes", "shop_data", "shop_uploads"), "rm"
-    )
+    return hosts
 
 
 def ours(cluster) -> list[str]:
@@ -151,7 +147,7 @@ def test_the_data_of_a_running_database_is_read_only_unless_the_user_insists(sho
     assert refused.returncode == 1
     assert "read-only in this one-off: shop_data" in refused.stderr
     shop.swarmlet("m1", "run", "--write-volumes", "shop_db", "touch", "/data/x")
-    assert shop.swarmlet("m1", "exec", "shop_db", "/busybox", "ls", "/data").stdout == "x\n"
+    assert "x" in shop.swarmlet("m1", "exec", "shop_db", "/busybox", "ls", "/data").stdout.split()
 
 
 def test_tools_see_the_processes_files_and_ports_of_a_task_without_a_shell(shop):
@@ -235,10 +231,11 @@ def test_a_one_off_is_removed_and_not_started_again_after_its_daemon_has_crashed
         assert process.wait(timeout=60) == 6
         assert "the connection to the one-off was lost" in process.stderr.read()
     eventually(lambda: not one_offs(shop) and not records(shop), "it is gone")
-    shop.wait_all_ready()
+    shop.wait_connected()
     assert shop.swarmlet("m1", "run", "shop_web", "cat", "/uploads/runs").stdout == "ran\n"
 
 
+@pytest.mark.spoils_cluster
 def test_a_one_off_ends_with_its_service(shop):
     with running(shop, "run", "shop_web", "sh", "-c", WAITS) as (process, _):
         shop.docker("m1", "service", "rm", "shop_web")

@@ -42,7 +42,9 @@ def hosts(make_shared_playground, request):
     options = PlaygroundOptions(engines=engines_of(request.param))
     playground = make_shared_playground(managers=1, workers=2, options=options)
     with diagnosed(playground):
-        yield Cluster(playground)
+        cluster = Cluster(playground)
+        cluster.use_patient_timers()
+        yield cluster
 
 
 def who(address: str, port: int, path: str = "/cgi-bin/who") -> tuple[str, str]:
@@ -243,7 +245,7 @@ def test_traffic_and_dns_continue_while_the_daemon_is_down(cluster):
         assert gets(cluster, "client", "http://web/cgi-bin/who")
         visitor.wait_for(20)
         cluster.playground.start_daemon("w1")
-        cluster.wait_all_ready()
+        cluster.wait_connected()
         visitor.wait_for(20)
     assert visitor.failures == []
 
@@ -268,20 +270,6 @@ def test_tasks_stay_reachable_after_an_engine_upgrade_and_downgrade(cluster):
         eventually(partial(answer_of, cluster.address("m1"), 8086), f"m1 leads to it on {program}")
 
 
-def test_flushed_rules_and_a_deleted_vxlan_device_are_restored(cluster):
-    cluster.create("web", "--replicas=3", "--publish=8083:80", command=SERVER)
-    cluster.wait_running("web", 3)
-    place = (cluster.address("w1"), 8083)
-    eventually(lambda: answer_of(*place), "it answers")
-    cluster.playground.run("w1", "nft", "flush", "ruleset")
-    eventually(lambda: answer_of(*place), "it answers again")
-    cluster.playground.run("w1", "ip", "link", "del", "swl0")
-    eventually(
-        lambda: len({answer_of(*place) for _ in range(20)} - {None}) == 3,
-        "all three tasks answer again",
-    )
-
-
 def test_no_request_is_lost_when_tasks_come_and_go(cluster):
     """Through the mesh, while a service is scaled down and up and its node is drained."""
     cluster.create("web", "--replicas=4", "--publish=8084:80", *HEALTHY, command=SERVER)
@@ -299,3 +287,18 @@ def test_no_request_is_lost_when_tasks_come_and_go(cluster):
         visitor.wait_for(30)
         cluster.docker("m1", "node", "update", "--availability=active", "w2")
     assert visitor.failures == []
+
+
+@pytest.mark.spoils_cluster
+def test_flushed_rules_and_a_deleted_vxlan_device_are_restored(cluster):
+    cluster.create("web", "--replicas=3", "--publish=8083:80", command=SERVER)
+    cluster.wait_running("web", 3)
+    place = (cluster.address("w1"), 8083)
+    eventually(lambda: answer_of(*place), "it answers")
+    cluster.playground.run("w1", "nft", "flush", "ruleset")
+    eventually(lambda: answer_of(*place), "it answers again")
+    cluster.playground.run("w1", "ip", "link", "del", "swl0")
+    eventually(
+        lambda: len({answer_of(*place) for _ in range(20)} - {None}) == 3,
+        "all three tasks answer again",
+    )

@@ -16,7 +16,9 @@ def cluster(make_shared_playground):
         patch.setenv("SWARMLET_API_ADDR", "0.0.0.0:2376")
         playground = make_shared_playground(managers=1, workers=1)
         with diagnosed(playground):
-            yield Cluster(playground)
+            cluster = Cluster(playground)
+        cluster.use_patient_timers()
+        yield cluster
 
 
 def test_docker_run_passes_output_and_exit_status_through(cluster):

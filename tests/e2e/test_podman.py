@@ -147,7 +147,7 @@ def test_containers_outlive_podman_and_come_back_after_a_power_cut(web):
     before = web.started("web")
     web.bounce_engine("w1")
     web.bounce_daemon("w1", kill=True)
-    web.wait_all_ready()
+    web.wait_connected()
     assert web.started("web") == before
     web.playground.kill("w1")
     web.playground.start("w1")

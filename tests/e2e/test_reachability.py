@@ -54,6 +54,7 @@ def test_a_worker_behind_nat_serves_and_is_reached_by_managers(site):
     assert "through its tunnel" in site.swarmlet("w2", "doctor", "--only", "advertised").stdout
 
 
+@pytest.mark.spoils_cluster
 def test_a_node_with_a_blocked_vxlan_port_is_avoided_until_encryption_is_turned_on(site):
     iptables(site, "w1", "-I INPUT -i eth0 -p udp --dport 4789 -j DROP")
     eventually(lambda: "cannot reach w1" in site.swarmlet("m1", "node", "ls").stdout, "it is named")

@@ -2,10 +2,12 @@
 
 import re
 
-import pytest
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import Cluster, eventually
+
+HOSTS = (2, 0)
+OPTIONS = PlaygroundOptions(init=False)
 
 SERVER = ("sh", "-c", "mkdir /w; echo hello > /w/index.html; exec httpd -f -p 80 -h /w")
 
@@ -19,14 +21,6 @@ SERVICES = {
 }
 
 
-@pytest.fixture(scope="module")
-def hosts(make_shared_playground):
-    options = PlaygroundOptions(init=False)
-    playground = make_shared_playground(managers=2, workers=0, options=options)
-    with diagnosed(playground):
-        yield Cluster(playground)
-
-
 def fetch(hosts: Cluster, host: str, service: str, url: str) -> str:
     [container] = hosts.containers_on(host, service)
     words = ("exec", container["Id"], "timeout", "5", "wget", "-qO-", url)
@@ -37,6 +31,7 @@ def test_a_rehearsal_serves_but_reaches_nothing_outside(hosts):
     real, spare = hosts.address("m1"), hosts.address("m2")
     outside = f"http://{real}:8080/"
     hosts.swarmlet("m1", "init")
+    hosts.use_patient_timers()
     hosts.docker("m1", "network", "create", "-d", "overlay", "red")
     for name, words in SERVICES.items():
         hosts.create(name, "--init", *words, command=SERVER)

@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from tests.e2e.cluster import FOREVER, IMAGE, eventually
 
 #: Managers and workers of its playground.
@@ -65,6 +67,7 @@ def test_a_run_that_hangs_blocks_the_next_until_it_is_stopped(cluster):
     assert cluster.containers("hang") == []
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_job_with_swarm_cronjob_labels_never_runs_twice_across_a_leader_change(cluster):
     deploy = ("stack", "deploy", "--resolve-image=never", "-c", "-", "old")
     cluster.docker("m1", *deploy, stdin=CRONJOB_STACK)

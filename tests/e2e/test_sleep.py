@@ -4,6 +4,8 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from tests.e2e.cluster import IMAGE, PATIENCE, eventually
 
 #: Managers and workers of its playground.
@@ -77,6 +79,7 @@ def test_dependent_services_sleep_and_wake_while_an_idle_connection_keeps_one_aw
     cluster.wait_no_containers("echo")
 
 
+@pytest.mark.usefixtures("default_timers")
 def test_a_waiting_client_wakes_a_service_across_a_leader_change(cluster):
     server = ("nc", "-ll", "-p", "7", "-e", "cat")
     leader = cluster.wait_leader()

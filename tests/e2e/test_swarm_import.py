@@ -81,6 +81,7 @@ class Lab:
         listen = ("--listen-addr", f"0.0.0.0:{port}")
         address = self.hosts.address(manager)
         self.hosts.swarmlet(manager, "init", "--advertise-addr", address, *listen, *options)
+        self.hosts.use_patient_timers(manager)
         token = self.hosts.token(host=manager)
         self.hosts.swarmlet(worker, "join", "--token", token, *listen, f"{address}:{port}")
         self.hosts.wait_all_ready(manager, worker, at=manager)
@@ -233,6 +234,7 @@ def test_import_to_other_machines_and_its_undo_keep_all_database_rows(lab):
     assert hosts.engine("m1", "stack", "services", "-q", "db").stdout
 
 
+@pytest.mark.spoils_cluster
 def test_import_on_the_same_machines_ends_with_leaving_the_swarm(lab):
     hosts = lab.hosts
     lab.form("m1", "w1", 2378, "--data-path-port", "4790")

@@ -15,7 +15,6 @@ from swarmlet.playground import empty_hosts
 from swarmlet.playground.playground import Playground
 
 from tests.e2e.conftest import unique_name
-from tests.e2e.processor_share import raise_processor_share
 
 CHECKOUT = Path(__file__).parents[2]
 CONSOLE = re.compile(r"^```console\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -76,7 +75,6 @@ def practice_settings(capable):
     name = unique_name()
     command = [sys.executable, "-m", "scripts.practice_hosts", "--name", name]
     done = subprocess.run(command, cwd=CHECKOUT, stdout=subprocess.PIPE, text=True, check=True)
-    raise_processor_share()
     yield name, done.stdout
     Playground.open(name).down()
 

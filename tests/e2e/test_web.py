@@ -80,6 +80,12 @@ def viewer(hosts, browser, admin, tmp_path_factory):
     return log_in(browser, user.swarmlet("web").splitlines()[0])
 
 
+@pytest.fixture(autouse=True)
+def _at_the_overview(admin, viewer):
+    for page in (admin, viewer):
+        page.locator(".side").get_by_role("link", name="Overview").click()
+
+
 def test_a_login_link_works_once_and_its_token_is_removed_from_the_url(hosts, browser, admin):
     expect(admin.get_by_role("heading", name="No problems")).to_be_visible()
     assert admin.url == f"{ORIGIN}/"
@@ -178,9 +184,13 @@ def test_every_section_opens_and_a_viewer_sees_only_its_stack(admin, viewer):
     expect(viewer.get_by_role("link", name="Audit log")).to_have_count(0)
 
 
+@pytest.mark.spoils_cluster
 def test_the_page_survives_the_loss_of_the_leader_that_served_it(hosts, admin, viewer):
+    for page in (admin, viewer):
+        page.locator(".side").get_by_role("link", name="Nodes").click()
     if hosts.leader() != "m1":
         hosts.swarmlet("m1", "node", "lead", "m1")
+    hosts.use_default_timers()
     hosts.playground.kill("m1")
     expect(admin.locator("#banner")).to_contain_text("Not live since")
     for page in (admin, viewer):

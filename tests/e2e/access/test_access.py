@@ -217,6 +217,7 @@ def test_changed_rights_end_open_streams_on_another_manager(hosts, deployer, fol
     assert "is a viewer" in user.docker("exec", own, "true", status=1)
 
 
+@pytest.mark.spoils_cluster
 def test_a_deployer_removes_its_stack_with_the_stock_client(hosts, deployer):
     deployer.docker("stack", "rm", "shop")
     for kind in ("services", "secrets", "configs", "networks"):

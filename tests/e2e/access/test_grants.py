@@ -274,6 +274,17 @@ def fetch_page(hosts):
     return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
 
 
+def test_a_push_cannot_replace_an_image_that_other_stacks_use(hosts, deployer, tmp_path):
+    hosts.engine("m1", "save", "-o", str(tmp_path / "image.tar"), "busybox:lab")
+    push = ("image", "push", "--input", str(tmp_path / "image.tar"))
+    assert "grant add shop --image postgres" in deployer.swarmlet(*push, "postgres:16", status=7)
+    assert "postgres" not in hosts.swarmlet("m1", "image", "ls").stdout
+    hosts.swarmlet("m1", "grant", "add", "shop", "--image", "acme/*")
+    deployer.swarmlet(*push, "acme/web:1")
+    hosts.swarmlet("m1", "grant", "rm", "shop", "--all")
+
+
+@pytest.mark.spoils_cluster
 @needs("restic")
 @needs("haproxy")
 @needs("curl")
@@ -292,8 +303,10 @@ def test_a_typical_stack_needs_grants_only_for_its_host_name_and_backup_reposito
     )
 
     before = stored(hosts)
+    images = [image["Digest"] for image in hosts.get("m1", "/swarmlet/images")]
     refusal = deploy_with_build(hosts, deployer, tmp_path, status=7)
-    assert (stored(hosts), hosts.get("m1", "/swarmlet/images")) == (before, [])
+    assert stored(hosts) == before
+    assert [image["Digest"] for image in hosts.get("m1", "/swarmlet/images")] == images
     commands = [
         line.partition("swarmlet ")[2] for line in refusal.splitlines() if "grant add" in line
     ]
@@ -316,12 +329,3 @@ def test_a_typical_stack_needs_grants_only_for_its_host_name_and_backup_reposito
     deployer.swarmlet("volume", "restore", "--yes", "shop_data")
     hosts.wait_running("shop_db", 1)
     assert deployer.swarmlet("exec", "shop_db", "cat", "/data/rows") == "first row"
-
-
-def test_a_push_cannot_replace_an_image_that_other_stacks_use(hosts, deployer, tmp_path):
-    hosts.engine("m1", "save", "-o", str(tmp_path / "image.tar"), "busybox:lab")
-    push = ("image", "push", "--input", str(tmp_path / "image.tar"))
-    assert "grant add shop --image postgres" in deployer.swarmlet(*push, "postgres:16", status=7)
-    assert "postgres" not in hosts.swarmlet("m1", "image", "ls").stdout
-    hosts.swarmlet("m1", "grant", "add", "shop", "--image", "acme/*")
-    deployer.swarmlet(*push, "acme/web:1")

@@ -11,12 +11,15 @@ import trustme
 from swarmlet.features.https.proxy.haproxy import find_haproxy
 from swarmlet.playground.playground import PlaygroundOptions
 
-from tests.e2e.cluster import IMAGE, Cluster, diagnosed, eventually
+from tests.e2e.cluster import IMAGE, eventually
 from tests.fakes.pebble import needs_pebble, run_pebble
 
 pytestmark = [
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
 ]
+
+HOSTS = (3, 1)
+OPTIONS = PlaygroundOptions(nat=(("w1",),))
 
 STACK = f"""
 services:
@@ -36,18 +39,6 @@ FETCH = (
     "print(r.urlopen(sys.argv[1], context=ssl.create_default_context(cafile=sys.argv[2]))"
     ".read().decode())"
 )
-
-
-@pytest.fixture(scope="module")
-def shared(make_shared_playground):
-    options = PlaygroundOptions(nat=(("w1",),))
-    return make_shared_playground(managers=3, workers=1, options=options)
-
-
-@pytest.fixture
-def cluster(shared):
-    with diagnosed(shared):
-        yield Cluster(shared)
 
 
 def wait_trusted(cluster, name, root):
@@ -81,6 +72,7 @@ def test_changed_file_of_a_stack_replaces_the_certificate_and_a_bad_one_is_refus
     cluster.swarmlet("m1", "stack", "rm", "--yes", "own")
 
 
+@pytest.mark.spoils_cluster
 @needs_pebble
 def test_leader_killed_during_orders_leaves_one_certificate_for_each_name(cluster, tmp_path):
     names = [f"n{number}.shop.example.com" for number in range(6)]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from swarmlet.features.https.proxy.haproxy import find_haproxy
 
-from tests.e2e.cluster import Cluster, diagnosed, eventually
+from tests.e2e.cluster import eventually
 from tests.e2e.https.sites import PYTHON, Browser, create_app
 
 pytestmark = [
@@ -15,20 +15,16 @@ pytestmark = [
     pytest.mark.skipif(not Path(PYTHON).exists(), reason="needs the system's python3"),
 ]
 
+HOSTS = (1, 2)
+
 WITH_SLOW_REQUESTS = (("POST", "/"), ("GET", "/"), ("POST", "/slow"))
-
-
-@pytest.fixture
-def cluster(make_playground):
-    playground = make_playground(managers=1, workers=2)
-    with diagnosed(playground):
-        yield Cluster(playground)
 
 
 def proxies(cluster, host):
     return cluster.processes(host, "haproxy.cfg")
 
 
+@pytest.mark.spoils_cluster
 def test_updates_drains_new_routes_and_daemon_restarts_lose_no_request(cluster):
     assert not proxies(cluster, "m1")
     cluster.docker("m1", "network", "create", "-d", "overlay", "--internal", "back")
@@ -49,13 +45,14 @@ def test_updates_drains_new_routes_and_daemon_restarts_lose_no_request(cluster):
         browser.wait_served("more", "m1", "w1")
         cluster.bounce_daemon("w1", kill=True)
         cluster.bounce_daemon("m1")
-        cluster.wait_all_ready()
+        cluster.wait_connected()
         cluster.swarmlet("m1", "service", "scale", "web=1")
         (host,) = cluster.places("web")
         cluster.swarmlet("m1", "node", "drain", "--wait", host)
         assert browser.get("m1", "web")[1] == "2"
 
 
+@pytest.mark.spoils_cluster
 def test_routes_survive_the_loss_of_a_node_the_proxy_process_and_all_managers(cluster):
     cluster.docker("m1", "network", "create", "-d", "overlay", "--opt", "encrypted", "safe")
     create_app(cluster, "web", "--mode=global", "--constraint=node.role==worker", "--network=safe")
@@ -63,6 +60,7 @@ def test_routes_survive_the_loss_of_a_node_the_proxy_process_and_all_managers(cl
     browser.wait_served("web", "m1", "w1")
     eventually(lambda: len({browser.get("m1", "web")[0] for _ in range(4)}) == 2, "both serve")
 
+    cluster.use_default_timers()
     with browser.load("web", "m1", "w1", requests=[("GET", "/")]):
         cluster.playground.kill("w2")
         cluster.wait_state("w2", "down")

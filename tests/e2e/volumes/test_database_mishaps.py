@@ -95,6 +95,8 @@ class Mishaps:
         return 0
 
 
+@pytest.mark.spoils_cluster
+@pytest.mark.usefixtures("default_timers")
 @pytest.mark.timeout(900 * ROUNDS)
 def test_a_database_loses_committed_rows_only_if_the_loss_is_reported(hosts, tmp_path, monkeypatch):
     db, rng = database.deploy(hosts, tmp_path, monkeypatch), Random(SEED)
