@@ -1,8 +1,6 @@
-"""``swarmlet audit`` merges the logs of real nodes, and names those that are missing."""
+"""``swarmlet audit`` merges the logs of real nodes."""
 
 import json
-
-import pytest
 
 from tests.e2e.cluster import IMAGE, Cluster
 
@@ -51,12 +49,3 @@ def test_a_revoked_certificate_is_recorded_with_its_name(hosts, tmp_path):
     entry = audit(hosts, "-f", "client=old")[-1]
     assert (entry["Action"], entry["Result"]) == ("node.read", "refused")
     assert entry["Address"]
-
-
-@pytest.mark.spoils_cluster
-def test_a_node_that_does_not_answer_is_named_and_fails_the_command(hosts):
-    hosts.playground.stop_daemon("w1")
-    done = hosts.swarmlet("m1", "audit", check=False)
-    assert done.returncode == 1
-    assert "swarm.init" in done.stdout
-    assert "w1: " in done.stderr

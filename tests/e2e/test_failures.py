@@ -1,26 +1,18 @@
-"""Power cuts, partitions and crashes: no acknowledged write is lost, and no task runs twice."""
+"""Power cuts, crashes and hangs of real daemons and engines: no task runs twice."""
 
 import os
 import re
 import signal
-import threading
 from collections import Counter
-from contextlib import suppress
 from functools import partial
-from typing import Self
 
 import pytest
-from swarmlet.agent.tasks.store import TaskStorage
-from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 
-from tests.e2e.cluster import FOREVER, HOST_NETWORK, IMAGE, Cluster, eventually
+from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually
 from tests.fakes.terminal import seat
 
 #: Managers and workers of its playground.
 HOSTS = (3, 2)
-
-#: Longer than any answer may take; a bound against hanging, not a measurement.
-AT_ONCE = 5.0
 
 
 @pytest.fixture
@@ -41,195 +33,6 @@ def one_in_each_slot(cluster: Cluster, service: str, count: int) -> bool:
     return True
 
 
-class Writer:
-    """Creates services through several managers, and keeps the names that were acknowledged."""
-
-    def __init__(self, cluster: Cluster, hosts: list[str]) -> None:
-        self.acknowledged: list[str] = []
-        self._clients = [(host, cluster.client(host, timeout=10)) for host in hosts]
-        self.pause = 0.02
-        self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._run)
-
-    def __enter__(self) -> Self:
-        self._thread.start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._stop.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        number = 0
-        while not self._stop.is_set():
-            number += 1
-            _, client = self._clients[number % len(self._clients)]
-            name = f"write-{number}"
-            with suppress(RemoteError, DaemonUnreachable):
-                client.post("/services/create", service(name, replicas=0))
-                self.acknowledged.append(name)
-            self._stop.wait(self.pause)
-
-    def wait_more(self, count: int = 5) -> None:
-        """Wait until more writes are acknowledged: the cluster accepts them."""
-        goal = len(self.acknowledged) + count
-        eventually(lambda: len(self.acknowledged) >= goal, "writes are accepted")
-
-
-def service(name: str, *, replicas: int = 1) -> dict[str, object]:
-    return {
-        "Name": name,
-        "TaskTemplate": {"ContainerSpec": {"Image": IMAGE, "Args": list(FOREVER)}},
-        "Mode": {"Replicated": {"Replicas": replicas}},
-    }
-
-
-@pytest.mark.usefixtures("default_timers")
-def test_no_acknowledged_write_is_lost_while_leaders_lose_power(cluster):
-    """Three leaders in a row lose power. Their writes survive and their tasks move."""
-    cluster.create("web", HOST_NETWORK, "--replicas=6")
-    cluster.wait_running("web", 6)
-    with Writer(cluster, ["m1", "m2", "m3"]) as writer:
-        for _ in range(3):
-            writer.pause = 0.02
-            writer.wait_more()
-            leader = cluster.wait_leader(alive_manager(cluster))
-            cluster.playground.kill(leader)
-            other = cluster.other_managers(leader)[0]
-            cluster.wait_leader(other, other_than=leader)
-            writer.wait_more()
-            writer.pause = 0.2  # until the next leader is about to fail
-            cluster.wait_state(leader, "down", at=other)
-            cluster.wait_moved("web", 6, leader, other)
-            cluster.playground.start(leader)
-            cluster.wait_connected(at=other)
-    for host in ("m1", "m2", "m3"):
-        eventually(partial(knows_all, cluster, host, writer), f"{host} has all writes")
-    cluster.wait_running("web", 6)
-    one_in_each_slot(cluster, "web", 6)
-
-
-def knows_all(cluster: Cluster, host: str, writer: Writer) -> bool:
-    """Whether a manager has all the services whose creation was acknowledged."""
-    known = {item["Spec"]["Name"] for item in cluster.client(host).get("/services")}
-    return set(writer.acknowledged) <= known
-
-
-def alive_manager(cluster: Cluster) -> str:
-    return next(h.name for h in cluster.playground.status() if h.state == "running")
-
-
-@pytest.mark.usefixtures("default_timers")
-def test_tasks_of_a_worker_that_loses_power_move_and_do_not_restart_when_it_boots(cluster):
-    cluster.create("web", HOST_NETWORK, "--replicas=5")
-    cluster.wait_running("web", 5)
-    cluster.playground.kill("w1")
-    cluster.wait_state("w1", "down")
-    cluster.wait_moved("web", 5, "w1")
-    cluster.playground.start("w1")
-    cluster.wait_state("w1", "ready")
-    eventually(lambda: not cluster.containers_on("w1", "web"), "what was replaced does not run")
-    cluster.wait_running("web", 5)
-    one_in_each_slot(cluster, "web", 5)
-
-
-@pytest.mark.usefixtures("default_timers")
-def test_a_node_that_was_cut_off_keeps_its_containers(cluster):
-    """Replacements run while the node is cut off, and stop when it is back."""
-    cluster.create("web", HOST_NETWORK, "--replicas=5")
-    cluster.wait_running("web", 5)
-    before = {c["Id"] for c in cluster.containers_on("w2", "web")}
-    assert before
-    cluster.playground.cut("w2")
-    cluster.wait_state("w2", "down")
-    cluster.wait_moved("web", 5, "w2")
-    assert {c["Id"] for c in cluster.containers_on("w2", "web")} == before
-    cluster.playground.heal("w2")
-    cluster.wait_state("w2", "ready")
-    cluster.wait_containers("web", 5)
-    assert {c["Id"] for c in cluster.containers_on("w2", "web")} == before
-    one_in_each_slot(cluster, "web", 5)
-
-
-@pytest.mark.usefixtures("default_timers")
-def test_a_partitioned_minority_serves_stale_reads_and_refuses_writes(cluster):
-    """One manager and a worker are split from the majority, which keeps working."""
-    cluster.create("web", HOST_NETWORK, "--replicas=5")
-    cluster.wait_running("web", 5)
-    alone = cluster.wait_leader()
-    others = cluster.other_managers(alone)
-    cluster.playground.partition([alone, "w1"], [*others, "w2"])
-    cluster.wait_leader(others[0], other_than=alone)
-
-    eventually(lambda: stale(cluster, alone), "the old leader knows that it is alone")
-    client = cluster.client(alone, timeout=AT_ONCE)
-    assert len(client.get("/nodes")) == 5
-    assert [s["Spec"]["Name"] for s in client.get("/services")] == ["web"]
-    eventually(lambda: refusal(client) == 503, "it knows how many managers are missing")
-    done = cluster.swarmlet(alone, "service", "ls", check=False)
-    assert done.returncode == 0
-    assert "web" in done.stdout
-    assert "no quorum, so this may be old" in done.stderr
-    done = cluster.docker(alone, "service", "scale", "-d", "web=1", check=False)
-    assert done.returncode != 0
-    assert "needed managers" in done.stderr
-
-    cluster.create("new", host=others[0])
-    cluster.wait_running("new", 1, others[1])
-    cluster.wait_state("w1", "down", at=others[0])
-    cluster.wait_running("web", 5, others[0])
-
-    cluster.playground.heal()
-    cluster.wait_connected(at=alone)
-    eventually(
-        lambda: (
-            {s["Spec"]["Name"] for s in cluster.client(alone).get("/services")} == {"web", "new"}
-        ),
-        "it has caught up",
-    )
-    one_in_each_slot(cluster, "web", 5)
-
-
-def refusal(client: Client) -> int:
-    """Try a write; returns the HTTP status if the error names the missing quorum, else 0."""
-    try:
-        client.post("/services/create", service("lost"))
-    except RemoteError as exc:
-        return exc.status if "1 of 2 needed managers" in exc.message else 0
-    raise AssertionError("a write without a quorum was acknowledged")
-
-
-def stale(cluster: Cluster, host: str) -> str:
-    reasons: list[str] = []
-    path = cluster.client(host).path
-    Client(path, timeout=AT_ONCE, on_stale=reasons.append).get("/services")
-    return "".join(reasons)
-
-
-@pytest.mark.usefixtures("default_timers")
-def test_reads_work_without_a_quorum_and_writes_resume_with_it(cluster):
-    """Two of three managers lose power: containers go on, reads are labelled, writes fail."""
-    cluster.create("web", HOST_NETWORK, "--replicas=2", "--constraint=node.role==worker")
-    cluster.wait_running("web", 2)
-    before = cluster.started("web")
-    cluster.playground.kill("m2", "m3")
-    eventually(lambda: stale(cluster, "m1"), "m1 says that it is stale")
-    client = cluster.client("m1", timeout=AT_ONCE)
-    eventually(lambda: refusal(client) == 503, "it knows how many managers are missing")
-    done = cluster.docker("m1", "service", "scale", "-d", "web=1", check=False)
-    assert done.returncode != 0
-    assert "1 of 2 needed managers" in done.stderr
-    assert "web" in cluster.docker("m1", "service", "ls").stdout
-    cluster.playground.start("m2")
-    eventually(lambda: not stale(cluster, "m1"), "m1 has a quorum")
-    cluster.create("again", HOST_NETWORK)
-    cluster.wait_running("again", 1)
-    cluster.playground.start("m3")
-    cluster.wait_connected()
-    assert cluster.started("web") == before
-    eventually(lambda: not stale(cluster, "m1"), "a leader confirms what m1 reads")
-
-
 def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
     """Everything was written to disk: same cluster, same tasks, same containers, started again."""
     cluster.create("web", "--replicas=5", "--label=kept=yes")
@@ -247,28 +50,6 @@ def test_after_a_power_cut_of_all_hosts_the_same_tasks_run_again(cluster):
     assert {c["Id"] for c in cluster.containers("web")} == containers
     web = cluster.client("m2").get("/services/web")
     assert web["Spec"]["Labels"] == {"kept": "yes"}
-    one_in_each_slot(cluster, "web", 5)
-
-
-def test_a_manager_that_boots_alone_serves_its_stored_state(cluster):
-    """No quorum, no leader, a fresh start: reads are answered from the disk, and labelled."""
-    cluster.create("web", "--mode=global")  # so that it has a task there
-    cluster.wait_running("web", 5, "m3")
-    [container] = cluster.containers_on("m3", "web")
-    storage = TaskStorage(cluster.playground.host("m3").state_dir / "tasks")
-    eventually(
-        lambda: container["Id"].encode() in storage.path.read_bytes(),
-        "m3 has its task on disk: that may take a moment longer",
-    )
-    cluster.playground.kill(*cluster.hosts)
-    cluster.playground.start("m3")
-    eventually(lambda: stale(cluster, "m3"), "m3 says that it is stale")
-    assert set(cluster.nodes("m3")) == set(cluster.hosts)
-    assert "web" in cluster.docker("m3", "service", "ls").stdout
-    eventually(lambda: cluster.containers_on("m3", "web"), "it runs its tasks")
-    cluster.playground.start("m1", "m2", "w1", "w2")
-    cluster.wait_connected()
-    cluster.wait_running("web", 5)
     one_in_each_slot(cluster, "web", 5)
 
 

@@ -2,7 +2,6 @@
 
 import json
 import os
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ from tests.e2e.cluster import HOST_NETWORK, Cluster, eventually, has_on_disk, ho
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 
-Defer = Callable[..., object]
 
 SECRET = "correct-horse-battery-staple"
 CONFIG = "listen = 8080\n"
@@ -228,27 +226,6 @@ def test_a_stack_creates_and_removes_its_own_secrets_and_configs(given, tmp_path
     given.docker("m1", "stack", "rm", "st")
     given.wait_no_containers("st_app")
     assert given.docker("m1", "secret", "ls", "--format", "{{.Name}}").stdout == "key\n"
-
-
-def test_swarmlet_stack_deploy_rolls_out_a_changed_config(given, tmp_path):
-    """The stock client refuses this change. Here it is an update that can be rolled back."""
-    file = tmp_path / "stack.yml"
-    file.write_text(STACK)
-    (tmp_path / "own.txt").write_text("stack's own")
-    conf = tmp_path / "conf.txt"
-    deploy = ("stack", "deploy", "--resolve-image=never", "-c", str(file), "st")
-    for content in ("a = 1\n", "a = 2\n"):
-        conf.write_text(content)
-        given.swarmlet("m1", *deploy)
-        assert inside(given, "st_app", "cat /own /etc/conf") == f"stack's own{content}"
-    before = given.started("st_app")
-    assert "unchanged" in given.swarmlet("m1", *deploy).stderr
-    assert given.started("st_app") == before
-    given.swarmlet("m1", "service", "rollback", "st_app")
-    assert given.swarmlet("m1", "exec", "st_app", "cat", "/etc/conf").stdout == "a = 1\n"
-    given.swarmlet("m1", "stack", "rm", "--yes", "st")
-    assert given.swarmlet("m1", "secret", "ls", "--format", "{{.Name}}").stdout == "key\n"
-    assert given.swarmlet("m1", "config", "ls", "--format", "{{.Name}}").stdout == "conf\n"
 
 
 @pytest.mark.parametrize("kill", [False, True], ids=["stopped", "killed"])

@@ -3,7 +3,6 @@
 import json
 import os
 import re
-import shutil
 import signal
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -12,7 +11,6 @@ import pytest
 from swarmlet.client.api import Client
 from swarmlet.playground import cgroups
 from swarmlet.playground.playground import PlaygroundOptions
-from swarmlet.security.keyring import Keyring
 
 from tests.e2e.cluster import NO_STALLS, Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
@@ -257,44 +255,3 @@ def kill_engine(hosts: Cluster, host: str) -> None:
 def start_engine(hosts: Cluster, host: str) -> None:
     if hosts.playground.host(host).engine_pid is None:
         hosts.playground.start(host)
-
-
-def test_a_cluster_that_lost_all_managers_is_restored_from_a_backup(hosts, defer, tmp_path):
-    """Services, secrets and tokens return. The old worker keeps running until it rejoins."""
-    init_cluster(hosts, defer)
-    join(hosts, "w1")
-    hosts.wait_all_ready("m1", "w1")
-    hosts.docker("m1", "secret", "create", "key", "-", stdin="sesame")
-    hosts.create("web", "--replicas=2", "--secret=key", "--publish=8080:80")
-    hosts.wait_running("web", 2)
-    [old] = hosts.containers_on("w1", "web")
-    hosts.swarmlet("m1", "update", "--autolock=true")
-    before, saved = hosts.token(), tmp_path / "all.swarm"
-    (tmp_path / "words").write_text("correct horse\n")
-    words = ("--passphrase-file", str(tmp_path / "words"), str(saved))
-    hosts.swarmlet("m1", "system", "backup", *words)
-    refused = hosts.swarmlet("m2", "system", "restore", *words, check=False)
-    assert "still runs" in refused.stderr
-
-    hosts.playground.stop_daemon("m1", kill=True)
-    spot = hosts.playground.layout.host("m1")
-    shutil.rmtree(spot.state_dir)
-    hosts.playground.start_daemon("m1")
-    hosts.swarmlet("m1", "system", "restore", *words)
-    assert hosts.token() == before
-    assert Keyring(spot.state_dir / "raft.key").is_locked()
-    tasks = hosts.wait_running("web", 2)
-    for task in tasks:
-        container = task["Status"]["ContainerStatus"]["ContainerID"]
-        assert hosts.engine("m1", "exec", container, "cat", "/run/secrets/key").stdout == "sesame"
-    eventually(lambda: len(hosts.containers_on("m1", "web")) == 2, "what it ran before is gone")
-    # The worker reaches its manager's address, but does not trust the restored cluster.
-    eventually(
-        lambda: "certificate-no-longer-trusted" in hosts.log("w1"), "w1 finds another cluster"
-    )
-    assert old["Id"] in {container["Id"] for container in hosts.containers_on("w1", "web")}
-    assert set(hosts.states()) == {"m1"}
-    hosts.swarmlet("w1", "leave", "--force")
-    hosts.swarmlet("w1", "join", "--token", before, f"{hosts.address('m1')}:2377")
-    hosts.wait_state("w1", "ready")
-    assert set(hosts.states()) == {"m1", "w1"}

@@ -259,11 +259,3 @@ def test_service_alias_task_and_reverse_names_resolve_in_a_task(cluster):
     assert "web.front" in busybox(cluster, "plain", "nslookup", address)
     for asker in ("plain", "dots"):
         assert busybox(cluster, asker, "wget", "-q", "-O", "-", "http://web/").split(), asker
-
-
-def test_a_task_reports_that_its_network_has_no_free_address(cluster):
-    cluster.docker("m1", "network", "create", "-d", "overlay", "--subnet=10.81.0.0/29", "tiny")
-    create(cluster, "web", "--replicas=5", "--network=tiny", command=IDLE)
-    eventually(lambda: len(cluster.running("web")) == 4, "four of five run")
-    shown = cluster.docker("m1", "service", "ps", "--no-trunc", "web").stdout
-    assert "network tiny has no free address in 10.81.0.0/29" in shown

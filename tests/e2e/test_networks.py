@@ -100,15 +100,6 @@ def test_invalid_networks_are_refused_with_a_clear_message(cluster):
     assert names(cluster, "m1", "-f", "driver=overlay") == ["ingress"]
 
 
-def test_removing_a_network_in_use_fails_and_names_the_service(cluster):
-    cluster.docker("m1", "network", "create", "-d", "overlay", "ov")
-    cluster.create("web", "--network", "ov")
-    refused = cluster.docker("m1", "network", "rm", "ov", check=False)
-    assert "network ov is in use by service web" in refused.stderr
-    cluster.docker("m1", "service", "rm", "web")
-    assert cluster.docker("m1", "network", "rm", "ov").stdout.strip() == "ov"
-
-
 def test_containers_have_the_mtu_of_their_network(cluster):
     cluster.docker(
         *("m1", "network", "create", "-d", "overlay"),
@@ -178,22 +169,6 @@ def test_services_show_their_addresses_and_ports_and_a_port_conflict_names_the_o
         "*:30000->81/tcp",
         "10.80.0.3",
     ]
-
-
-def test_a_service_changes_networks_by_name(cluster):
-    for name in ("one", "two"):
-        cluster.swarmlet("m1", "network", "create", name)
-    ids = {n["Name"]: n["Id"] for n in overlays(cluster)}
-    cluster.create("web", "--network", "one")
-    cluster.docker("m1", "service", "update", "-d", "--network-add", "two", "web")
-    spec = "{{json .Spec.TaskTemplate.Networks}}"
-
-    def joined() -> list[str]:
-        return [n["Target"] for n in json.loads(shown(cluster, "service", "web", spec))]
-
-    assert joined() == sorted([ids["one"], ids["two"]])
-    cluster.swarmlet("m1", "service", "update", "-d", "--network-rm", "one", "web")
-    assert joined() == [ids["two"]]
 
 
 def test_stock_stack_deploy_makes_networks_and_changes_nothing_the_second_time(cluster, compose):

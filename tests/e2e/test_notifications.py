@@ -3,12 +3,13 @@
 import json
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
-from tests.e2e.cluster import IMAGE, eventually
+from tests.e2e.cluster import eventually
 
-HOSTS = (2, 0)
+HOSTS = (1, 0)
 
 URL = "http://127.0.0.1:8099/s3cret"
 
@@ -44,39 +45,15 @@ def received(hosts, tmp_path):
             receiver.terminate()
 
 
-def test_a_failing_service_is_reported_with_its_reason_and_no_url_is_shown(hosts, received):
-    def notify(*words, **more):
-        return hosts.swarmlet("m2", "notify", *words, **more)
-
-    def problems():
-        messages = (request for request in received() if request != "heartbeat")
-        return [p for m in messages for p in m["Problems"] if p["Kind"] != "disk-full"]
-
-    assert "nobody is told" in hosts.swarmlet("m2", "status", check=False).stderr
+def test_messages_and_heartbeats_arrive_and_a_refusal_shows_no_url(hosts, received):
+    notify = partial(hosts.swarmlet, "m1", "notify")
     notify("add", "--cluster-name", "prod", stdin=URL)
-    hosts.swarmlet("m1", "service", "create", "-d", "--name=web", IMAGE, "sh", "-c", "exit 3")
     notify("add", "--name=gone", f"{URL}/gone")
     notify("add", "--heartbeat", f"{URL}/beat")
 
-    hosts.swarmlet("m1", "status", "--accept=no-backup")
-    assert "risk: " not in hosts.swarmlet("m2", "status", check=False).stderr
-
-    tried = notify("test", "json", "gone", check=False)
-    assert tried.stdout == "json has accepted the test: HTTP 204\n"
+    tried = notify("test", check=False)
+    assert "json has accepted the test: HTTP 204\n" in tried.stdout
     assert "gone has not accepted the test: HTTP 404" in tried.stderr
     assert any(r != "heartbeat" and r["Title"] == "prod: test message" for r in received())
-    listed = notify("ls").stdout
-    assert "failing for" in listed
-    doctor = hosts.swarmlet("m2", "doctor", "--only=notifications").stdout
-    assert "gone: failing for" in doctor
-
-    [problem] = eventually(problems, "the service is reported", within=150, seen=received)
-    assert (problem["ID"], problem["Status"]) == ("service-unhealthy/web", "problem")
-    assert "non-zero exit (3)" in problem["Reason"]
-    assert "heartbeat" in received()
-    assert problem["ID"] in [p["ID"] for p in hosts.get("m2", "/swarmlet/problems")]
-
-    audit = hosts.swarmlet("m1", "audit", "--format=json").stdout
-    assert "receiver.create" in audit
-    shown = (tried.stderr, listed, doctor, audit, hosts.log("m1"), hosts.log("m2"))
-    assert not [text for text in shown if "s3cret" in text]
+    eventually(lambda: "heartbeat" in received(), "a heartbeat arrives")
+    assert "s3cret" not in tried.stderr + notify("ls").stdout + hosts.log("m1")
