@@ -5,6 +5,7 @@ The seeds run as a program, which fixes Python's hash seed.
 
 import importlib
 import pkgutil
+import re
 import subprocess
 from functools import cache
 
@@ -27,7 +28,7 @@ USERS = (
     world.WITHOUT_SETTINGS,
     world.WITH_BACKUPS,
 )
-BATCHES = ((0, 1, len(world.THEMES)), (USERS[0][0], 2, len(USERS)))
+BATCHES = ((0, 1, len(world.THEMES)), (USERS[0][0], 2, len(USERS)), (world.WITH_TEAM[0], 1, 1))
 
 
 @cache
@@ -43,7 +44,7 @@ def all_stories():
         yield from (test for name, test in members.items() if name.startswith("test_"))
 
 
-@pytest.mark.parametrize("seeds", BATCHES, ids=("themes", "users"))
+@pytest.mark.parametrize("seeds", BATCHES, ids=("themes", "users", "team"))
 def test_random_runs_of_the_cluster_violate_no_invariant(seeds):
     run = simulate(*seeds)
     assert run.returncode == 0, run.stdout[-20_000:] + run.stderr
@@ -54,6 +55,12 @@ def test_the_same_seed_gives_the_same_cluster_simulation():
     alone, after_others = simulate(4, 1, 1).stdout, simulate(*BATCHES[0]).stdout
     (digest,) = (line for line in alone.splitlines() if line.startswith("digest of seed 4"))
     assert digest in after_others.splitlines()
+
+
+def test_the_same_seed_gives_commands_the_same_mishaps_and_results():
+    runs = (simulate(*BATCHES[-1]), simulate.__wrapped__(*BATCHES[-1]))
+    first, second = (re.search(r"digest of seed .*", run.stdout)[0] for run in runs)
+    assert first == second
 
 
 def test_each_ablated_safeguard_has_a_story_that_fails_without_it():

@@ -15,6 +15,7 @@ import trio
 import trio._core._run
 import trio._path
 import trio._timeouts
+from msgspec.structs import replace
 from swarmlet.agent import description, session, usage
 from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.networks import controller, peer_health
@@ -22,6 +23,7 @@ from swarmlet.agent.tasks import monitor, secrets, serving, worker
 from swarmlet.consensus import disk, driver, transport
 from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.features.https.proxy.node import ProxyNode
+from swarmlet.features.https.status import node as route_checks
 from swarmlet.host import listeners, probe
 from swarmlet.host.core.facts import HostFacts
 from swarmlet.manager import membership as manager_membership
@@ -155,6 +157,10 @@ def _read_counters(_counters, processes):
     return UsageCounters(at=now), tasks if here().world.is_automated else {}
 
 
+async def _check_host(check):
+    return replace(check, addresses=(here().address,))
+
+
 def _log(_logger, level: str, fields: dict):
     process = PROCESS.get(None)
     if process is not None and process.is_alive and level != "debug":
@@ -226,6 +232,8 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (agent, "Forwarder", MeteringKernel if world.is_automated else Kernel),
         (agent, "ResolverSupervisor", Kernel),
         (agent, "RelaySupervisor", Kernel),
+        (route_checks, "resolve", lambda _host: ()),
+        (route_checks, "check_host", _check_host),
         (ProxyNode, "set_tables", lambda *_: None),
         (ProxyNode, "set_certificates", _pass),
         (peer_health, "probe_peers", returning({})),

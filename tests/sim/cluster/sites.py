@@ -31,7 +31,6 @@ class Sites:
 
         return [
             (route_checks, "resolve", lambda host: self.dns.get(host.rstrip("."), ())),
-            (route_checks, "check_host", _check_host),
             (ProxyNode, "status", status),
         ]
 
@@ -47,7 +46,3 @@ def _status(version: str, services) -> ProxyStatus:
     if not version:
         return ProxyStatus(problem="HAProxy is not installed")
     return ProxyStatus(version=version, routes=routes)
-
-
-async def _check_host(check):
-    return replace(check, addresses=(here().address,))

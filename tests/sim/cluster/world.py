@@ -453,5 +453,10 @@ def simulate(seed: int, *, without=(), promises=(), kind=World, **options) -> Wo
             replaced(world.publisher.replacements() if world.publisher else []),
             replaced(world.owner.observer.replacements() if world.owner else []),
         ):
-            trio.run(world.run, clock=world.clock)
+            try:
+                trio.run(world.run, clock=world.clock)
+            except BaseExceptionGroup as group:
+                if group.subgroup(KeyboardInterrupt):  # pytest would fail one test, and go on
+                    raise KeyboardInterrupt from None
+                raise
     return world

@@ -264,7 +264,7 @@ async def trace_failure(
         return findings, await inspector.damaged(others, findings)
 
 
-# --- a scheduled or requested check---------------------------------------------------------------
+# --- a scheduled or requested check ---------------------------------------------------------------
 
 
 async def check(
