@@ -11,6 +11,7 @@ from functools import cache
 
 import pytest
 
+from tests.cases import few_of
 from tests.releases import TODAY
 from tests.sim import stories
 from tests.sim.cluster import world
@@ -28,7 +29,13 @@ USERS = (
     world.WITHOUT_SETTINGS,
     world.WITH_BACKUPS,
 )
-BATCHES = ((0, 1, len(world.THEMES)), (USERS[0][0], 2, len(USERS)), (world.WITH_TEAM[0], 1, 1))
+
+#: Batches of seeds: the first one, the step and the count.
+OF_THEMES = (0, 1, len(world.THEMES))
+OF_USERS = (USERS[0][0], 2, len(USERS))
+OF_TEAM = (world.WITH_TEAM[0], 1, 1)
+#: A volume that loses its node, and a pipeline.
+FEW = (6, 2, 2)
 
 
 @cache
@@ -44,16 +51,19 @@ def all_stories():
         yield from (test for name, test in members.items() if name.startswith("test_"))
 
 
-@pytest.mark.parametrize("seeds", BATCHES, ids=("themes", "users", "team"))
-def test_random_runs_of_the_cluster_violate_no_invariant(seeds):
-    run = simulate(*seeds)
+@pytest.mark.parametrize(
+    ("first", "step", "count"), few_of([FEW, OF_TEAM, OF_THEMES, OF_USERS], always=[FEW, OF_TEAM])
+)
+def test_random_runs_of_the_cluster_violate_no_invariant(first, step, count):
+    run = simulate(first, step, count)
     assert run.returncode == 0, run.stdout[-20_000:] + run.stderr
 
 
 def test_the_same_seed_gives_the_same_cluster_simulation():
     """Earlier runs in the same process have no effect."""
-    alone, after_others = simulate(4, 1, 1).stdout, simulate(*BATCHES[0]).stdout
-    (digest,) = (line for line in alone.splitlines() if line.startswith("digest of seed 4"))
+    alone = simulate(8, 1, 1).stdout
+    after_others = simulate(*FEW).stdout
+    (digest,) = (line for line in alone.splitlines() if line.startswith("digest of seed 8"))
     assert digest in after_others.splitlines()
 
 

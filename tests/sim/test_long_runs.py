@@ -2,6 +2,7 @@
 
 from unittest import mock
 
+import pytest
 import trio
 from swarmlet.consensus.interface import RaftSettings
 
@@ -33,6 +34,7 @@ def test_idle_cluster_syncs_nothing_and_writes_only_its_peaks(tmp_path):
     assert day.writes == {"syncs": 0, "files": {"peaks"}, "log": []}
 
 
+@pytest.mark.release
 def test_repeated_deployments_do_not_grow_memory_or_disk_use(tmp_path):
     day = Day(tmp_path, 72, period=20.0)
     day.raft_settings = RaftSettings(snapshot_entries=100, retain_entries=10)

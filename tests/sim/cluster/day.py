@@ -92,12 +92,11 @@ class Day(World):
 
     def simulate(self) -> None:
         trio._core._run._r.seed(self.seed)
-        gc.freeze()  # so that each collection is quick
-        try:
-            with simulated_edges(self):
-                trio.run(self.run, clock=self.clock)
-        finally:
-            gc.unfreeze()
+        # So that each collection is quick. Undoing it would also thaw what pytest has frozen.
+        gc.collect()
+        gc.freeze()
+        with simulated_edges(self):
+            trio.run(self.run, clock=self.clock)
 
 
 def floors(samples: Sequence[Usage]) -> list[Usage]:

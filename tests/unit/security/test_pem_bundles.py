@@ -9,6 +9,8 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 from swarmlet.security.https.pem_bundles import BundleError, read_bundle
 
+from tests.needs import needs
+
 ROOT = trustme.CA()
 MIDDLE = ROOT.create_child_ca()
 ISSUED = MIDDLE.issue_cert("Shop.example.com", "*.apps.example.com")
@@ -77,6 +79,7 @@ def test_unusable_text_is_refused_with_its_reason(data, reason):
 EC = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256")
 
 
+@needs("openssl")
 @pytest.mark.parametrize(
     ("options", "reason"),
     [

@@ -27,6 +27,7 @@ from swarmlet.state.commands import PutService
 
 from tests.fakes.images import image_blobs, index_of
 from tests.fakes.world import a_service
+from tests.needs import needs
 from tests.unit.features.images.test_store import LAYER, rig  # noqa: F401 - a fixture
 from tests.waiting import eventually
 
@@ -161,6 +162,7 @@ async def test_no_login_is_sent_without_tls_unless_the_engine_would_do_so(cluste
         await copy(cluster, name_of(server, "basic"), PASSWORD)
 
 
+@needs("openssl")
 async def test_a_registrys_own_ca_is_read_from_the_engines_folder(cluster, tmp_path, monkeypatch):
     certificate, key = self_signed(tmp_path)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
