@@ -68,7 +68,7 @@ def test_the_same_seed_gives_the_same_cluster_simulation():
 
 
 def test_the_same_seed_gives_commands_the_same_mishaps_and_results():
-    runs = (simulate(*BATCHES[-1]), simulate.__wrapped__(*BATCHES[-1]))
+    runs = (simulate(*OF_TEAM), simulate.__wrapped__(*OF_TEAM))
     first, second = (re.search(r"digest of seed .*", run.stdout)[0] for run in runs)
     assert first == second
 

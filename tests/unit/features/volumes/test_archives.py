@@ -209,7 +209,9 @@ def volumes_of(cluster):
     return [name for engine in cluster.engines.values() for name in engine.labels]
 
 
-@pytest.mark.parametrize("compress", [bytes, gzip.compress, lzma.compress])
+@pytest.mark.parametrize(
+    "compress", [bytes, gzip.compress, pytest.param(lzma.compress, marks=needs("xz"))]
+)
 async def test_an_upload_is_unpacked_beside_the_volume_on_its_node(cluster, compress):
     cluster.world.ok(operations.write(VolumeGroup(names=("far",), primary="n3")))
     await cluster.create("far", "n3")

@@ -399,6 +399,7 @@ async def test_an_empty_volume_is_restored_with_its_owner_and_mode(node, place, 
     assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (999, 998, 0o700)
 
 
+@needs("restic")
 async def test_a_cancelled_restic_removes_its_lock(node, tmp_path):
     await node.back_up()
     repository = restic.Repository(str(node.repository), b"RESTIC_PASSWORD=x", tmp_path / "cache")

@@ -192,6 +192,7 @@ async def test_the_source_of_a_move_is_deleted_only_if_unchanged_since(pair, wri
     assert ("set aside as volume data-aside-" in reply.message) is written_since
 
 
+@needs("rsync")
 async def test_a_transfer_is_refused_for_a_full_disk_a_wrong_sender_or_an_old_attempt(
     pair, monkeypatch
 ):
