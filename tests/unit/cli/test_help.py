@@ -3,25 +3,13 @@
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 from click.testing import CliRunner
 from swarmlet.cli.main import cli
-from swarmlet.cli.tree import NOT_SUPPORTED, ROOT, CommandTree, GroupEntry
+from swarmlet.cli.tree import NOT_SUPPORTED
 
-#: Commands from other packages, whose own tests cover their help.
-ELSEWHERE = ("playground", "daemon")
-
-
-def paths(tree: CommandTree = ROOT, prefix: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    """Yield the path of every command, such as ``("service", "ls")``."""
-    for name, entry in tree.items():
-        if name in ELSEWHERE:
-            continue
-        yield (*prefix, name)
-        if isinstance(entry, GroupEntry):
-            yield from paths(entry.verbs, (*prefix, name))
+from tests.fakes.command_tree import paths
 
 
 @pytest.mark.parametrize("path", list(paths()), ids=" ".join)
