@@ -107,8 +107,10 @@ def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
     if any(awaits_backup(view, group) for group in affected):
         return f"wait for the backup that is under way, which may mend them; then: {CHECK_COMMAND}"
     advice = f"if the store can bring its files back, do that, then: {CHECK_COMMAND}"
-    by_hand = [g.id for g in affected if not settings.is_backed_up_to(view, g, check.repository)]
-    if by_hand:
+    reachable = [group for group in affected if not settings.is_lost(view, group.primary)]
+    by_hand = [g.id for g in reachable if not settings.is_backed_up_to(view, g, check.repository)]
+    # A new backup brings lost data back, but not the file that lists an earlier backup.
+    if by_hand and not all(backup.missed_at for backup in damage.backups):
         advice = (
             f"one new backup of {name_first(by_hand)} may mend them: swarmlet volume backup "
             f"{by_hand[0]}; {advice}"

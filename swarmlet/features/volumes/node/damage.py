@@ -253,7 +253,7 @@ async def trace_failure(
     Raises ``failure`` if damage is not its cause. It writes nothing, since a rehearsal must not,
     and other restores may be under way.
     """
-    if not restic_output.shows_damage(failure.stderr):
+    if not restic_output.may_be_damage(failure.stderr):
         raise failure
     async with inspecting(repository, work_folder) as inspector:
         # Only reading all data tells which files are altered. A missing one shows without that.

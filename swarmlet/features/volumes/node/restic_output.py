@@ -20,7 +20,9 @@ _GARBLED: Final = re.compile(
 )
 
 #: What a snapshot causes whose data the index does not know.
-_UNINDEXED: Final = re.compile(r"not found in (the )?(repository|index)|blob <\S+> not found")
+_UNINDEXED: Final = re.compile(
+    r"not found in (the )?(repository|index)|blob <\S+> not found|Unknown blob"
+)
 
 #: A request to the store that has failed, and its reason. restic may still repeat it with success.
 _FAILED_REQUEST: Final = re.compile(
@@ -90,6 +92,14 @@ def shows_damage(errors: str) -> bool:
     requests = _FAILED_REQUEST.findall(errors)
     has_missing_file = any(_is_absent(reason) for _, reason in requests)
     return has_missing_file or is_garbled(errors) or _UNINDEXED.search(errors) is not None
+
+
+def may_be_damage(errors: str) -> bool:
+    """Whether a failed read is worth a check. restic has more words for damage than we know."""
+    if shows_damage(errors):
+        return True
+    is_store_to_blame = _NO_CONFIG.search(errors) is not None or has_store_failed(errors)
+    return bool(errors.strip()) and not is_store_to_blame
 
 
 def may_be_only_the_index(errors: str) -> bool:

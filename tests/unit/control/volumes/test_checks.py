@@ -180,6 +180,8 @@ def test_nobody_is_advised_to_give_up_backups_before_a_new_one_could_mend_them(w
     world.ok(DeleteService(id="web"))
     world.rest()
     assert "may mend them: swarmlet volume backup data" in advice()
+    world.node_state(world.group().primary, NodeState.DOWN)
+    assert "swarmlet volume backup" not in advice()
 
 
 def test_damage_that_no_node_can_check_gets_the_command_of_restic_for_the_index(world):

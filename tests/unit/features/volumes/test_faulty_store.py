@@ -339,6 +339,20 @@ async def test_a_restore_that_meets_a_damaged_index_names_the_check_that_mends_i
     assert await rig.restores(rig.last.backup_id)
 
 
+@pytest.mark.parametrize("has_folders", [False, True], ids=["pack-of-files", "pack-of-folders"])
+async def test_a_restore_names_a_whole_backup_after_the_index_has_dropped_a_lost_pack(
+    rig, has_folders
+):
+    whole = rig.last.backup_id
+    before = rig.files("data")
+    _, pack = await add_backup(rig, "second")
+    for lost in rig.files("data") - before - {pack} if has_folders else [pack]:
+        lost.unlink()
+    assert await rig.check()  # it rebuilds the index
+    with pytest.raises(RepositoryDamaged, match=f"use --backup {whole[:8]}"):
+        await rig.fetch()
+
+
 async def test_a_refused_restore_is_not_called_damage(rig):
     rig.store.faults.append(Fault(REFUSES, "GET", "data"))
     with pytest.raises(FailedPrecondition, match="the store refuses") as failure:
