@@ -6,6 +6,8 @@ from tests.commands.https.routes import CREATE, create_site, stored_labels
 from tests.fakes.routes import route_labels
 
 ROUTES = "--route a.test,port=1 --route b.test,port=1"
+WIDER = "warning: swarmlet.http.allow of c.test is wider: it allows ::2/128\n"
+OPENED = "warning: c.test is no longer guarded by swarmlet.http.allow\n"
 
 
 @pytest.fixture(autouse=True)
@@ -42,15 +44,15 @@ def test_create_names_the_open_route_and_not_its_other_port(shop):
 
 
 @pytest.mark.parametrize(
-    ("options", "names"),
+    ("options", "names", "warning"),
     [
-        ("--http-all-routes --http-allow ::2", ["2.allow", "3.allow", "allow"]),
-        ("--http-all-routes --http-allow=", []),
-        ("--route-rm a.test --route-rm c.test --http-allow ::2", ["2.allow"]),
+        ("--http-all-routes --http-allow ::2", ["2.allow", "3.allow", "allow"], WIDER),
+        ("--http-all-routes --http-allow=", [], OPENED),
+        ("--route-rm a.test --route-rm c.test --http-allow ::2", ["2.allow"], ""),
     ],
 )
-def test_an_option_reaches_all_routes_on_request_or_the_only_one(shop, options, names):
-    assert "to reach all" not in shop.run(f"service update -d {options} web").err
+def test_an_option_reaches_all_routes_on_request_or_the_only_one(shop, options, names, warning):
+    assert shop.run(f"service update -d {options} web").err == warning
     assert labels_of(shop, "allow") == names
 
 

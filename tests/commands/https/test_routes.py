@@ -29,24 +29,28 @@ def test_each_route_option_of_create_adds_a_route(shop):
 
 
 SECOND = {"2.hosts": "c.test", "2.port": "8080", "2.path": "/api"}
+NEW_PORT = (
+    "warning: requests go to port 9 at once, and fail or wait until a task listens there; "
+    "to lose none, first deploy a version that listens on 8080 and on 9\n"
+)
 
 
 @pytest.mark.parametrize(
-    ("options", "labels"),
+    ("options", "labels", "warning"),
     [
-        (("--route-rm", "A.test"), {"hosts": "b.test", "port": "8080", **SECOND}),
-        (("--route-rm", "https://c.test/api/"), {"hosts": "a.test,b.test", "port": "8080"}),
-        (("--http-hosts", ""), SECOND),
+        (("--route-rm", "A.test"), {"hosts": "b.test", "port": "8080", **SECOND}, ""),
+        (("--route-rm", "https://c.test/api/"), {"hosts": "a.test,b.test", "port": "8080"}, ""),
+        (("--http-hosts", ""), SECOND, ""),
         (
             ("--route-add", "c.test/api,port=9"),
             {"hosts": "a.test,b.test", "port": "8080", **SECOND, "2.port": "9"},
+            NEW_PORT,
         ),
     ],
 )
-def test_update_removes_and_replaces_routes_by_name(cluster, options, labels):
+def test_update_removes_and_replaces_routes_by_name(cluster, options, labels, warning):
     create_site(cluster, "a.test,b.test", route_labels("c.test", number=2, path="/api"))
-    lines = cluster.ok("service", "update", "-d", *options, "web").err.splitlines()
-    assert [line for line in lines if "requests go to port 9 at once" not in line] == []
+    assert cluster.ok("service", "update", "-d", *options, "web").err == warning
     assert stored_labels(cluster) == labels
 
 

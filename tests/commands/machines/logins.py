@@ -60,10 +60,10 @@ class Logins:
                 self._step("lead")
             case "POST", ["nodes", ident, "update"]:
                 node = self.cluster.get(f"/nodes/{ident}")
-                for key in ("Availability", "Role"):
-                    step = f"{request.body[key]} {names[ident]}"
+                for change in _changes(node["Spec"], request.body):
+                    step = f"{change} {names[ident]}"
                     # After a conflict, the same change is sent again.
-                    if request.body[key] != node["Spec"][key] and self.steps[-1:] != [step]:
+                    if self.steps[-1:] != [step]:
                         self._step(step)
         return self.cluster._scripted_answer(command, request)
 
@@ -143,6 +143,15 @@ class Logins:
         if fate == "has no daemon":
             machine.is_enabled = False
         raise KeyboardInterrupt if fate == "interrupted" else LoginFailed("lost")
+
+
+def _changes(old: dict, new: dict) -> list[str]:
+    """A node's new availability and role, and "label" if it gets a label of the user."""
+    changes = [new[key] for key in ("Availability", "Role") if new[key] != old[key]]
+    added = set(new.get("Labels") or ()) - set(old.get("Labels") or ())
+    if any(not name.startswith("swarmlet.") for name in added):
+        changes.append("label")
+    return changes
 
 
 def _call(machine, method: str, path: str, body=None):

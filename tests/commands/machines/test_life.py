@@ -98,7 +98,7 @@ def test_a_replacement_inherits_role_and_labels_although_each_step_is_interrupte
     cluster.ok("node", "update", "--label-add", "zone=c", "n3")
     take_down(cluster, "n3")
     cluster.machines["n4"].hostname = "n3"
-    steps = ["/swarm/join n4", "manager n4", "worker n3", "delete n3"]
+    steps = ["/swarm/join n4", "label n4", "manager n4", "worker n3", "delete n3"]
     for step in steps:
         logins.kill_before(step)
         assert logins.run(*REPLACE).status == KILLED

@@ -69,6 +69,10 @@ def test_draining_a_drained_node_sends_no_update(cluster, update_route):
 
 def test_demoting_a_worker_still_lets_the_daemon_finish_a_demotion(cli, cluster, update_route):
     assert "already a worker" in cli("node", "demote", "n2").out
+    cluster.script(update_route, (503, {"message": "node n2 has not become a worker"}))
+    unfinished = cli("node", "demote", "n2")
+    assert unfinished.status
+    assert "has not become a worker" in unfinished.err
     cluster.script(update_route, LOST)
     assert cli("node", "demote", "n2")[:2] == (6, "")
 
