@@ -32,11 +32,18 @@ def restart_daemon(cluster, name: str = "n1") -> None:
 
 def recover_on_n2(cluster, *, is_rehearsal: bool = False) -> None:
     """Lose the only node, and load its state into a spare machine, as ``setup --restore`` does."""
+    begin_recovery_on_n2(cluster, is_rehearsal=is_rehearsal)
+    answer = wait(cluster.machines["n2"].call, "POST", "/swarmlet/recovery/load")
+    assert answer.ok, answer
+
+
+def begin_recovery_on_n2(cluster, *, is_rehearsal: bool = False) -> None:
+    """The first half of :func:`recover_on_n2`: the state is back, and all services are stopped."""
     saved = cluster.get("/swarmlet/backup") | {"Source": "a.swarm", "Taken": "2030-01-01T00:00:00Z"}
     cluster.machines["n1"].power_off()
-    for step, body in (("begin", saved | {"Rehearsal": is_rehearsal}), ("load", None)):
-        answer = wait(cluster.machines["n2"].call, "POST", f"/swarmlet/recovery/{step}", body)
-        assert answer.ok, answer
+    body = saved | {"Rehearsal": is_rehearsal}
+    answer = wait(cluster.machines["n2"].call, "POST", "/swarmlet/recovery/begin", body)
+    assert answer.ok, answer
 
 
 def refusing(engine, calls: str, message: str):

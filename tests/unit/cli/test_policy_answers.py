@@ -7,8 +7,7 @@ from swarmlet.model.objects import ADDRESS_PLUGIN, Plugin
 from swarmlet.state.commands import ChangeNodes, NodeChange
 
 from tests.fakes.deployers import upgrade_nodes
-from tests.unit.cli.stacks.test_loosened_guards import DEPLOY, run, write_file
-from tests.unit.cli.stacks.test_versions import served_cluster
+from tests.unit.cli.served import DEPLOY, run, served_cluster, write_file
 
 CREATE = "service create -d --no-resolve-image --name"
 SIDECAR = f"{CREATE} app --sidecar-of vpn"
