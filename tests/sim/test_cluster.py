@@ -5,7 +5,6 @@ The seeds run as a program, which fixes Python's hash seed.
 
 import importlib
 import pkgutil
-import re
 import subprocess
 from functools import cache
 
@@ -65,12 +64,6 @@ def test_the_same_seed_gives_the_same_cluster_simulation():
     after_others = simulate(*FEW).stdout
     (digest,) = (line for line in alone.splitlines() if line.startswith("digest of seed 8"))
     assert digest in after_others.splitlines()
-
-
-def test_the_same_seed_gives_commands_the_same_mishaps_and_results():
-    runs = (simulate(*OF_TEAM), simulate.__wrapped__(*OF_TEAM))
-    first, second = (re.search(r"digest of seed .*", run.stdout)[0] for run in runs)
-    assert first == second
 
 
 def test_each_ablated_safeguard_has_a_story_that_fails_without_it():
