@@ -9,8 +9,10 @@ DNF: Final = "dnf"
 
 #: By program: the package of Debian and Ubuntu, and that of Rocky and Alma.
 _PACKAGES: Final = {
+    "bzip2": ("bzip2", "bzip2"),
     "containerd": ("containerd", "containerd.io"),
     "dockerd": ("docker.io", "docker-ce"),
+    "gzip": ("gzip", "gzip"),
     "haproxy": ("haproxy", "haproxy"),
     "ip": ("iproute2", "iproute"),
     "iptables": ("iptables", "iptables-nft"),
@@ -26,6 +28,8 @@ _PACKAGES: Final = {
     "unshare": ("util-linux", "util-linux"),
     "wg": ("wireguard-tools", "wireguard-tools"),
     "wireguard-go": ("wireguard-go", "kernel-modules"),  # Rocky and Alma have only the module
+    "xz": ("xz-utils", "xz"),
+    "zstd": ("zstd", "zstd"),
 }
 
 
