@@ -8,6 +8,7 @@ from contextlib import closing
 from typing import Final, NamedTuple
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.errors import BadValue, CliError, InvalidSpec, NoSuchObject
 from swarmlet.client.api import RemoteError, if_route_is_unknown, quote_segment
@@ -104,7 +105,9 @@ def _list_backups(app: App, volume: str, place: Mapping[str, str]) -> list[Json]
             f"volume {volume} has no backup", advice=f"swarmlet volume backup {volume} makes one"
         )
         try:
-            if backups := client.get(f"{route}/backups", place)["Backups"]:
+            listing = client.get(f"{route}/backups", place)
+            print_warnings(app, listing)
+            if backups := listing["Backups"]:
                 return list(backups)
         except RemoteError as error:
             if error.remote_code != InvalidInput.code:  # as for a volume without a place

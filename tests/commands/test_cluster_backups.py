@@ -167,3 +167,26 @@ def test_check_fails_if_no_node_can_check_a_repository(make_cluster):
     result = cluster.run("backup", "check")
     assert result.status == 1
     assert "not checked, because no " in result.err
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "volume backups data",
+        "volume restore -y data",
+        "volume restore -y --as other data",
+        "cp --backup latest data:/writes writes",
+    ],
+)
+def test_whoever_reads_past_a_lost_latest_backup_is_warned_and_raises_the_alarm(
+    cluster, store, line
+):
+    cluster.ok("volume", "backup", "data")
+    cluster.ok("service", "rm", "db-data")
+    cluster.sleep(15)
+    latest = cluster.world.view.volumes.get("data").backups[-1].backup_id
+    store.lose("snapshots", latest)
+    result = cluster.ok(*line.split())
+    assert f"the latest backup, {latest[:8]} of" in result.out + result.err
+    cluster.sleep(20)
+    assert latest[:8] in cluster.run("status").out

@@ -52,7 +52,7 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             names=group.names,
             repository=repository,
             # Its last backup may have gone to a file, or to a place that was given up.
-            backed_up_at=(group.backed_up_at or record.data_at) if record else Instant(0),
+            backed_up_at=(record.data_at or group.backed_up_at) if record else Instant(0),
             has_place=labels.REPOSITORY.name in group_labels(view, group),
             status=_status(view, group, now),
             is_busy=_is_busy(view, group),
@@ -148,18 +148,24 @@ def _left_behind(view: StoreView) -> Iterator[str]:
     lacking = [
         group
         for group in contents.volumes_with_data(view)
-        if not group.backup_record(repository) and not services_of(view, group)
+        if not _has_latest_in(group, repository) and not services_of(view, group)
     ]
     elsewhere = [group.id for group in lacking if group.backups]
     nowhere = [g.id for g in lacking if g.result(OperationKind.BACKUP) and not g.backed_up_at]
     remedy = f"if you still need it, run swarmlet volume backup --to {shlex.quote(repository)}"
     if elsewhere:
         yield (
-            f"backed up only in another place: {name_first(elsewhere)}; no service uses it, and "
+            f"latest backup only in another place: {name_first(elsewhere)}; no service uses it, and "
             f"that place is no longer checked; {remedy} {elsewhere[0]}"
         )
     if nowhere:
         yield f"not backed up: {name_first(nowhere)}; no service uses it; {remedy} {nowhere[0]}"
+
+
+def _has_latest_in(group: VolumeGroup, repository: str) -> bool:
+    """Whether a repository has a backup of a group, and no other one has a later backup."""
+    record = group.backup_record(repository)
+    return record is not None and all(other.data_at <= record.data_at for other in group.backups)
 
 
 def _lacks_schedule(settings: Mapping[str, str]) -> bool:

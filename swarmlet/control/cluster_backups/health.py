@@ -102,15 +102,16 @@ def _remedy(view: StoreView, check: RepositoryCheck, damage: Damage) -> str:
             f"damaged: {rebuild_advice(check.repository)}"
         )
     # Nobody must give up backups that the live data can still mend.
-    names = {name for backup in damage.backups for name in backup.names}
+    # A new backup brings lost data back, but not the file that lists an earlier backup.
+    mendable = [backup for backup in damage.backups if not backup.missed_at]
+    names = {name for backup in mendable for name in backup.names}
     affected = [group for group, _ in checks.users_of(view, check) if names & set(group.names)]
     if any(awaits_backup(view, group) for group in affected):
         return f"wait for the backup that is under way, which may mend them; then: {CHECK_COMMAND}"
     advice = f"if the store can bring its files back, do that, then: {CHECK_COMMAND}"
     reachable = [group for group in affected if not settings.is_lost(view, group.primary)]
     by_hand = [g.id for g in reachable if not settings.is_backed_up_to(view, g, check.repository)]
-    # A new backup brings lost data back, but not the file that lists an earlier backup.
-    if by_hand and not all(backup.missed_at for backup in damage.backups):
+    if by_hand:
         advice = (
             f"one new backup of {name_first(by_hand)} may mend them: swarmlet volume backup "
             f"{by_hand[0]}; {advice}"

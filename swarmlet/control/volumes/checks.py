@@ -23,7 +23,7 @@ from swarmlet.model.volumes.records import BackupRecord, VolumeGroup, VolumeOper
 from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.model.volumes.requests import VolumeReply
 from swarmlet.model.volumes.retention import is_recent
-from swarmlet.runtime.clock import SECOND, Instant, remaining
+from swarmlet.runtime.clock import SECOND, Instant, format_time, remaining
 from swarmlet.state import formats
 from swarmlet.state.commands import AnyCommand, NoteExpiredBackups, PutRepositoryCheck
 from swarmlet.state.repositories import LOCK_LIFETIME, check_of
@@ -265,10 +265,35 @@ def after_backup(
     return after_use(view, check, found, needs_check=needs_check or bool(check.failures))
 
 
+def missing_latest(record: BackupRecord | None, name: str, newest_id: str) -> list[str]:
+    """A warning if a volume's newest backup in the repository is not the last that was made."""
+    if record is None:
+        return []
+    if name not in record.names:
+        return []  # it has joined the group since, so its latest backup is another one
+    if newest_id[:SHORT_ID] not in record.kept[:-1]:
+        return []
+    latest = f"{record.backup_id[:SHORT_ID]} of {format_time(record.data_at)}"
+    return [f"the latest backup, {latest}, is no longer in the repository"]
+
+
+def skipped_latest(view: StoreView, op: VolumeOperation, reply: VolumeReply) -> list[str]:
+    """The same warning, if an operation was to fetch the latest backup and got an earlier one."""
+    if op.backup is None or reply.record is None:
+        return []
+    is_of_recovery = view.recovery is not None and view.recovery.request_id == op.request_id
+    if op.backup.backup_id and not is_of_recovery:
+        return []
+    name = op.backup.sources.get(op.names[0], op.names[0])  # it may get another name
+    group = view.volumes.get(name)
+    record = group.backup_record(op.backup.repository) if group else None
+    return missing_latest(record, name, reply.record.backup_id)
+
+
 def after_failed_read(
-    view: StoreView, name: str, repository: str, found: Damage
+    view: StoreView, name: str, repository: str, found: Damage | None
 ) -> PutRepositoryCheck | None:
-    """The command that records the damage of a volume's usual repository; None for another."""
+    """The command that has a volume's usual repository checked, and records what was ``found``."""
     if view.format < formats.V0_6:
         return None
     group = view.volumes.get(name)
@@ -322,6 +347,8 @@ def _record_health(
         new = after_backup(view, old, reply.damage, now, needs_check=reply.needs_check)
     elif reply.damage:
         new = after_use(view, old, reply.damage, needs_check=op.kind is not Kind.BACKUP)
+    elif skipped_latest(view, op, reply):
+        new = requested(view, old)  # else the loss would be no problem until the daily check
     elif (before := view.volumes.get(group.id)) and before.failed_id != group.failed_id:
         new = requested(view, old)  # it notes that in the repository, where a new cluster looks
     if new == old:

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from swarmlet.control.volumes import checks
 from swarmlet.control.volumes.protection import has_all_writes
 from swarmlet.control.volumes.settings import (
     is_backed_up_to,
@@ -22,7 +23,6 @@ from swarmlet.model.cron import NEVER
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volumes import labels
-from swarmlet.model.volumes.checks import SHORT_ID
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
@@ -308,29 +308,11 @@ def _use_backup(
             f"the backup lacks volume {min(missing)}; restore it on node {primary}, which has that"
         )
         return fail(view, group, op, reason, now)
-    warnings = (*_missing_latest(view, group, op, reply), *reply.warnings)
+    warnings = (*checks.skipped_latest(view, op, reply), *reply.warnings)
     group = _with_restored_record(view, group, op, reply)
     # In the foreground, so that no copy or move reads the volumes while they are replaced.
     install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=warnings)
     return write(enter(without_operation(group, op), install))
-
-
-def _missing_latest(
-    view: StoreView, group: VolumeGroup, op: VolumeOperation, reply: VolumeReply
-) -> list[str]:
-    """A warning if "the latest backup" has turned out to be one before the last that was made."""
-    if op.backup is None or reply.record is None:
-        return []
-    is_of_recovery = view.recovery is not None and view.recovery.request_id == op.request_id
-    record = group.backup_record(op.backup.repository)
-    if record is None or (op.backup.backup_id and not is_of_recovery):
-        return []
-    if op.names[0] not in record.names:
-        return []  # it has joined the group since, so its latest backup is another one
-    if reply.record.backup_id[:SHORT_ID] not in record.kept[:-1]:
-        return []
-    latest = f"{record.backup_id[:SHORT_ID]} of {format_time(record.data_at)}"
-    return [f"the latest backup, {latest}, is no longer in the repository"]
 
 
 def _with_restored_record(

@@ -6,9 +6,8 @@ from typing import Final, TypeVar
 import msgspec
 import trio
 
-from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
-from swarmlet.control.volumes import checks
-from swarmlet.errors import FailedPrecondition, InvalidInput, SwarmletError
+from swarmlet.api.handler import ApiCall, ApiResponse
+from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.features.volumes.archive_stream import (
     READ_FILES,
     TAKE_UPLOAD,
@@ -19,14 +18,16 @@ from swarmlet.features.volumes.archive_stream import (
 )
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node.files import in_background
-from swarmlet.features.volumes.routes.cluster_volumes import TRIES
-from swarmlet.features.volumes.routes.operations import backup_to_read, plan_upload, secret_for_node
+from swarmlet.features.volumes.routes.operations import (
+    backup_to_read,
+    plan_upload,
+    report_damage,
+    secret_for_node,
+)
 from swarmlet.model.quantities import quote_input
-from swarmlet.model.volumes.checks import Damage
 from swarmlet.rpc.channel import ConnectionLost, OlderPeer
 from swarmlet.rpc.nodes import NodeMethod, closed_on_error
 from swarmlet.rpc.tls_stream import TlsStream
-from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.lookup import node_name
 
 _Request = TypeVar("_Request")
@@ -57,7 +58,7 @@ async def read_files(call: ApiCall) -> ApiResponse:
         try:
             first = await stream.receive_piece()
         except RepositoryDamaged as exc:
-            await _record_damage(call, name, backup.repository, exc.damage)
+            await report_damage(call, name, backup.repository, exc.damage)
             raise
 
     async def relay() -> None:
@@ -68,18 +69,6 @@ async def read_files(call: ApiCall) -> ApiResponse:
                 piece = await stream.receive_piece()
 
     return ApiResponse(headers=[(b"Content-Type", b"application/x-tar")], stream=relay)
-
-
-async def _record_damage(call: ApiCall, name: str, repository: str, damage: Damage) -> None:
-    """Make damage a problem at once. The scheduled checks may need a month to find it."""
-
-    async def record() -> None:
-        await fresh_view(call)
-        if command := checks.after_failed_read(call.unfiltered.view(), name, repository, damage):
-            await call.unfiltered.propose(command)
-
-    with suppress(SwarmletError):  # the user must get the error that names a whole backup
-        await retry_on_conflict(record, tries=TRIES)
 
 
 async def upload(call: ApiCall) -> ApiResponse:

@@ -19,7 +19,15 @@ from swarmlet.control.access.confinement import avoids_managers, is_manager
 from swarmlet.control.access.denials import StackScope
 from swarmlet.control.access.ownership import Owners
 from swarmlet.control.planned_work import risk_warnings
-from swarmlet.control.volumes import grouping, notes, operations, refresh, settings, user_requests
+from swarmlet.control.volumes import (
+    checks,
+    grouping,
+    notes,
+    operations,
+    refresh,
+    settings,
+    user_requests,
+)
 from swarmlet.control.volumes.node_requests import secret_of
 from swarmlet.control.volumes.sources import newer_than_backups
 from swarmlet.errors import (
@@ -40,6 +48,7 @@ from swarmlet.features.volumes.routes.cluster_volumes import (
 from swarmlet.model.access.grants import VOLUME
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.volumes import choice, labels, places
+from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
     BackupSpec,
@@ -350,7 +359,24 @@ async def list_backups(call: ApiCall) -> ApiResponse:
         for other in group.backups
         if other not in (record, usual)
     ]
-    return ApiResponse({"Repository": backup.repository, "Backups": entries, "Notes": notes})
+    warnings = checks.missing_latest(record, name, backups[-1].id) if backups else []
+    if record and (warnings or not backups) and not check.is_lost(record.backup_id):
+        await report_damage(call, name, backup.repository, None)
+    return ApiResponse(
+        {"Repository": backup.repository, "Backups": entries, "Notes": notes, "Warnings": warnings}
+    )
+
+
+async def report_damage(call: ApiCall, name: str, repository: str, damage: Damage | None) -> None:
+    """Have a repository checked now. The scheduled checks may need a month to find the damage."""
+
+    async def record() -> None:
+        await fresh_view(call)
+        if command := checks.after_failed_read(call.unfiltered.view(), name, repository, damage):
+            await call.unfiltered.propose(command)
+
+    with suppress(SwarmletError):  # the user must get the error that names a whole backup
+        await retry_on_conflict(record, tries=TRIES)
 
 
 def _reading_node(call: ApiCall, group: VolumeGroup, body: _BackupBody) -> str:

@@ -9,7 +9,8 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import CLUSTER_KEY
 from swarmlet.state.commands import DeleteService, SetClusterBackups
 
-from tests.unit.control.volumes.test_checks import YEARLY, back_up_all, saved, world
+from tests.unit.control.volumes.cluster import change_group
+from tests.unit.control.volumes.test_checks import YEARLY, back_up_all, saved, wait, world
 
 __all__ = ["world"]
 
@@ -37,6 +38,24 @@ def test_a_volume_without_a_service_is_named_when_the_backups_begin_anew(world):
     world.rest()
     world.ok(SetClusterBackups(settings=replace(EMPTY, place=YEARLY.place)))
     assert "not backed up: data; no service uses it" in " ".join(coverage.left_out(world.store))
+
+
+def test_a_volume_without_a_service_is_named_if_the_place_has_only_its_older_backups(world):
+    world.ok(SetClusterBackups(settings=EMPTY))
+    wait(world, 60)
+    back_up_all(world)
+    world.ok(DeleteService(id="web"))
+    world.rest()
+    world.ok(SetClusterBackups(settings=YEARLY))
+    assert "only in another place: data" in " ".join(coverage.left_out(world.store))
+
+
+def test_a_later_backup_to_a_file_does_not_make_the_one_in_the_place_look_newer(world):
+    (record,) = world.group().backups
+    wait(world, 60)
+    change_group(world, backed_up_at=world.now)
+    times = {v.names: v.backed_up_at for v in coverage.volume_coverage(world.store, world.now)}
+    assert times[("data",)] == record.data_at < world.now
 
 
 def test_the_backups_of_a_volume_go_on_in_a_copy_of_their_place(world):
