@@ -155,8 +155,8 @@ def _left_behind(view: StoreView) -> Iterator[str]:
     remedy = f"if you still need it, run swarmlet volume backup --to {shlex.quote(repository)}"
     if elsewhere:
         yield (
-            f"latest backup only in another place: {name_first(elsewhere)}; no service uses it, and "
-            f"that place is no longer checked; {remedy} {elsewhere[0]}"
+            f"latest backup only in another place: {name_first(elsewhere)}; no service uses it, "
+            f"and that place is no longer checked; {remedy} {elsewhere[0]}"
         )
     if nowhere:
         yield f"not backed up: {name_first(nowhere)}; no service uses it; {remedy} {nowhere[0]}"
