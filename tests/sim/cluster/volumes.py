@@ -135,7 +135,7 @@ class Volumes:
             assert arguments[0] == "--file-system", arguments
             here().engine.disk.sync_all()
         else:
-            assert program in {"cp", "xargs"}, program
+            assert program in {"chown", "cp", "xargs"}, program
         return b""
 
 

@@ -22,7 +22,10 @@ SILENCE = None
 
 @pytest.fixture
 async def leave(tmp_path, nursery, mock_clock):
-    """Lets a worker leave while the managers give these answers. Returns what it has logged."""
+    """Lets a worker leave while the managers give these answers. Returns what it has logged.
+
+    pytest-trio uses ``mock_clock`` only for a test that asks for it too.
+    """
     nodes = NodeNetwork(nursery, "w1").add("w1")
     agent = SimpleNamespace(listen_port=1, puller=ImagePuller(None))
     context = feature_context(nodes=nodes, directory=tmp_path, agent=agent, manager=lambda: None)
@@ -61,7 +64,7 @@ async def leave(tmp_path, nursery, mock_clock):
     [[NO_QUORUM], [COPYING, NO_CONNECTION], [COPYING, SILENCE]],
     ids=["no quorum", "the leader is lost halfway", "the leader falls silent"],
 )
-async def test_a_node_whose_hand_over_fails_leaves_only_by_force(leave, answers):
+async def test_a_node_whose_hand_over_fails_leaves_only_by_force(leave, answers, mock_clock):
     with pytest.raises(FailedPrecondition) as refusal:
         await leave(*answers)
     assert "--force deletes the images" in refusal.value.advice
@@ -69,7 +72,7 @@ async def test_a_node_whose_hand_over_fails_leaves_only_by_force(leave, answers)
 
 
 @pytest.mark.parametrize("answer", [NO_CONNECTION, SILENCE])
-async def test_a_node_that_reaches_no_manager_leaves(leave, answer):
+async def test_a_node_that_reaches_no_manager_leaves(leave, answer, mock_clock):
     assert "images-not-handed-over" in await leave(answer)
 
 
