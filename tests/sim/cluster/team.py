@@ -55,9 +55,10 @@ class Team:
 
     async def run(self) -> None:
         await self.deploy(self.people[0])
-        mishaps = self.world.rng.sample(MISHAPS, self.world.rng.randint(1, len(MISHAPS)))
-        for person in self.people:
-            person.mishaps = tuple(mishaps)
+        # If all had every mishap, hardly a deployment would succeed that another could then harm.
+        sleepy, unlucky, _ = self.people
+        sleepy.mishaps = ("suspended",)
+        unlucky.mishaps = (self.world.rng.choice(MISHAPS),)
         while True:
             await self.world.pause(8.0)
             if idle := [person for person in self.people if person not in self._busy]:

@@ -8,8 +8,8 @@ from tests.sim.cluster.laptop.connection import LOST
 MISHAPS = ("killed", "interrupted", "suspended", "lost an answer")
 
 #: The chance of a mishap before a request. Most reads are polls, which are all alike.
-CHANCE_AT_READ = 0.005
-CHANCE_AT_WRITE = 0.15
+CHANCE_AT_READ = 0.02
+CHANCE_AT_WRITE = 0.08
 
 #: The least and the most seconds for which a laptop is closed. The leader waits 30 s for a command.
 CLOSED_FOR = (1.0, 60.0)
