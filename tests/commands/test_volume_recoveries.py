@@ -216,3 +216,16 @@ def test_nothing_is_uploaded_without_a_confirmation(cli, cluster, tmp_path):
     result = cli("volume", "restore", "--upload", "dump.sql", "shop_data")
     assert (result.status, "the one file" in result.err) == (7, True)
     assert not cluster.sent(f"PUT {DATA}/upload")
+
+
+def test_an_upload_from_a_terminal_is_refused_instead_of_waiting_for_keys(cluster):
+    result = cluster.run(*RESTORE, "--upload", "-", "shop_data", terminal=True)
+    assert result.status == 2
+    assert "not read from a terminal" in result.err
+
+
+def test_a_restore_under_a_new_name_refuses_an_unknown_backup_and_makes_no_volume(cluster):
+    back_up(cluster, {"file": "a"})
+    result = cluster.run(*RESTORE, "--as", "other", "--backup", "0" * 8, "shop_data")
+    assert result.status == 3, result.err
+    assert cluster.world.view.volumes.get("other") is None
