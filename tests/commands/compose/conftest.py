@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.commands.polls import polls_each_second  # noqa: F401 - a fixture
 from tests.commands.stacks.builder import Builder
 from tests.commands.stacks.shop import Shop
 
@@ -76,9 +77,3 @@ def running(compose, shop):
 @pytest.fixture
 def builder(cluster, monkeypatch):
     return Builder(cluster, monkeypatch)
-
-
-@pytest.fixture(autouse=True)
-def _polls_each_second(monkeypatch):
-    """Most of a test's processor time would go into five requests a second."""
-    monkeypatch.setattr("swarmlet.cli.service.wait.POLL", 1)

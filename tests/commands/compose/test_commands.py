@@ -32,7 +32,9 @@ def test_run_before_up_starts_the_dependencies_and_not_the_service(compose, shop
 
 
 @pytest.mark.usefixtures("running")
-def test_run_has_the_edit_and_the_pull_that_the_service_lacks(compose, shop, one_offs):
+def test_run_uses_new_variables_and_a_pulled_image_without_changing_the_service(
+    compose, shop, one_offs
+):
     newer = shop.move_tag("app:latest", "2")
     compose("pull")
     with shop.unchanged():
@@ -41,7 +43,7 @@ def test_run_has_the_edit_and_the_pull_that_the_service_lacks(compose, shop, one
     assert (container.image, container.env) == (newer, ("COLOUR=blue",))
 
 
-def test_an_older_manager_gets_no_service_that_it_would_start(compose, shop):
+def test_run_creates_no_service_on_an_older_manager_which_would_start_it(compose, shop):
     shop.claim_version("0.4.0")
     shop.write("services: {web: {image: 'db:17'}}")
     assert "older release" in compose("run web", 1).err
@@ -90,7 +92,9 @@ def has_edit(compose, shop):
 
 
 @pytest.mark.parametrize("lines", [["restart web"], ["stop web", "start"]])
-def test_a_new_start_takes_changed_files_but_no_other_edit(compose, shop, has_edit, lines):
+def test_start_and_restart_send_changed_mounted_files_but_apply_no_other_edit(
+    compose, shop, has_edit, lines
+):
     before = shop.container("web")["Configs"]
     shop.cluster.env["COLOUR"] = "blue"
     for line in lines:
@@ -100,7 +104,9 @@ def test_a_new_start_takes_changed_files_but_no_other_edit(compose, shop, has_ed
     assert shop.container("web")["Env"] == ["COLOUR=red"]
 
 
-def test_restart_takes_no_other_path_and_no_secret_of_a_variable(compose, shop, has_edit):
+def test_restart_ignores_a_changed_mount_source_and_a_changed_secret_from_a_variable(
+    compose, shop, has_edit
+):
     (shop.folder / "development.conf").write_text("debug")
     shop.cluster.env["CONF"] = "development"
     shop.cluster.env["KEY"] = "second"
@@ -155,7 +161,7 @@ def test_tasks_that_run_are_spared_by_start_and_by_the_restart_of_a_paused_updat
     ],
     ids=["route", "port"],
 )
-def test_what_is_taken_in_the_file_stops_only_a_command_that_applies_it(
+def test_a_port_or_route_of_another_service_fails_only_a_command_that_would_apply_it(
     compose, shop, theirs, ours
 ):
     text = "services: {web: {image: 'app:latest', restart: always, %s}}"
@@ -298,7 +304,7 @@ def test_config_shows_the_files_as_compose_does_and_fails_for_a_mistake(cli, com
 
 
 @pytest.mark.usefixtures("with_data")
-def test_a_mistake_or_a_refusal_names_a_way_and_changes_nothing(compose, shop):
+def test_a_mistaken_or_unsupported_compose_command_gives_advice_and_changes_nothing(compose, shop):
     for line, status, text in [
         ("up -d wbe", 3, "did you mean web"),
         ("exec web sh", 3, "swarmlet compose up -d web"),

@@ -41,7 +41,9 @@ def test_up_changes_only_what_is_asked(compose, shop):
     ("progress", "is_refused"),
     [({}, True), ({"started": {"shop_db": []}}, False), ({"project": "blog"}, False)],
 )
-def test_up_does_not_start_on_the_first_copy_of_an_import(compose, shop, progress, is_refused):
+def test_up_is_refused_while_an_import_has_made_only_a_first_copy_of_the_data(
+    compose, shop, progress, is_refused
+):
     with shop.cluster.app() as app:
         store = RecordStore(app.client, "engine")
         store.record = ImportRecord(project="shop", places={DataPlace("n1", "shop_data")})
@@ -78,7 +80,7 @@ def test_only_services_that_the_files_lack_are_orphans(compose, shop):
     assert shop.take_events() == ["stop old"]
 
 
-def test_the_file_for_the_cluster_counts_in_a_plain_up(compose, shop):
+def test_up_reads_compose_swarmlet_yml_without_being_told_to(compose, shop):
     (shop.folder / "compose.swarmlet.yml").write_text("services: {web: {deploy: {replicas: 3}}}")
     compose("up -d")
     assert shop.spec("web")["Mode"] == {"Replicated": {"Replicas": 3}}

@@ -113,7 +113,9 @@ def test_an_image_is_built_for_the_nodes_processors(builder, deploy, laptop, con
     assert platform_options(builder) == options
 
 
-def test_nodes_with_two_kinds_of_processors_get_that_of_the_laptop(make_cluster, monkeypatch):
+def test_an_image_is_built_for_the_laptops_processor_if_the_nodes_have_two_kinds(
+    make_cluster, monkeypatch
+):
     cluster = make_cluster(spare=1)
     cluster.machines["n2"].engine.settings["Architecture"] = "arm64"
     wait(cluster.world.operator.join, cluster.machines["n2"], "Worker")
@@ -141,7 +143,9 @@ UNNAMED = {
 }
 
 
-def test_without_the_option_a_service_without_an_image_gets_only_its_stacks_build(shop, builder):
+def test_without_build_a_service_that_names_no_image_runs_only_one_built_for_its_stack(
+    shop, builder
+):
     def push(stack):
         return wait(push_to_store, shop.cluster.machines["n1"], "shop_web", built_for=stack)
 

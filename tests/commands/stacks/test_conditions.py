@@ -72,7 +72,7 @@ def test_a_dependency_that_is_not_required_may_fail(shop, up, db):
     assert shop.take_starts() == ["db", "web"]
 
 
-def test_an_older_manager_gets_no_service(shop, up):
+def test_as_compose_is_refused_by_an_older_manager_before_any_service_is_created(shop, up):
     shop.claim_version("0.4.0")
     assert "older release" in up("serving", status=1).err
     assert shop.services() == []
@@ -85,7 +85,9 @@ def test_no_service_waits_for_the_condition_of_another(shop, up):
 
 
 @pytest.mark.parametrize(("db", "runs"), [("ending", 2), ("failing", 2), ("unhealthy", 1)])
-def test_the_next_deployment_runs_only_what_has_ended(shop, up, db, runs):
+def test_the_next_deployment_starts_an_unchanged_service_again_only_if_it_has_ended(
+    shop, up, db, runs
+):
     up(db)
     assert ("runs again" if runs == 2 else "unchanged") in up(db).err
     assert shop.take_starts() == ["db"] * runs

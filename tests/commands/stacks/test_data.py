@@ -51,7 +51,11 @@ def test_each_kind_of_data_that_stays_is_named_once(make_cluster):
     assert sorted(shop.engine.volumes) == ["shop_data-aside-1", "shop_external"]
 
 
-def test_a_manager_of_an_older_release_is_not_asked_for_the_list(shop):
+def test_a_manager_of_an_older_release_is_not_asked_for_the_volumes_of_a_stack(shop):
+    route = "GET /swarmlet/stacks/shop/volumes"
     shop.claim_version("0.4.0")
     remove(shop)
-    assert not shop.cluster.sent("GET /swarmlet/stacks/shop/volumes")
+    assert not shop.cluster.sent(route)
+    shop.cluster.script("GET /version", None)
+    remove(shop)
+    assert shop.cluster.sent(route)

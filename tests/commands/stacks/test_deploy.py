@@ -54,7 +54,7 @@ services:
 
 
 @pytest.fixture
-def crowded(shop, slow_polls):
+def crowded(shop, rare_polls):
     shop.deploy(CROWDED.replace("replicas: 2", "replicas: 1") % "")
     shop.run("service scale -d shop_web=2")
 
@@ -505,7 +505,9 @@ volumes: {rows: {}}
 """
 
 
-def test_a_schedule_without_a_place_is_told_before_any_service_is_changed(make_cluster):
+def test_a_backup_schedule_without_a_repository_is_refused_before_any_service_is_changed(
+    make_cluster,
+):
     shop = Shop(make_cluster(uses="backups"))
     with shop.unchanged():
         refused = shop.deploy(SCHEDULED, status=8)

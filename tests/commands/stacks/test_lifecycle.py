@@ -64,7 +64,7 @@ def test_names_are_checked_before_anything_stops(shop):
     assert shop.run(f"stop {shop.service('web')['ID'][:12]}").out == "shop_web\n"
 
 
-def test_sidecars_follow_and_alone_are_refused_before_any_change(shop):
+def test_a_sidecar_stops_and_starts_with_its_main_service_and_cannot_be_stopped_alone(shop):
     shop.run("service create --no-resolve-image --name log -l swarmlet.sidecar.of=shop_web app:1")
     assert "service stop shop_web" in shop.run("stop shop_worker log", 1).err
     assert not shop.cluster.world.view.stopped
@@ -98,7 +98,7 @@ def test_changes_leave_a_service_stopped_and_a_bad_one_fails_its_start(shop):
     shop.run("start shop_web")  # that rollback is no failure of this start
 
 
-def test_a_rollback_of_a_stopped_stack_returns_and_ends_with_the_start(shop):
+def test_a_rollback_of_a_stopped_stack_does_not_wait_and_completes_when_the_stack_starts(shop):
     shop.deploy(release(web="app:2"))
     shop.run("stop shop")
     assert "when its stopped services start" in shop.run("stack rollback shop").err
@@ -135,13 +135,13 @@ def test_a_failed_restart_leaves_the_later_services_alone(shop):
     assert shop.spec("worker") == worker
 
 
-def test_restart_does_not_push_an_undecided_version(shop):
+def test_restart_is_refused_while_an_update_is_paused(shop):
     shop.run("service update --no-resolve-image --image crashes:1 shop_worker", 9)
     with shop.unchanged():
         assert "shop_worker has a paused update" in shop.run("restart shop", 1).err
 
 
-def test_restart_takes_no_steps_and_is_refused_during_a_release(shop):
+def test_restart_skips_the_canary_steps_and_is_refused_during_a_canary_release(shop):
     shop.deploy(release(labels="swarmlet.update.steps: '50%:manual,100%'"))
     shop.take_events()
     assert "service shop_web: 1/1 converged" in shop.run("restart shop_web").err
@@ -192,7 +192,7 @@ def test_a_deployment_names_its_changes_and_those_by_hand_without_values(shop):
     assert "by hand" not in shop.deploy(release(web="app:3")).err
 
 
-def test_a_change_that_the_cluster_has_rolled_back_is_not_lost_again(shop):
+def test_a_deployment_does_not_warn_of_a_change_by_hand_that_was_already_rolled_back(shop):
     shop.run("service update --no-resolve-image --image crashes:1 shop_web", 9)
     assert "by hand" not in shop.deploy(release(web="app:2")).err
 
@@ -203,7 +203,7 @@ def test_a_deployment_warns_that_it_undoes_a_rollback(shop):
     assert "): changed: image app:2 → app:1" in shop.deploy(release(web="app:2")).err
 
 
-def test_a_deployment_fails_if_a_service_is_stopped_behind_it(shop):
+def test_a_deployment_fails_if_somebody_stops_one_of_its_services_meanwhile(shop):
     command = shop.start_deploying(release(migrate="serves:1"))
     [migration] = shop.cluster.until(lambda: shop.containers("migrate"))
     shop.run("stop shop_worker")
@@ -225,7 +225,7 @@ def test_logs_shows_services_and_stacks_together(shop):
     assert sources("logs --last 2 shop db") == ["db", "shop_web"]
 
 
-def test_stop_says_that_an_older_manager_cannot(cluster):
+def test_stop_asks_for_an_upgrade_if_the_manager_is_too_old_to_stop_services(cluster):
     ident = cluster.post("/services/create", service_spec("web", "serves:1"))["ID"]
     cluster.script(f"POST /swarmlet/services/{ident}/stop", (404, {"message": "page not found"}))
     result = cluster.run("stop", "web")

@@ -65,7 +65,7 @@ def test_removing_the_whole_site_opens_nothing(shop, line):
     assert "guarded" not in run(shop, line)
 
 
-def test_routes_of_services_outside_the_stack_count(shop):
+def test_a_guarded_path_that_a_service_outside_the_stack_would_open_gets_a_warning(shop):
     create = "service create -d --no-resolve-image --route"
     assert "/admin/x is no longer" in run(shop, f"{create} a.test/admin/x,port=1 app:1")
     run(shop, "service rm shop_web")

@@ -17,7 +17,7 @@ def is_compose(shop):
     return AS_COMPOSE_LABEL in shop.spec("web")["Labels"]
 
 
-def test_the_option_is_remembered_until_it_is_turned_off(shop):
+def test_as_compose_is_remembered_until_it_is_turned_off(shop):
     shop.deploy(WEB % "cpu_shares: 2", "--as-compose")
     again = shop.deploy(WEB % "cpu_shares: 2")
     assert "read with --as-compose, as last time" in again.err
@@ -28,7 +28,7 @@ def test_the_option_is_remembered_until_it_is_turned_off(shop):
 
 
 @pytest.mark.parametrize(("option", "env"), [("--as-compose", "V=own"), ("--no-as-compose", "V")])
-def test_an_included_file_passes_its_own_variables_on_with_the_option(shop, option, env):
+def test_an_included_file_passes_its_own_variables_on_only_with_as_compose(shop, option, env):
     included = shop.file.with_name("web")
     included.mkdir()
     (included / ".env").write_text("V=own\n")
@@ -37,13 +37,13 @@ def test_an_included_file_passes_its_own_variables_on_with_the_option(shop, opti
     assert shop.container("web")["Env"] == [env]
 
 
-def test_the_printed_file_changes_nothing_in_its_stack(shop):
+def test_deploying_the_output_of_stack_config_changes_nothing(shop):
     shop.deploy(WEB % "cpu_shares: 2, volumes: [/data]", "--as-compose")
     printed = shop.run("stack config --as-compose -c compose.yml shop")
     assert "service shop_web  unchanged" in shop.deploy(printed.out).err
 
 
-def test_a_rollback_across_the_option_says_so(shop):
+def test_a_rollback_to_a_version_without_as_compose_says_so_and_turns_it_off(shop):
     shop.deploy(WEB % "")
     shop.deploy(WEB % "", "--as-compose")
     undone = shop.run("stack rollback shop")
@@ -55,7 +55,9 @@ def test_a_rollback_across_the_option_says_so(shop):
 @pytest.mark.parametrize(
     ("first", "second"), [("--no-as-compose", "--as-compose"), ("--as-compose", "--no-as-compose")]
 )
-def test_the_other_meaning_does_not_take_a_running_service_from_its_data(shop, first, second):
+def test_switching_as_compose_is_refused_if_a_running_service_would_lose_its_data(
+    shop, first, second
+):
     text = WEB % "volumes: [/data]"
     shop.deploy(text, first)
     with shop.unchanged():
@@ -68,7 +70,7 @@ def test_the_other_meaning_does_not_take_a_running_service_from_its_data(shop, f
     assert is_compose(shop) == (second == "--as-compose")
 
 
-def test_a_named_volume_stays_when_the_option_is_turned_on(shop):
+def test_a_named_volume_stays_when_as_compose_is_turned_on(shop):
     text = WEB % "volumes: ['data:/data']" + "\nvolumes: {data: }"
     shop.deploy(text)
     shop.deploy(text, "--as-compose")
@@ -77,13 +79,13 @@ def test_a_named_volume_stays_when_the_option_is_turned_on(shop):
 
 
 @pytest.mark.parametrize("key", ["privileged: true", "pid: host", "devices: [/dev/fuse]"])
-def test_a_forbidden_privilege_is_refused_and_not_dropped(shop, key):
+def test_with_as_compose_a_forbidden_privilege_is_refused_and_not_dropped(shop, key):
     refused = shop.deploy(WEB % key, "--as-compose", status=1)
     assert "swarmlet update --allow-privileged" in refused.err
     assert shop.services() == []
 
 
-def test_the_option_is_recommended_only_for_a_new_stack_from_a_compose_file(shop):
+def test_as_compose_is_recommended_only_for_a_new_stack_from_a_compose_file(shop):
     text = WEB % "restart: always"
     assert ADVICE not in shop.deploy(text, "--dry-run", "--no-as-compose").err
     of_cluster = WEB % "restart: always, deploy: {mode: global}"
@@ -172,6 +174,6 @@ def test_a_one_shot_that_would_repeat_for_ever_ends_the_wait(shop):
     assert "deploy with --as-compose" in ended.err
 
 
-def test_a_service_that_asks_for_restarts_gets_its_whole_time(shop):
+def test_a_service_that_ends_and_has_restart_always_is_waited_for_until_the_timeout(shop):
     text = "services: {web: {image: 'completes:1', restart: always}}"
     assert "for ever" not in shop.deploy(text, "--timeout=40s", status=9).err

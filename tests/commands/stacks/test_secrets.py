@@ -165,7 +165,7 @@ def test_external_secret_must_exist(shop):
     assert shop.container("web")["Secrets"][0]["SecretID"] == shop.cluster.get("/secrets/key")["ID"]
 
 
-def test_what_is_data_is_remembered_until_the_volumes_are_removed(shop):
+def test_a_stack_remembers_which_mounted_folders_are_data_until_its_volumes_are_removed(shop):
     def deploy(*options, status=0):
         text = "services: {web: {image: 'app:1', volumes: [./data:/data]}}"
         return shop.deploy(text, "--as-compose", *options, status=status).err

@@ -103,7 +103,7 @@ def test_a_command_that_gives_up_records_the_service_that_it_waited_for(shop):
     assert shop.history()[0]["FailedService"] == "shop_migrate"
 
 
-@pytest.mark.usefixtures("slow_polls")
+@pytest.mark.usefixtures("rare_polls")
 def test_slow_dependency_is_not_mistaken_for_a_disconnected_client(shop):
     failed = shop.deploy(
         release(migrate="serves:1", worker="app:2"), "--atomic", "--timeout=2m", status=9
@@ -127,7 +127,7 @@ def test_interrupt_before_all_services_are_sent_rolls_back_an_atomic_deployment(
     shop.cluster.until(lambda: shop.running_images("worker") == ["app:1"], within=20)
 
 
-@pytest.mark.usefixtures("slow_polls")
+@pytest.mark.usefixtures("rare_polls")
 def test_default_deploy_timeout_does_not_abort_a_long_canary_release(shop):
     labels = "swarmlet.update.steps: '50%:1h,100%'"
     left = shop.deploy(release(web="app:2", labels=labels), "--atomic", status=9)

@@ -334,8 +334,10 @@ class Checks:
         if old and new and old != new:
             (begin, end), (_, old_end) = _validity(new), _validity(old)
             clocks = [other.wall_clock() for other in self.world.machines.values()]
-            # Two clocks that are behind by the same time look like the right time.
-            is_agreed = sum(abs(clock - begin) < 3 * TOLERANCE for clock in clocks) > 1
+            # Two clocks that are behind by the same time look like the right time, and so does
+            # the clock of a cluster's only machine.
+            agreeing = sum(abs(clock - begin) < 3 * TOLERANCE for clock in clocks)
+            is_agreed = agreeing >= min(2, len(clocks))
             is_damaged = end < self.world.true_time() < old_end and not is_agreed
             self.require(not is_damaged, 3, f"{machine} has put an expired certificate in place")
 

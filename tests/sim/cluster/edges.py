@@ -96,6 +96,12 @@ def _sync(descriptor: int, *, names: bool) -> None:
         process.machine.disk.sync(descriptor, names=names, is_alive=lambda: process.is_alive)
 
 
+def _chown_unless_daemon(chown, *arguments) -> None:
+    """A real daemon is root. A simulated one would fail if an ordinary user runs the tests."""
+    if not is_daemon():
+        chown(*arguments)
+
+
 def _in_memory(directory: Path) -> Path:
     machine = here()
     if machine.name == "n2":  # it has no room there either
@@ -191,7 +197,8 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         # The disk.
         (os, "fsync", partial(_sync, names=True)),
         (os, "fdatasync", partial(_sync, names=False)),
-        (os, "fchown", lambda *_: None),  # a daemon is root, and a test need not be
+        (os, "fchown", partial(_chown_unless_daemon, os.fchown)),
+        (os, "lchown", partial(_chown_unless_daemon, os.lchown)),
         (fallback, "mirror", _in_memory),
         (fallback, "_copy_of", _copy_in_memory),
         (disk, "FIRST_GROWTH", 4096),

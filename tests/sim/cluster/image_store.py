@@ -107,7 +107,7 @@ async def _find_endpoints(server: str, _engine_info) -> list[RegistryAddress]:
 
 
 async def _in_greenlet(work):
-    """Run work that calls back into the event loop, which one in place of a thread cannot do."""
+    """Run a thread's work so that it can call into the event loop; ``run_in_place`` cannot."""
     try:
         return await run_blocking(work)
     except OSError as error:

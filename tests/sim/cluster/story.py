@@ -13,6 +13,7 @@ import pytest
 import trio
 from swarmlet.consensus.interface import RaftSettings
 
+from tests.cases import few_of
 from tests.sim.cluster.ablations import ABLATIONS
 from tests.sim.cluster.archivist import Archivist
 from tests.sim.cluster.groups import GroupUser
@@ -144,13 +145,14 @@ def story(*, breaks: dict[str, int] | None = None, reaches: tuple[str, ...] = ()
     The managers come first, and ``n1`` leads.
     The story must keep the promises of docs/design/simulation.md, and reach the ``RARE_STATES``
     named in ``reaches``. ``breaks`` maps safety guards of ablations.py to promise numbers: the
-    story runs again with each guard disabled, and must then break that promise.
+    release tier runs the story again with each guard disabled, and it must then break that promise.
     ``cluster`` has the options of :class:`StoryWorld` and :func:`simulate`.
     """
     promises = breaks or {}
+    guards = few_of(["", *promises], always=[""])
 
     def make_test(script):
-        @pytest.mark.parametrize("guard", ["", *promises], ids=lambda g: g or "all-guards")
+        @pytest.mark.parametrize("guard", guards, ids=lambda g: g or "all-guards")
         def test(guard):
             for seed in SEEDS:
                 without = ABLATIONS[guard] if guard else ()

@@ -1,1 +1,1 @@
-"""What only commands look at on a machine. Stories and seeds save the time, and have no host."""
+"""A machine's operating system, for tests of commands. Stories and seeds run faster without it."""

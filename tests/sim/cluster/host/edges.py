@@ -27,7 +27,7 @@ from tests.sim.cluster.laptop.connection import os_error
 from tests.sim.cluster.machine import PROCESS
 from tests.sim.cluster.network import Listener
 
-#: What machines without a host have replaced.
+#: The daemon's real checks of its network, which ``simulated_edges`` has replaced by empty ones.
 _REAL_CHECKS = [
     (NetworkManager, "check", NetworkManager.check),
     (network_probe.NetworkChecker, "_ping", network_probe.NetworkChecker._ping),

@@ -10,7 +10,7 @@ GIB = 1 << 30
 
 
 class Host:
-    """It begins without any fault."""
+    """An operating system that has no fault until a test gives it one."""
 
     def __init__(self, machine) -> None:
         #: What the probes of ``doctor`` find. The daemon adds what it knows itself.

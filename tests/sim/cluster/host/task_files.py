@@ -15,13 +15,8 @@ async def _work_in_plain_folder(_mounts, task, work):
     return await run_in_place(work, folder)
 
 
-def _unless_daemon(function, *arguments) -> None:
-    if not is_daemon():
-        function(*arguments)
-
-
 def _readable_for_daemon(fchmod, descriptor: int, mode: int) -> None:
-    """Root reads a file of any mode, and a task's archives have one that lets nobody else."""
+    """Add the owner's right to read: a task's archives have a mode that only root can read."""
     fchmod(descriptor, mode | stat.S_IRUSR if is_daemon() else mode)
 
 
@@ -29,6 +24,4 @@ REPLACEMENTS = [
     (os, "fchmod", partial(_readable_for_daemon, os.fchmod)),
     (mounts.TaskMounts, "_work_in_folder", _work_in_plain_folder),
     (mounts, "_bind_subpath", lambda *_: None),
-    (os, "fchown", partial(_unless_daemon, os.fchown)),
-    (os, "lchown", partial(_unless_daemon, os.lchown)),
 ]

@@ -4,6 +4,7 @@ Such code runs in a greenlet, and takes turns with a task of trio that does its 
 threads, the kernel would choose the order of events, and a seed could not be repeated.
 """
 
+from contextlib import nullcontext
 from contextvars import ContextVar, copy_context
 from functools import partial
 
@@ -19,12 +20,24 @@ def wait(function, *arguments, **options):
     return EVENT_LOOP.get().switch(partial(function, *arguments, **options)).unwrap()
 
 
-async def run_blocking(function):
-    """Call a function that uses :func:`wait`, and do its waiting."""
-    thread = greenlet(function)
+async def run_blocking(function, *, outcome_of=outcome.acapture, each_turn=nullcontext):
+    """Call a function that uses :func:`wait`, and do its waiting with ``outcome_of``.
+
+    From one wait to the next, it runs within ``each_turn()``. If ``outcome_of`` raises, the
+    function is unwound.
+    """
+    thread = greenlet(lambda _: function())
     thread.gr_context = copy_context()
     thread.gr_context.run(EVENT_LOOP.set, getcurrent())
-    call_or_result = thread.switch()
-    while not thread.dead:
-        call_or_result = thread.switch(await outcome.acapture(call_or_result))
-    return call_or_result
+    answer = None
+    try:
+        while True:
+            with each_turn():
+                call_or_result = thread.switch(answer)
+            if thread.dead:
+                return call_or_result
+            answer = await outcome_of(call_or_result)
+    finally:
+        while thread:  # its handlers may try to wait again
+            with each_turn():
+                thread.throw()

@@ -3,7 +3,7 @@
 import io
 import os
 import sys
-from contextlib import chdir, contextmanager, suppress
+from contextlib import chdir, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
@@ -13,12 +13,11 @@ from typing import NamedTuple
 import click.globals
 import outcome
 import trio
-from greenlet import getcurrent, greenlet
 from swarmlet.cli import main
 from swarmlet.cli.app import App
 
 from tests.fakes.api_server import Request
-from tests.sim.cluster.laptop.blocking import EVENT_LOOP, wait
+from tests.sim.cluster.laptop.blocking import run_blocking, wait
 from tests.sim.cluster.replacing import replaced
 
 #: The command that the running code belongs to.
@@ -34,10 +33,6 @@ class Result(NamedTuple):
     status: int
     out: str
     err: str
-
-
-class _Ended(BaseException):
-    """Unwinds a thread of a process that has ended. It can send and print nothing any more."""
 
 
 class _Output(io.BytesIO):
@@ -177,30 +172,23 @@ class Command:
             connection.shutdown()
 
     async def _run_thread(self, function, outcome_of) -> None:
-        """Run a blocking function from one ``wait`` to the next, and do its waiting."""
-        event_loop = getcurrent()
-
-        def begin(_) -> None:
+        def begin() -> None:
             COMMAND.set(self)
-            EVENT_LOOP.set(event_loop)
-            with suppress(_Ended):
-                function()
+            function()
 
-        thread = greenlet(begin)
-        answer = None
+        async def outcome_once_awake(call):
+            answer = await outcome_of(call)
+            await self._until_awake()
+            return answer
+
+        await self._until_awake()
+        await run_blocking(begin, outcome_of=outcome_once_awake, each_turn=self._as_own_process)
+
+    async def _until_awake(self) -> None:
         try:
-            while True:
-                await self._awake.wait()
-                with self._as_own_process():
-                    call = thread.switch(answer)
-                if thread.dead:
-                    return
-                answer = await outcome_of(call)
+            await self._awake.wait()
         except trio.Cancelled:
-            self.kill()
-            while thread:  # its handlers may try to wait again
-                with self._as_own_process():
-                    thread.throw(_Ended)
+            self.kill()  # before its threads are unwound, or their handlers could still print
             raise
 
     async def _interruptibly(self, call):
