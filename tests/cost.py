@@ -52,8 +52,8 @@ def pytest_terminal_summary(terminalreporter):
 
 
 def _function_of(report):
-    """The name of the test, without its parameters and xdist's group."""
-    return report.nodeid.partition("[")[0].partition("@")[0]
+    """The name of the test, without its parameters."""
+    return report.nodeid.partition("[")[0]
 
 
 def _list_dearest(terminal, what, reports, name_of):

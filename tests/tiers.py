@@ -3,6 +3,7 @@
 scripts/test chooses with ``--tier``. Without that option, pytest runs whatever it is given.
 """
 
+from functools import cache
 from pathlib import Path
 
 from tests.skips import describe_skips
@@ -30,7 +31,9 @@ def tier_of(item) -> str:
     """Return the one tier that a test is in."""
     if item.get_closest_marker("release"):
         return "release"
-    if item.get_closest_marker("real") or _is_in(item.path, REAL_FOLDERS):
+    is_real = item.get_closest_marker("real") or _is_in(item.path, REAL_FOLDERS)
+    # --real does not collect a module that only imports its marks, so no tier would run its tests.
+    if is_real and _may_have_real_tests(item.path):
         return "real"
     return "first"
 
@@ -53,10 +56,23 @@ def pytest_addoption(parser):
 
 
 def pytest_ignore_collect(collection_path, config):
-    """Spare each process the import of folders in which no test can be chosen."""
-    if config.option.tier in {"quick", "first"} and _is_in(collection_path, REAL_FOLDERS):
+    """Spare each process the import of modules in which no test can be chosen."""
+    choice = config.option.tier
+    if choice in {"quick", "first"} and _is_in(collection_path, REAL_FOLDERS):
+        return True
+    if not collection_path.match("test_*.py"):
+        return None
+    if choice == "quick" and not _is_in(collection_path, QUICK_FOLDERS):
+        return True
+    if choice == "real" and not _may_have_real_tests(collection_path):
         return True
     return None
+
+
+@cache
+def _may_have_real_tests(module: Path) -> bool:
+    text = module.read_text(encoding="utf-8")
+    return _is_in(module, REAL_FOLDERS) or "needs(" in text or "mark.real" in text
 
 
 def pytest_collection_modifyitems(config, items):

@@ -57,7 +57,7 @@ def test_enable_takes_the_file_with_its_ca_and_prints_only_the_password_as_data(
     assert f"volume data: backed up as {last_backup(cluster)}" in result.err
 
 
-def test_enable_leaves_a_doubtful_password_to_a_look_at_the_place(cli, cluster, env_file):
+def test_enable_refuses_an_ambiguous_password_that_no_existing_backups_need(cli, cluster, env_file):
     env_file.write_text(f"export RESTIC_PASSWORD=s3$cret # mine\n{KEYS}")
     assert "backup.env: line 1" in cli(*ENABLE).err, "the place has no backups that need it"
     assert settings(cluster) is None
@@ -72,7 +72,7 @@ def test_enable_takes_no_keys_from_the_environment(cli, cluster):
     assert cluster.sent(f"POST {PATH}/enable")[0].body["Secret"] == ""
 
 
-def test_a_new_schedule_pauses_no_tasks_unless_a_first_backup_is_missing(cluster, store):
+def test_a_new_schedule_starts_no_backup_unless_a_volume_has_none_yet(cluster, store):
     first = last_backup(cluster)
     assert "backed up as" not in cluster.ok(*ENABLE, "--schedule", "@hourly").err
     assert (settings(cluster).schedule, last_backup(cluster)) == ("@hourly", first)
@@ -101,7 +101,7 @@ def test_now_makes_a_new_backup_and_names_it(cluster, store):
     result = cluster.ok("backup", "now")
     assert f"volume data: backed up as {last_backup(cluster)}" in result.err
     assert last_backup(cluster) != first
-    assert not cluster.sent("POST /swarmlet/volumes/data/backup"), "that is the leader's"
+    assert not cluster.sent("POST /swarmlet/volumes/data/backup"), "the leader starts it"
 
 
 def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster, store):
@@ -114,7 +114,7 @@ def test_now_fails_if_one_volume_does_and_names_what_no_backup_has(cli, cluster,
         assert text in result.err
 
 
-def test_now_takes_no_earlier_backup_for_one_that_was_cancelled(cluster, store):
+def test_now_fails_if_its_backup_is_cancelled_although_an_earlier_one_exists(cluster, store):
     cluster.world.volumes.restic.is_silent = True
     command = cluster.start("backup", "now")
     cluster.sleep(2)
@@ -178,7 +178,7 @@ def test_check_fails_if_no_node_can_check_a_repository(make_cluster):
         "cp --backup latest data:/writes writes",
     ],
 )
-def test_whoever_reads_past_a_lost_latest_backup_is_warned_and_raises_the_alarm(
+def test_a_command_that_finds_the_latest_backup_lost_warns_and_status_then_lists_the_loss(
     cluster, store, line
 ):
     cluster.ok("volume", "backup", "data")

@@ -4,9 +4,7 @@ import json
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-)
+from tests.commands.service.helpers import create
 from tests.sim.cluster.users import service_spec
 
 #: Colour, erasure, clipboard, link, 8-bit CSI, return, backspace, right-to-left, rich's markup.

@@ -6,11 +6,7 @@ import click
 import pytest
 from swarmlet.cli.common.options import ObjectNameType
 
-from tests.commands.service.helpers import (
-    create,
-    deploy,
-    start,
-)
+from tests.commands.service.helpers import create, deploy, start
 from tests.fakes.command_tree import LISTS, OF, command, paths
 from tests.sim.cluster.image_store import push_to_store
 from tests.sim.cluster.laptop.blocking import wait

@@ -4,13 +4,8 @@ import re
 
 from swarmlet.model.access.roles import Caller, ClientRole
 
-from tests.commands.service.helpers import (
-    create,
-    lose_quorum,
-    run,
-    skip_time,
-    start,
-)
+from tests.commands.outages import lose_quorum
+from tests.commands.service.helpers import create, run, skip_time, start
 
 
 def require_error(result, message, code, status):

@@ -7,11 +7,7 @@ import pytest
 from swarmlet.cli.tree import entry_at
 from swarmlet.cli.ways import WAYS
 
-from tests.commands.service.helpers import (
-    create,
-    run,
-    update,
-)
+from tests.commands.service.helpers import create, run, update
 from tests.fakes.command_tree import command
 
 VALUES = {
@@ -92,7 +88,7 @@ def key_of(way) -> str:
 
 
 @pytest.mark.parametrize("way", [way for way in OURS if key_of(way) in WRITTEN], ids=key_of)
-def test_each_way_that_changes_a_spec_does_its_job(cluster, way):
+def test_each_suggested_command_that_changes_a_spec_sends_that_change(cluster, way):
     """The service has something of each kind that a way removes."""
     cluster.world.registry.push("shop:2")
     network = cluster.ok("network", "create", "back").out.strip()
@@ -113,20 +109,20 @@ def test_each_way_that_changes_a_spec_does_its_job(cluster, way):
 
 
 @pytest.mark.parametrize("way", [way for way in OURS if key_of(way) not in WRITTEN], ids=key_of)
-def test_the_help_of_each_other_way_promises_its_job(way):
+def test_the_help_of_each_other_suggested_command_describes_what_it_is_suggested_for(way):
     path, options = path_and_options(way.command)
     texts = [param.help for param in command(path).params if set(param.opts) & set(options)]
     assert PROMISED[key_of(way)] in " ".join(" ".join([command(path).help, *texts]).split())
 
 
-def test_the_tasks_of_one_node_lead_to_those_of_all(cluster):
+def test_node_ps_without_a_name_suggests_task_ls_on_a_terminal(cluster):
     hint = "swarmlet task ls"
     assert hint in cluster.ok("node", "ps", terminal=True).err
     assert hint not in cluster.ok("node", "ps").err
     assert hint not in cluster.ok("node", "ps", "n1", terminal=True).err
 
 
-def test_the_commands_for_images_lead_to_newer_ones(cli):
+def test_the_image_commands_suggest_stack_deploy_diff_for_finding_newer_images(cli):
     for line in ("image --help", "image ls --help", "image ls", "image newer"):
         done = cli(*line.split())
         assert re.search(r"stack\s+deploy[^.]*--diff", done.out + done.err), line

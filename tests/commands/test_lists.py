@@ -4,13 +4,7 @@ import json
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    run,
-    skip_time,
-    start,
-    tasks,
-)
+from tests.commands.service.helpers import create, run, skip_time, start, tasks
 from tests.sim.cluster.users import service_spec
 
 

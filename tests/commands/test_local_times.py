@@ -4,12 +4,8 @@ import re
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    run,
-    start,
-)
-from tests.commands.time_zone import time_zone
+from tests.commands.service.helpers import create, run, start
+from tests.commands.zones import time_zone
 
 
 @pytest.fixture(autouse=True)
@@ -29,7 +25,7 @@ def require_times(cluster, line, for_programs):
     assert re.search(for_programs, run(cluster, f"{line} --format json").out)
 
 
-def test_only_people_get_local_times_for_jobs(cluster):
+def test_jobs_have_local_times_in_tables_but_not_in_json(cluster):
     schedule = "--schedule '5 1 * * *' --schedule-zone Europe/Berlin"
     create(cluster, f"--mode replicated-job {schedule}", name="dump", image="completes:1")
     cluster.ok("job", "run", "dump")
@@ -37,14 +33,14 @@ def test_only_people_get_local_times_for_jobs(cluster):
     require_times(cluster, "job history dump", IN_BERLIN)
 
 
-def test_only_people_get_local_times_for_backups(cluster, tmp_path):
+def test_backups_have_local_times_in_tables_but_not_in_json(cluster, tmp_path):
     cluster.ok("secret", "create", "backup", "-", stdin="RESTIC_PASSWORD=x")
     start(cluster, f"--mount src=data,dst=/data --backup-to {tmp_path} --backup-secret backup")
     cluster.ok("volume", "backup", "data")
     require_times(cluster, "volume backups data", IN_UTC)
 
 
-def test_only_people_get_local_times_for_problems(make_cluster):
+def test_problems_have_local_times_in_text_but_not_in_json(make_cluster):
     cluster = make_cluster(workers=1)
     cluster.ok("node", "update", "--availability", "pause", "n1")
     start(cluster, "--mount src=data,dst=/data --volume-copies 2", image="writes:1")

@@ -4,13 +4,7 @@ import re
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    start,
-    tasks,
-    update,
-    why,
-)
+from tests.commands.service.helpers import create, start, tasks, update, why
 
 
 @pytest.fixture
@@ -67,7 +61,7 @@ def test_a_search_shows_the_last_matching_lines_of_a_stack_up_to_a_time(cluster,
     assert (result.status, result.out) == (0, "web.1@n1 | A&B 2\n")
 
 
-def test_the_lines_of_a_node_that_is_down_are_missed_on_stderr_and_fail_the_command(make_cluster):
+def test_logs_fails_and_names_a_node_that_is_down_on_stderr(make_cluster):
     cluster = make_cluster(workers=1)
     start(cluster, "--constraint node.role==worker")
     cluster.machines["n2"].power_off()

@@ -5,9 +5,7 @@ import re
 import pytest
 from swarmlet.cli.errors import DidNotConverge
 
-from tests.commands.service.helpers import (
-    start,
-)
+from tests.commands.service.helpers import start
 
 
 @pytest.fixture

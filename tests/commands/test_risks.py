@@ -22,7 +22,7 @@ def labels_of(cluster):
     return cluster.get("/swarm")["Spec"]["Labels"]
 
 
-def test_risks_leave_the_output_and_the_exit_status_that_scripts_read(make_cluster):
+def test_risks_change_neither_stdout_nor_the_exit_status(make_cluster):
     cluster = make_cluster(workers=1)
     cluster.create(service_spec("web", "serves:1", 0))
     cluster.ok("status", "--accept", "no-receiver")
@@ -39,7 +39,7 @@ def test_risks_leave_the_output_and_the_exit_status_that_scripts_read(make_clust
     assert "risk" not in done.out
 
 
-def test_there_are_at_most_three_lines_and_the_last_leads_to_the_rest(cluster, cli):
+def test_status_shows_at_most_three_risks_and_names_the_command_for_the_rest(cluster, cli):
     add_database(cluster)
     folder = {"Type": "bind", "Source": "/srv/files", "Target": "/files"}
     cluster.create(service_spec("web", "serves:1", container={"Mounts": [folder]}))
@@ -51,14 +51,14 @@ def test_there_are_at_most_three_lines_and_the_last_leads_to_the_rest(cluster, c
     assert cli("status").err.endswith("--accept unmanaged-data\n")
 
 
-def test_a_caller_who_may_not_accept_is_not_told_to(cluster, cli):
+def test_a_caller_who_may_not_accept_risks_gets_no_advice_to_accept_them(cluster, cli):
     add_database(cluster)
     done = cli("status", caller=Caller(role=ClientRole.DEPLOYER, name="ci", stacks=("shop",)))
     assert "on one disk only" in done.err
     assert "; or:" not in done.err
 
 
-def test_risks_that_cannot_be_fetched_are_not_passed_over_and_fail_nothing(cluster, cli):
+def test_status_warns_but_succeeds_if_the_risks_cannot_be_fetched(cluster, cli):
     cluster.script("GET /swarmlet/risks", (503, {"message": "not now", "code": "unavailable"}))
     assert cli("status") == (0, "No problems.\n", "warning: the risks were not checked: not now\n")
     older = {"Components": [{"Name": "swarmlet", "Version": "0.4.0"}]}
@@ -66,7 +66,7 @@ def test_risks_that_cannot_be_fetched_are_not_passed_over_and_fail_nothing(clust
     assert cli("status") == (0, "No problems.\n", "")
 
 
-def test_no_risk_distracts_from_a_lost_quorum(make_cluster):
+def test_status_shows_no_risks_while_the_quorum_is_lost(make_cluster):
     cluster = make_cluster(managers=2)
     cluster.create(service_spec("web", "serves:1"))
     assert "risk" in cluster.run("status").err
@@ -91,7 +91,7 @@ def test_accepting_adds_to_what_somebody_accepts_meanwhile_and_can_be_undone(clu
     assert labels_of(cluster)["other"] == "kept"
 
 
-def test_a_mistake_accepts_nothing(cli, cluster):
+def test_an_unknown_risk_or_contradicting_options_accept_no_risk(cli, cluster):
     for words, text in [("backup", "no-backup"), ("one-disk --unaccept one-disk", "both")]:
         done = cli("status", "--accept", *words.split())
         assert (done.status, text in done.err, LABEL in labels_of(cluster)) == (2, True, False)

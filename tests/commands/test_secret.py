@@ -2,11 +2,7 @@
 
 import pytest
 
-from tests.commands.service.helpers import (
-    container_spec,
-    create,
-    update,
-)
+from tests.commands.service.helpers import container_spec, create, update
 
 
 def store(cluster, noun, name, data="x"):

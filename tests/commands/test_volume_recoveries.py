@@ -80,7 +80,9 @@ def test_a_restore_takes_the_last_backup_by_a_time_and_names_it(cluster):
         assert files_of(cluster) == {"file": name}, text
 
 
-def test_a_day_does_not_quietly_mean_the_backup_of_a_volume_that_started_empty(cluster, cli):
+def test_a_restore_by_day_of_a_recreated_volume_names_the_backup_of_the_earlier_volume(
+    cluster, cli
+):
     earlier = back_up(cluster, {"file": "old"})
     cluster.ok("service", "rm", "shop_web")
     cluster.until(lambda: not cluster.machines["n1"].engine.containers)
@@ -138,7 +140,9 @@ def test_a_file_is_found_by_its_path_in_a_service_or_in_a_volume(cluster, tmp_pa
         assert (tmp_path / "a").read_text() == text, source
 
 
-def test_a_whole_volume_gets_the_name_by_which_it_was_asked_for(cluster, tmp_path):
+def test_a_copy_of_a_whole_volume_is_named_after_the_path_or_volume_in_the_command(
+    cluster, tmp_path
+):
     back_up(cluster, {"a": "old"})
     files = {"shop_web:/srv": "srv/a", "shop_web:/srv/.": "a", "shop_data:/": "shop_data/a"}
     for source, file in files.items():
@@ -175,7 +179,7 @@ def test_a_restore_into_another_volume_asks_about_that_one(cluster, cli):
     assert held == {"shop_data": {"file": "spoiled"}, "staging_data": {"file": "saved"}}
 
 
-def test_a_manager_that_would_overlook_into_gets_no_request(cluster, cli):
+def test_a_restore_is_not_sent_to_an_older_manager_that_would_ignore_the_option_into(cluster, cli):
     cluster.script("GET /swarmlet/volume-protection", (404, {"message": "page not found"}))
     assert cli(*RESTORE, "--into", "staging_data", "shop_data").status == 1
     assert not cluster.sent(f"POST {DATA}/restore")
@@ -184,7 +188,9 @@ def test_a_manager_that_would_overlook_into_gets_no_request(cluster, cli):
 # --- --upload -------------------------------------------------------------------------------------
 
 
-def test_a_folder_or_an_archive_gives_its_contents_and_another_file_itself(cluster, tmp_path):
+def test_an_upload_restores_the_contents_of_a_folder_or_archive_and_any_other_file_as_it_is(
+    cluster, tmp_path
+):
     (tmp_path / "folder").mkdir()
     (tmp_path / "folder/.a").write_text("one")
     with tarfile.open(tmp_path / "b.TAR", "w") as archive:

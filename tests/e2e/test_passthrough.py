@@ -17,8 +17,8 @@ def cluster(make_shared_playground):
         playground = make_shared_playground(managers=1, workers=1)
         with diagnosed(playground):
             cluster = Cluster(playground)
-        cluster.use_patient_timers()
-        yield cluster
+            cluster.use_patient_timers()
+            yield cluster
 
 
 def test_docker_run_passes_output_and_exit_status_through(cluster):

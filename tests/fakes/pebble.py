@@ -3,20 +3,17 @@
 import json
 import os
 import re
-import shutil
 import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-import pytest
 import trustme
 
 from tests.needs import find_program
 
 KNOT = find_program("knotd")
-needs_pebble = pytest.mark.skipif(not shutil.which("pebble"), reason="needs pebble")
 
 
 @dataclass

@@ -151,7 +151,7 @@ def test_whoami_shows_the_limit_the_expiry_and_the_last_use(cluster):
     assert certificate.startswith("this certificate expires 2030-01-31, last used 2030-01-03")
 
 
-def test_remote_access_is_not_called_off_if_an_older_manager_cannot_tell(cluster):
+def test_client_create_does_not_say_that_remote_access_is_off_if_a_manager_cannot_tell(cluster):
     assert "remote access is off" in cluster.ok("client", "create", "a", "--out=a").err
     cluster.script("GET /swarmlet/daemon-ports", (404, {"message": "page not found"}))
     assert "remote access is off" not in cluster.ok("client", "create", "b", "--out=b").err

@@ -2,11 +2,7 @@
 
 from swarmlet.cli.tree import COMPLETING
 
-from tests.commands.service.helpers import (
-    create,
-    deploy,
-    skip_time,
-)
+from tests.commands.service.helpers import create, deploy, skip_time
 
 
 def press_tab(cluster, line):

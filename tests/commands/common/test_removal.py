@@ -2,9 +2,7 @@
 
 import pytest
 
-from tests.commands.service.helpers import (
-    run,
-)
+from tests.commands.service.helpers import run
 
 
 def remove_in_three_ways(cluster, noun, ids):

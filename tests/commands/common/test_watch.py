@@ -4,10 +4,7 @@ import json
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    start,
-)
+from tests.commands.service.helpers import create, start
 from tests.sim.cluster.laptop.blocking import wait
 
 

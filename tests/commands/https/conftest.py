@@ -1,10 +1,3 @@
 """A cluster on which the stack ``shop`` is not deployed yet."""
 
-import pytest
-
-from tests.commands.stacks.shop import Shop
-
-
-@pytest.fixture
-def shop(cluster):
-    return Shop(cluster)
+from tests.commands.stacks.conftest import shop  # noqa: F401 - a fixture

@@ -48,7 +48,7 @@ def lego(monkeypatch):
     return verdicts
 
 
-def test_domains_of_a_repeated_option_are_all_kept_also_by_a_manager_that_checks_none(shop):
+def test_a_repeated_acme_dns_option_keeps_all_domains_also_with_an_older_manager(shop):
     shop.claim_version("0.4.0")
     for name in "st":
         shop.run(f"secret create {name} -", stdin="TOKEN=1")

@@ -31,12 +31,12 @@ def labels_of(shop, key):
         ("--http-max-body=1M", "b.test stays as it is, c.test stays as it is"),
     ],
 )
-def test_an_option_names_the_routes_that_it_misses(shop, option, missed):
+def test_an_http_option_names_the_routes_that_it_does_not_change(shop, option, missed):
     result = shop.run(f"service update -d {option} web")
     assert f"route: {missed}; to reach all, add --http-all-routes" in result.err
 
 
-def test_create_names_the_open_route_and_not_its_other_port(shop):
+def test_create_warns_of_a_second_route_without_the_guard_but_not_of_its_different_port(shop):
     shop.run("service rm web")
     first = "--http-hosts a.test --http-port 2 --http-allow ::1"
     [warning] = shop.run(f"{CREATE} web {first} --route b.test,port=1 x").err.splitlines()

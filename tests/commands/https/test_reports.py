@@ -43,7 +43,7 @@ def test_service_list_and_details_show_the_url(shop):
         assert "https://a.test->8080" in shop.run(line).out
 
 
-def test_service_with_a_faulty_route_does_not_run_as_asked(make_cluster):
+def test_why_does_not_say_that_a_service_with_a_faulty_route_runs_as_asked(make_cluster):
     """A certificate that is still on its way is no fault."""
     cluster = make_cluster(uses="certificates")
     cluster.world.publisher.ca.reply = RemoteOrder()

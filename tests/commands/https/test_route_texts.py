@@ -26,7 +26,7 @@ def test_header_values_in_options_keep_their_commas(cluster, options):
     assert RESPONSE_HEADERS.parse(label) == {"x-a": ROBOTS, "x-b": "维护"}
 
 
-def test_an_admin_who_trusts_proxies_is_told_how_to_keep_their_headers_until_one_chooses(shop):
+def test_trusting_a_proxy_suggests_http_trusted_headers_until_that_option_is_set(shop):
     assert "--http-trusted-headers" in shop.run("update --http-trusted-proxies 192.0.2.1").err
     shop.run("update --http-trusted-headers none")
     assert "--http-trusted-headers" not in shop.run("update --http-trusted-proxies 192.0.2.2").err

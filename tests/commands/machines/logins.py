@@ -29,7 +29,7 @@ class Logins:
         self.copies: list[str] = []
         #: What a machine does when it is told to reboot.
         self.fates = defaultdict(lambda: "returns")
-        #: The machines at which logins end, where those are others of the same host name.
+        #: By a node's name: the wrong machine that a login to that name reaches.
         self.detours: dict[str, str] = {}
 
     def run(self, *words, **options):

@@ -22,7 +22,7 @@ NO_ROUTE = (404, {"message": "page not found"})
 
 @pytest.fixture(autouse=True)
 def traffic_check(monkeypatch):
-    """It sends real packets."""
+    """Replace the check that clients reach a new node, which would send real packets."""
     monkeypatch.setattr(TrafficCheck, "run", Mock(return_value=True))
     return TrafficCheck.run
 
@@ -51,7 +51,7 @@ def add_database(cluster, name, policy="move", **more):
     cluster.sleep(1.5)
 
 
-def topic(cluster, name, what):
+def node_route(cluster, name, what):
     return f"GET /swarmlet/nodes/{cluster.machines[name].node_id}/{what}"
 
 
@@ -200,7 +200,7 @@ def test_uninstall_shows_what_would_be_lost_and_asks_first(make_logins):
     for name, volume in (("n3", "old"), ("n3", "a" * 64), ("n2", "cache")):
         cluster.machines[name].engine.create_volume(volume, {})
     for answer in (None, NO_ROUTE):
-        cluster.script(topic(cluster, "n3", "reboot"), answer)
+        cluster.script(node_route(cluster, "n3", "reboot"), answer)
         result = logins.run("node", "rm", "--uninstall", "n3")
         assert (result.status, logins.steps) == (7, [])
         for text in ("the drain has copied it", "2 managers, of which none", "it: old (local)\n"):
@@ -222,7 +222,7 @@ def test_uninstall_does_not_wait_for_ever_for_a_volume_that_no_node_takes(
     cluster, logins = make_logins(workers=1)
     if is_older:
         waits = ["volume db: waiting for a node that suits"]
-        cluster.script(topic(cluster, "n2", "moving-volumes"), (200, waits))
+        cluster.script(node_route(cluster, "n2", "moving-volumes"), (200, waits))
     else:
         add_database(cluster, "n2")
         logins.before["drain n2"] = lambda: cluster.ok("node", "drain", "n1")
@@ -237,7 +237,7 @@ def test_forced_uninstall_waits_for_a_long_move_of_a_0_4_manager(make_logins, mo
     cluster, logins = make_logins(workers=1)
     stuck, copying = "volume db: waiting for a node", "volume big: move, node a: copying data"
     answers = [[], *[[stuck, copying]] * 20]
-    cluster.script(topic(cluster, "n2", "moving-volumes"), lambda _: (200, answers.pop()))
+    cluster.script(node_route(cluster, "n2", "moving-volumes"), lambda _: (200, answers.pop()))
     assert (logins.run(*UNINSTALL, "--force", "n2").status, answers) == (0, [])
 
 
@@ -250,7 +250,7 @@ def test_uninstall_names_no_interruption_that_ends_with_the_nodes_return(make_lo
     assert len(cluster.get("/swarmlet/nodes/n2/reboot")["Gaps"]) == 2
     of_0_4 = {"Interrupted": ["agent, until the node is back", "db, whenever it moves"]}
     for answer in (None, (200, of_0_4)):
-        cluster.script(topic(cluster, "n2", "reboot"), answer)
+        cluster.script(node_route(cluster, "n2", "reboot"), answer)
         lines = logins.run("node", "rm", "--uninstall", "n2").err.splitlines()
         gaps = [line for line in lines if "interrupts" in line]
         assert gaps == ["n2: interrupts db, whenever it moves"]

@@ -59,7 +59,9 @@ def test_a_dry_or_unconfirmed_reboot_prints_its_plan_and_changes_nothing(make_lo
         assert ({request.method for request in command.requests}, logins.steps) == ({"GET"}, [])
 
 
-def test_the_plan_of_a_continued_reboot_keeps_its_interruptions_and_never_says_none(make_logins):
+def test_a_resumed_reboot_lists_interrupted_services_but_never_says_that_there_are_none(
+    make_logins,
+):
     cluster, logins = make_logins(workers=1)
     assert logins.run(*WORKERS, "--run", "false").status
     goes_on = "n2: goes on where an earlier run stopped\n"
@@ -103,7 +105,9 @@ def test_reboot_stops_at_a_node_that_does_not_return_and_resumes_there(
     assert [state_of(cluster, name) for name in cluster.machines] == [("active", None)] * 4
 
 
-def test_an_interrupted_node_comes_first_and_one_that_was_done_long_ago_again(make_logins):
+def test_a_reboot_resumed_after_days_takes_the_unfinished_node_first_and_repeats_the_others(
+    make_logins,
+):
     cluster, logins = make_logins(workers=2)
     logins.kill_before("reboot n3")
     logins.run(*WORKERS)

@@ -18,10 +18,7 @@ from tests.commands.scenarios.nodes import (
     times_logged,
     wait_ready,
 )
-from tests.commands.scenarios.services import (
-    containers,
-    create,
-)
+from tests.commands.scenarios.services import containers, create
 
 
 @pytest.fixture
@@ -90,7 +87,7 @@ def test_a_locked_manager_leaves_only_by_force_and_removes_its_containers(cluste
     cluster.ok("init", on="n3")
 
 
-def test_the_keys_are_sealed_when_init_or_join_of_a_locked_cluster_returns(make_cluster):
+def test_with_autolock_a_managers_keys_are_encrypted_by_the_time_init_or_join_returns(make_cluster):
     cluster = make_cluster(managers=0, spare=2)
     result = cluster.ok("init", "--autolock")
     assert is_sealed(cluster, "n1")

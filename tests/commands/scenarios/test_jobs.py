@@ -10,12 +10,7 @@ from tests.commands.scenarios.nodes import (
     wait_new_leader,
     wait_ready,
 )
-from tests.commands.scenarios.services import (
-    containers,
-    create,
-    running,
-    tasks,
-)
+from tests.commands.scenarios.services import containers, create, running, tasks
 
 #: 29 February, if it is a Monday: in 2044.
 RARELY = ("--mode=replicated-job", "--schedule=0 0 * 2 mon#5")

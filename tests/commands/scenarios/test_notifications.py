@@ -7,12 +7,8 @@ from types import SimpleNamespace
 import pytest
 from swarmlet.features import http_client
 
-from tests.commands.scenarios.nodes import (
-    ask,
-)
-from tests.commands.scenarios.services import (
-    create,
-)
+from tests.commands.scenarios.nodes import ask
+from tests.commands.scenarios.services import create
 from tests.sim.cluster.edges import returning
 
 URL = "http://chat.test/s3cret"
@@ -40,7 +36,7 @@ def accepted(monkeypatch):
 def test_a_failing_service_is_reported_with_its_reason_and_no_url_is_shown(accepted, make_cluster):
     def problems() -> list[dict]:
         messages = map(json.loads, accepted[URL])
-        return [p for message in messages for p in message["Problems"] if p["Kind"] != "disk-full"]
+        return [p for message in messages for p in message["Problems"]]
 
     cluster = make_cluster(managers=2)
     assert "nobody is told" in cluster.run("status", on="n2").err

@@ -1,16 +1,7 @@
 """Where tasks run: constraints, preferences, drains, priorities and budgets."""
 
-from tests.commands.scenarios.nodes import (
-    refusal,
-)
-from tests.commands.scenarios.services import (
-    create,
-    places,
-    running,
-    starts,
-    tasks,
-    wait_places,
-)
+from tests.commands.scenarios.nodes import refusal
+from tests.commands.scenarios.services import create, places, running, starts, tasks, wait_places
 
 
 def why_pending(cluster, service: str) -> str:

@@ -2,9 +2,7 @@
 
 import json
 
-from tests.commands.scenarios.nodes import (
-    ask,
-)
+from tests.commands.scenarios.nodes import ask
 from tests.commands.scenarios.services import (
     containers,
     create,

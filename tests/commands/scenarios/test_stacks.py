@@ -3,12 +3,7 @@
 import json
 from pathlib import Path
 
-from tests.commands.scenarios.services import (
-    mounted_text,
-    running,
-    starts,
-    tasks,
-)
+from tests.commands.scenarios.services import mounted_text, running, starts, tasks
 
 SHOP = """\
 services:

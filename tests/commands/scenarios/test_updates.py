@@ -4,18 +4,8 @@ from itertools import accumulate
 
 import pytest
 
-from tests.commands.scenarios.nodes import (
-    ask,
-    daemon_stopped,
-    wait_new_leader,
-)
-from tests.commands.scenarios.services import (
-    containers,
-    create,
-    running,
-    starts,
-    tasks,
-)
+from tests.commands.scenarios.nodes import ask, daemon_stopped, wait_new_leader
+from tests.commands.scenarios.services import containers, create, running, starts, tasks
 
 UPDATE = ("service", "update", "--no-resolve-image")
 

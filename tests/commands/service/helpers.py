@@ -76,9 +76,3 @@ def why(cluster, name: str = "web") -> list[str]:
 def skip_time(cluster, seconds: int) -> None:
     """Set all wall clocks forward, which costs nothing."""
     cluster.world.time_skipped += seconds * SECOND
-
-
-def lose_quorum(cluster) -> None:
-    """Switch off the second of two managers."""
-    cluster.machines["n2"].power_off()
-    cluster.until(lambda: not cluster.world.leader())

@@ -108,7 +108,7 @@ FLAGS = [
 _OUTSIDE = ("LogDriver", "Resources", "Placement", "RestartPolicy", "Networks")
 
 
-def test_flags_become_dockers_fields(cluster):
+def test_each_option_of_service_create_sets_its_field_of_dockers_api(cluster):
     cluster.ok("update", "--allow-privileged")
     for network in "ab":
         cluster.ok("network", "create", network)

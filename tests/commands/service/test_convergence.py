@@ -2,13 +2,7 @@
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    health,
-    run,
-    start,
-    update,
-)
+from tests.commands.service.helpers import create, health, run, start, update
 
 pytestmark = pytest.mark.usefixtures("rare_polls")
 
@@ -78,7 +72,7 @@ def test_waiting_for_a_task_that_never_listens_fails(cluster):
     assert "port 80" in result.err
 
 
-def test_a_wait_leaves_it_to_the_update_to_give_up_on_tasks_that_never_listen(cluster):
+def test_a_command_waits_until_the_update_itself_gives_up_on_tasks_that_never_listen(cluster):
     options = "--replicas 3 --ready-timeout 30s --update-failure-action continue"
     start(cluster, f"--route shop.test,port=80 --update-order start-first {options}")
     result = run(cluster, "service update --image deaf:1 web")

@@ -4,14 +4,7 @@ import os
 
 import pytest
 
-from tests.commands.service.helpers import (
-    container_spec,
-    create,
-    run,
-    spec,
-    update,
-    writes,
-)
+from tests.commands.service.helpers import container_spec, create, run, spec, update, writes
 
 
 @pytest.fixture
@@ -96,13 +89,15 @@ def edit_beside_an_update(cluster, options):
 
 
 @pytest.mark.parametrize("options", ["--replicas 1", "--image serves:2"])
-def test_an_edit_joins_a_change_of_another_field_or_of_the_status(cluster, editor, options):
+def test_an_edit_is_merged_with_a_concurrent_change_of_another_field_or_of_the_status(
+    cluster, editor, options
+):
     editor("s/Replicas: 1/Replicas: 3/")
     result, theirs = edit_beside_an_update(cluster, options)
     assert (result.status, spec(cluster)) == (0, with_replicas(theirs, 3))
 
 
-def test_a_change_that_came_first_is_not_overwritten(cluster, editor):
+def test_an_edit_does_not_overwrite_a_concurrent_change_of_the_same_field(cluster, editor):
     editor("s/Replicas: 1/Replicas: 3/")
     result, theirs = edit_beside_an_update(cluster, "--replicas 2")
     assert (result.status, spec(cluster)) == (4, theirs)

@@ -7,13 +7,7 @@ import pytest
 from swarmlet import __version__
 from swarmlet.model.access.roles import Caller, ClientRole
 
-from tests.commands.service.helpers import (
-    container_spec,
-    create,
-    run,
-    start,
-    update,
-)
+from tests.commands.service.helpers import container_spec, create, run, start, update
 from tests.sim.cluster.edges import returning
 
 IMAGE = "TaskTemplate.ContainerSpec.Image"

@@ -2,11 +2,7 @@
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    spec,
-    tasks,
-)
+from tests.commands.service.helpers import create, spec, tasks
 
 
 @pytest.mark.parametrize(

@@ -8,15 +8,7 @@ from pathlib import Path
 import pytest
 from swarmlet.model.images.store import HUB
 
-from tests.commands.service.helpers import (
-    create,
-    run,
-    spec,
-    start,
-    template,
-    update,
-    writes,
-)
+from tests.commands.service.helpers import create, run, spec, start, template, update, writes
 from tests.sim.cluster.image_store import push_to_store
 from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.cluster.registry import decoded_login
@@ -205,7 +197,7 @@ def test_a_fixed_tag_that_cannot_be_checked_keeps_its_digest_and_is_named_last(
 
 
 @pytest.mark.parametrize(("server", "image"), [(HUB, "nginx:latest"), (SERVER, POSTGRES)])
-def test_a_tag_with_releases_that_cannot_be_checked_fails_before_any_change(
+def test_a_deployment_changes_nothing_if_a_tag_that_is_known_to_move_cannot_be_looked_up(
     cluster, registry, deployed, server, image
 ):
     registry.push(POSTGRES)  # a tag that has moved once counts as one with releases
@@ -219,7 +211,7 @@ def test_a_tag_with_releases_that_cannot_be_checked_fails_before_any_change(
         cluster.ok(*DEPLOY.split(), "--resolve-image", "changed")
 
 
-def test_a_new_service_with_latest_fails_at_a_rate_limit_but_may_have_a_loaded_image(
+def test_a_new_service_with_latest_is_refused_at_a_rate_limit_but_not_for_an_unknown_image(
     cluster, registry
 ):
     registry.failures[HUB] = RATE_LIMIT
@@ -384,7 +376,7 @@ def test_the_registry_is_asked_with_the_users_login(cluster, registry):
     ("script", "reason"),
     [("echo the keychain is locked; exit 1", "is locked"), ("echo hunter2", "not a JSON object")],
 )
-def test_a_helper_that_fails_stops_a_deployment_before_any_change(
+def test_a_credential_helper_that_fails_stops_a_deployment_before_any_change(
     cluster, tmp_path, script, reason
 ):
     program = tmp_path / "docker-credential-store"

@@ -5,16 +5,7 @@ import re
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    health,
-    run,
-    skip_time,
-    start,
-    tasks,
-    update,
-    why,
-)
+from tests.commands.service.helpers import create, health, run, skip_time, start, tasks, update, why
 
 CHECKED = "--health-cmd true --health-interval 1s"
 PATIENT = f"{CHECKED} --health-retries 1000"
@@ -123,7 +114,7 @@ def test_task_why_prints_state_duration_and_error(cluster, cli):
     assert "non-zero exit (1)" in output
 
 
-def test_a_paused_update_is_not_in_progress(cluster):
+def test_why_does_not_say_that_a_paused_update_is_in_progress(cluster):
     start(cluster, "--update-failure-action pause --update-order start-first")
     update(cluster, "--image missing:1")
     until_update_is(cluster, "paused")

@@ -29,7 +29,7 @@ def test_encryption_is_switched_in_stages_and_goes_off_also_with_broken_tunnels(
     assert stages(cluster)[3:] == ["send", "receive", "false"]
 
 
-def test_an_interrupted_switch_goes_on_at_its_stage(cluster):
+def test_an_interrupted_switch_to_encryption_goes_on_at_the_stage_where_it_stopped(cluster):
     command = cluster.start("update", "--encrypt")
     cluster.until(lambda: stage(cluster) == "send")
     command.kill()

@@ -109,7 +109,7 @@ def test_doctor_notes_a_second_machine_with_a_nodes_identity(make_cluster):
 
 
 def test_doctor_does_not_report_a_diverged_manager_as_a_cloned_node(cluster, cli):
-    """Only a broken daemon comes to another state."""
+    """The answer is scripted, because only a bug makes a manager's state differ."""
     [node] = cluster.get("/nodes")
     node["Status"] |= {"Cause": "state-differs", "Message": "any words"}
     cluster.script("GET /nodes", (200, [node]))

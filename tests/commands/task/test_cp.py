@@ -2,10 +2,7 @@
 
 import pytest
 
-from tests.commands.service.helpers import (
-    run,
-    start,
-)
+from tests.commands.service.helpers import run, start
 
 
 @pytest.fixture
@@ -141,7 +138,7 @@ def test_files_in_memory_are_refused_as_the_engine_would_miss_them(cluster, here
         assert "swarmlet exec web" in done.err
 
 
-def test_a_volume_inside_a_tmpfs_is_on_disk(cluster, here):
+def test_a_copy_into_a_volume_that_is_mounted_inside_a_tmpfs_is_allowed(cluster, here):
     [there] = start_with_files(cluster, "--mount type=tmpfs,dst=/srv --mount dst=/srv/dir")
     cluster.ok("cp", "dir", "web:/srv")
     assert (there / "srv/dir").is_dir()

@@ -1,15 +1,9 @@
 """How ``exec``, ``run`` and related commands find the task or the service that a name means."""
 
-from tests.commands.service.helpers import (
-    create,
-    run,
-    start,
-    tasks,
-    writes,
-)
+from tests.commands.service.helpers import create, run, start, tasks, writes
 
 
-def test_a_name_without_its_stack_leads_to_the_full_name(cli):
+def test_an_unknown_name_gets_the_advice_that_a_services_name_begins_with_its_stack(cli):
     for line in (
         "exec db ls",
         "exec --image busybox db ls",
@@ -38,7 +32,7 @@ def test_a_name_without_its_stack_names_the_real_services_and_changes_none(clust
         assert not [request for request in done.requests if "_sql" in request.path]
 
 
-def test_run_with_the_name_of_an_image_leads_to_service_create(cli):
+def test_run_with_the_name_of_an_image_suggests_service_create(cli):
     done = cli("run", "--rm", "busybox")
     assert done.status == 3
     assert "swarmlet service create" in done.err

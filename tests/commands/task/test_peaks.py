@@ -4,11 +4,8 @@ import json
 
 import pytest
 
-from tests.commands.service.helpers import (
-    skip_time,
-    start,
-)
-from tests.commands.time_zone import time_zone
+from tests.commands.service.helpers import skip_time, start
+from tests.commands.zones import time_zone
 from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.cluster.load import Load
 
@@ -70,7 +67,9 @@ def test_each_node_and_service_has_its_peaks_with_their_local_times(cluster, his
     ]
 
 
-def test_a_name_shows_the_course_with_its_gaps(cluster, history):
+def test_stats_of_one_service_or_stack_has_a_row_for_each_period_also_without_records(
+    cluster, history
+):
     for name in ("shop_db", "shop"):
         assert cluster.ok("stats", "--since", "19:00", name).out.splitlines() == [
             "NAME      FROM           CPU   MEMORY   LARGEST TASK",
@@ -82,7 +81,9 @@ def test_a_name_shows_the_course_with_its_gaps(cluster, history):
         assert cluster.sent("GET /swarmlet/peaks")[-1].query["services"] == name
 
 
-def test_a_long_course_has_rows_of_local_hours_and_json_has_every_window(cluster, cli):
+def test_stats_of_two_days_has_a_row_for_each_local_hour_and_in_json_for_each_five_minutes(
+    cluster, cli
+):
     for minutes, mebibytes in ((0, 1), (35, 300), (47 * 60 + 25, 1)):
         skip_time(cluster, minutes * 60)
         use(cluster, "host", mebibytes)

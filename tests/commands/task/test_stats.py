@@ -2,12 +2,8 @@
 
 import pytest
 
-from tests.commands.service.helpers import (
-    create,
-    lose_quorum,
-    start,
-    tasks,
-)
+from tests.commands.outages import lose_quorum
+from tests.commands.service.helpers import create, start, tasks
 from tests.sim.cluster.load import Load
 
 MIB = 1 << 20

@@ -8,15 +8,13 @@ from contextlib import suppress
 
 import pytest
 import trustme
-from swarmlet.features.https.proxy.haproxy import find_haproxy
 from swarmlet.playground.playground import PlaygroundOptions
 
 from tests.e2e.cluster import IMAGE, eventually
-from tests.fakes.pebble import needs_pebble, run_pebble
+from tests.fakes.pebble import run_pebble
+from tests.needs import needs
 
-pytestmark = [
-    pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
-]
+pytestmark = needs("haproxy")
 
 HOSTS = (3, 1)
 OPTIONS = PlaygroundOptions(nat=(("w1",),))
@@ -73,7 +71,7 @@ def test_changed_file_of_a_stack_replaces_the_certificate_and_a_bad_one_is_refus
 
 
 @pytest.mark.spoils_cluster
-@needs_pebble
+@needs("pebble")
 def test_leader_killed_during_orders_leaves_one_certificate_for_each_name(cluster, tmp_path):
     names = [f"n{number}.shop.example.com" for number in range(6)]
     route = (f"--http-hosts={','.join(names)}", "--http-port=8080")

@@ -9,19 +9,16 @@ import tarfile
 import urllib.request
 from contextlib import contextmanager
 
-import pytest
 import trustme
 from swarmlet.features.https.proxy.haproxy import find_haproxy
 
 from tests.e2e import registry
 from tests.e2e.cluster import IMAGE, eventually
-from tests.fakes.pebble import KNOT, free_port, needs_pebble, run_knot, run_pebble
+from tests.fakes.pebble import free_port, run_knot, run_pebble
+from tests.needs import needs
 
 LEGO = shutil.which("lego")
-pytestmark = [
-    needs_pebble,
-    pytest.mark.skipif(not (find_haproxy() and KNOT and LEGO), reason="needs haproxy, knot, lego"),
-]
+pytestmark = needs("pebble", "haproxy", "knotd", "lego")
 
 #: Managers and workers of its playground.
 HOSTS = (1, 1)

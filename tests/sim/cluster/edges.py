@@ -102,6 +102,20 @@ def _chown_unless_daemon(chown, *arguments) -> None:
         chown(*arguments)
 
 
+def _half_empty_disk(statvfs, path) -> SimpleNamespace:
+    """Report 50 of 100 GiB as free, or a run would depend on the real machine's free space."""
+    blocks = (100 << 30) // 4096
+    return SimpleNamespace(
+        f_flag=statvfs(path).f_flag,
+        f_frsize=4096,
+        f_blocks=blocks,
+        f_bfree=blocks // 2,
+        f_bavail=blocks // 2,
+        f_files=blocks,
+        f_favail=blocks // 2,
+    )
+
+
 def _in_memory(directory: Path) -> Path:
     machine = here()
     if machine.name == "n2":  # it has no room there either
@@ -199,6 +213,7 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (os, "fdatasync", partial(_sync, names=False)),
         (os, "fchown", partial(_chown_unless_daemon, os.fchown)),
         (os, "lchown", partial(_chown_unless_daemon, os.lchown)),
+        (os, "statvfs", partial(_half_empty_disk, os.statvfs)),
         (fallback, "mirror", _in_memory),
         (fallback, "_copy_of", _copy_in_memory),
         (disk, "FIRST_GROWTH", 4096),

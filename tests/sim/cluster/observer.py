@@ -8,7 +8,6 @@ from contextlib import asynccontextmanager
 
 import trio
 from swarmlet.features.notifications import sender
-from swarmlet.host import probe
 from swarmlet.model.notifications.records import DeliveryResult
 
 from tests.sim.cluster.engine import listens
@@ -42,7 +41,7 @@ class Observer:
         self._completed = world.completions.copy()
 
     def replacements(self) -> list[tuple[object, str, object]]:
-        return [(sender, "send_request", self.receive), (probe, "disk_space", lambda _: ())]
+        return [(sender, "send_request", self.receive)]
 
     def begin_anew(self) -> None:
         """Restart all deadlines, because a service or the receiver has just been created."""

@@ -2,6 +2,7 @@
 
 import trio
 from swarmlet.control.https.certificate_status import certificate_status
+from swarmlet.security import ca
 
 from tests.sim.cluster.faults import DAY
 from tests.sim.cluster.story import story
@@ -15,6 +16,20 @@ async def test_a_manager_whose_clock_is_a_year_behind_keeps_its_certificate(worl
     n1.clock_error = -YEAR
     await world.until_logged("clock-not-confirmed")
     n1.clock_error = 0
+
+
+@story()
+async def test_the_only_node_follows_its_slow_clock_and_renews_after_the_correction(world, n1):
+    def has_valid_certificate():
+        begin, end = ca.validity(n1.membership.identity.cert)
+        return begin < world.true_time() < end
+
+    world.time_skipped += 2 * YEAR  # or the slow clock would be before the cluster's creation
+    await world.until(has_valid_certificate)
+    n1.clock_error = -YEAR
+    await world.until(lambda: not has_valid_certificate())
+    n1.clock_error = 0
+    await world.until(has_valid_certificate)
 
 
 @story(workers=1, breaks={"age-by-clock": 4})

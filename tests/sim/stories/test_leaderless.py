@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 
 import trio
 from swarmlet.features.notifications import sender
-from swarmlet.host import probe
 from swarmlet.model.notifications.records import DeliveryResult
 from swarmlet.runtime.clock import SECOND
 
@@ -42,9 +41,7 @@ class Receivers:
 @asynccontextmanager
 async def receiving(world, **forms):
     receivers = Receivers()
-    with replaced(
-        [(sender, "send_request", receivers.receive), (probe, "disk_space", lambda _: ())]
-    ):
+    with replaced([(sender, "send_request", receivers.receive)]):
         for name, form in (forms or {"chat": "json"}).items():
             body = {"Name": name, "URL": f"http://{name}/", "Form": form}
             await world.request("POST", "/swarmlet/receivers/create", body)

@@ -102,6 +102,16 @@ def test_the_real_tier_has_the_marked_tests_and_those_on_real_hosts(checkout):
     assert passed(output) == {"unit real", "e2e plain", "e2e real"}
 
 
+def test_the_real_tier_imports_no_module_without_its_mark(checkout):
+    (checkout / "tests/unit/test_other.py").write_text("raise ImportError")
+    assert "unit real" in passed(run_script(checkout, "--real", user=0))
+
+
+def test_a_test_that_the_real_tier_would_overlook_runs_in_the_first(checkout):
+    (checkout / "tests/unit/test_imported.py").write_text("from test_unit import test_real")
+    assert "imported real" in passed(run_script(checkout))
+
+
 def test_a_release_run_has_the_marked_tests_and_repeats_the_stories(checkout):
     output = run_script(checkout, "--release", user=0)
     assert passed(output) == {"unit release", "e2e release", "story plain"}
@@ -120,7 +130,6 @@ def test_two_tiers_at_once_are_refused(checkout):
     assert "Run one tier" in run_script(checkout, "--real", "--release", status=2)
 
 
-@pytest.mark.real
 @needs("root")
 def test_after_a_run_as_root_the_caches_belong_to_the_owner_of_the_checkout(checkout):
     os.chown(checkout, 1000, 1000)
