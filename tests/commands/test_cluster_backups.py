@@ -190,3 +190,18 @@ def test_a_command_that_finds_the_latest_backup_lost_warns_and_status_then_lists
     assert f"the latest backup, {latest[:8]} of" in result.out + result.err
     cluster.sleep(20)
     assert latest[:8] in cluster.run("status").out
+
+
+def test_enable_refuses_a_place_that_is_one_of_the_repositories(cli, cluster):
+    cluster.ok(*ENABLE)
+    cluster.world.volumes.state_restic.store.lose("config")  # it stands for PLACE/volumes/cluster
+    result = cli("backup", "enable", "--env-file", "backup.env", f"{PLACE}/volumes")
+    assert f"for the backups that it belongs to, name {PLACE};" in result.err
+    assert settings(cluster).place == PLACE
+
+
+def test_a_place_without_a_bucket_is_refused_before_a_node_gets_the_secret(cli, cluster):
+    wait(cluster.world.keeper.create_password)
+    add_volume(cluster, "data", BACKUPS)
+    result = cli("volume", "backups", "--from", "s3:https://s3.test", "data")
+    assert "invalid place for backups: the address names no bucket" in result.err

@@ -5,7 +5,7 @@ from unittest import mock
 
 import pytest
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import files, restic
+from swarmlet.features.volumes.node import damage, files, restic, restic_output
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupRecord, BackupSpec
 
@@ -195,3 +195,14 @@ async def test_a_backup_after_a_failed_part_of_its_command_expires_nothing(node,
     node.engine.wait_exit_code = mock.AsyncMock(side_effect=[0, 113])  # the probe, the command
     reply = await back_up(node, last=last, keep=1, command="dump; unlock")
     assert (set(program.snapshots), reply.has_failed_part) == ({"old", "new"}, True)
+
+
+async def test_a_backup_that_restic_has_skipped_is_not_taken_for_whole(repository, monkeypatch):
+    async def skipping_restic(*_, warn, **__):
+        warn('Ignoring "aaaaaaaa": failed to load snapshot aaaaaaaa: Access Denied.\n')
+        return b""
+
+    monkeypatch.setattr(files, "run", skipping_restic)
+    findings = restic_output.findings("blob 7a74 not found in index")
+    with pytest.raises(FailedPrecondition, match="a backup cannot be read"):
+        await damage.Inspector(repository).damaged(["aaaaaaaa"], findings)
