@@ -6,13 +6,13 @@ from contextlib import contextmanager
 from itertools import count
 from unittest import mock
 
-from swarmlet.features.volumes.node import files, restic, s3
+from swarmlet.features.volumes.node import files, restic
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.checks import CheckOrder
 from swarmlet.model.volumes.records import BackupSpec
 
 from tests.fakes.restic import create_repository
-from tests.fakes.s3 import KEYS
+from tests.fakes.s3 import KEYS, Misbehaviour
 from tests.unit.features.volumes.test_server import FolderEngine, server_of
 
 SECRET = KEYS + b"RESTIC_PASSWORD=x\n"
@@ -76,11 +76,18 @@ class Rig:
 
     @contextmanager
     def failing(self, *faults):
-        """Let the store misbehave. Meanwhile nothing waits long, and any request may fail."""
+        """Let the store misbehave. Once it has, nothing waits long, and any request may fail."""
         self.store.faults[:] = faults
+        delaying = [fault for fault in faults if fault.misbehaviour is not Misbehaviour.DENIES]
+        bytes_moved = files._bytes_moved
+
+        async def unknown_until_hit(pid):
+            """Else restic could count as stalled on a busy machine, and never meet the fault."""
+            return await bytes_moved(pid) if any(fault.hits for fault in delaying) else -1
+
         with (
             mock.patch.multiple(restic, FIRST_TIMEOUT=0.8, IDLE_TIMEOUT=0.8),
-            mock.patch.object(s3, "_TIMEOUT", 0.8),
+            mock.patch.object(files, "_bytes_moved", unknown_until_hit),
             mock.patch.object(files, "_ERRORS_CHECK", 0.1),
         ):
             yield

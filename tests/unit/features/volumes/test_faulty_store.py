@@ -135,14 +135,16 @@ async def test_each_good_backup_restores_after_a_fault_or_a_check_names_it(
             rig.store.faults.append(fault)
         return await run()
 
-    failing = rig.failing(fault) if when == "from the start" else rig.failing()
     hook = with_restic(fail_from_the_prune) if when == "from the prune" else nullcontext()
-    with failing, hook, suppress(FailedPrecondition):
+    with rig.failing(fault), hook, suppress(FailedPrecondition):
+        if when == "from the prune":
+            rig.store.faults.clear()
         await rig.back_up(keep=2)
+    assert fault.hits
     if not (rig.folder / "snapshots" / oldest).exists() and oldest[:8] not in rig.last.kept:
         del rig.good[oldest]  # it has expired
 
-    if is_loss and part in {"config", "keys"} and fault.hits:
+    if is_loss and part in {"config", "keys"}:
         with pytest.raises(FailedPrecondition):  # the cluster lists that as a problem
             await rig.check()
         return
@@ -177,7 +179,9 @@ async def test_the_faults_cover_each_kind_of_request_that_a_backup_makes(rig):
         ([Fault(STALLS, "HEAD")], "the store does not answer"),
         ([Fault(CUTS, "HEAD")], "the store (fails|does not answer)"),
         ([Fault(DENIES, "HEAD")], "the place has backups"),
-        *(([Fault(DENIES, "HEAD"), Fault(m, "LIST", "data")], "") for m in (REFUSES, FAILS, CUTS)),
+        ([Fault(DENIES, "HEAD"), Fault(REFUSES, "LIST", "data")], "it is unknown .* status 403"),
+        ([Fault(DENIES, "HEAD"), Fault(FAILS, "LIST", "data")], "it is unknown .* status 500"),
+        ([Fault(DENIES, "HEAD"), Fault(CUTS, "LIST", "data")], "it is unknown whether the place"),
     ],
 )
 async def test_no_answer_of_a_store_makes_a_node_create_a_repository_over_one(rig, faults, words):
@@ -186,8 +190,7 @@ async def test_no_answer_of_a_store_makes_a_node_create_a_repository_over_one(ri
     with rig.failing(*faults), pytest.raises(FailedPrecondition) as failure:
         await rig.back_up(is_new=True)
     assert "anew" not in failure.value.message
-    # On a busy machine, the short timeouts of this test can end restic before any answer.
-    failure.match(f"{words}|does not answer")
+    failure.match(words)
     assert {method for method, _ in rig.store.requests}.isdisjoint({"PUT", "DELETE"})
     assert {path: path.read_bytes() for path in rig.files()} == before
 
