@@ -60,8 +60,12 @@ class NodePart:
     async def before_shutdown(self) -> None:
         """Prepare for the host's shutdown, within a limited time. The tasks still run."""
 
-    async def before_leave(self, *, force: bool) -> None:
-        """Hand over data that only this node has. Raise FailedPrecondition to refuse the leave."""
+    async def before_leave(self, *, force: bool) -> bool:
+        """Hand over data that only this node has, and return whether it must stay on the disk.
+
+        Raise FailedPrecondition to refuse the leave.
+        """
+        return False
 
 
 class AgentParts(Protocol):

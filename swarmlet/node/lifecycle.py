@@ -295,11 +295,13 @@ class MembershipOperations:
                 if (manager := membership.role_manager.manager) is not None:
                     refuse_manager(list(manager_health(manager).values()))
                 await membership.agent.require_dispensable()
+            keeps_data = False
             if not self._membership_state.error:
                 for part in membership.features.parts:
-                    await part.before_leave(force=force)
+                    keeps_data |= await part.before_leave(force=force)
             await leave_cluster(membership, notify_managers=not self._membership_state.error)
-            await self._membership_state.end(keeps_data=False)
+            await self._membership_state.end(keeps_data=keeps_data)
+            self._state.wipe_set_aside()  # those logs have the cluster's secrets
             log.info("left-cluster")
 
     async def _leave_locked(self, identity: Identity, *, force: bool) -> None:

@@ -290,9 +290,12 @@ class StateDir:
         shutil.rmtree(self._former_raft, ignore_errors=True)
         shutil.rmtree(self.raft, ignore_errors=True)
 
+    def wipe_set_aside(self) -> None:
+        shutil.rmtree(self.set_aside, ignore_errors=True)
+
     def wipe_data(self) -> None:
         """Delete the images and the earlier logs, which may exist nowhere else."""
-        shutil.rmtree(self.set_aside, ignore_errors=True)
+        self.wipe_set_aside()
         shutil.rmtree(self.images, ignore_errors=True)
         self.pulled_images.unlink(missing_ok=True)
 

@@ -100,14 +100,15 @@ class NodeImages(NodePart):
         store = self.running.store if self.running else None
         return store.blobs.not_persisted(store.unrepaired) if store else []
 
-    async def before_leave(self, *, force: bool) -> None:
+    async def before_leave(self, *, force: bool) -> bool:
         """Have other nodes copy this node's images, since leaving deletes its store.
 
-        Raises FailedPrecondition if it may have a last copy, unless ``force`` is set.
+        Raises FailedPrecondition if it may have a last copy, unless ``force`` is set. If no
+        manager can be asked, it returns True instead, and the store stays.
         """
         manager, node_id = self._context.manager(), self._context.nodes.node_id
         if not self._root.exists() or (manager and len(manager.replica.view.manager_addrs()) < 2):
-            return  # the cluster ends with its last manager
+            return False  # the cluster ends with its last manager
         may_leave = force
         try:
             service = await self.service()
@@ -119,7 +120,7 @@ class NodeImages(NodePart):
             problem = f"it is unknown whether other nodes have this node's images: {exc.message}"
             may_leave = force or not await trio.to_thread.run_sync(self._may_have_blobs)
         if not problem:
-            return
+            return False
         if not may_leave:
             raise FailedPrecondition(
                 problem,
@@ -127,6 +128,7 @@ class NodeImages(NodePart):
                 "has succeeded on a manager; --force deletes the images",
             )
         log.warning("images-not-handed-over", reason=problem)
+        return not force and await trio.to_thread.run_sync(self._may_have_blobs)
 
     def _may_have_blobs(self) -> bool:
         """Whether the store's folder may hold a part of an image, even if the store cannot run."""

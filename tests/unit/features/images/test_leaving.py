@@ -1,4 +1,4 @@
-"""A node leaves without its images only if others have them, or if it reaches no manager."""
+"""A node leaves only if others have its images, or if it reaches no manager."""
 
 from types import SimpleNamespace
 
