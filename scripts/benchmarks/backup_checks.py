@@ -54,7 +54,7 @@ async def _count(scratch: Path, store: s3.Store) -> list[Figure]:
     async def cost(check: Awaitable[object]) -> tuple[float, float]:
         store.requests.clear()
         store.sent = 0
-        assert await check is None
+        assert await check in {None, damage.CheckVerdict()}
         return len(store.requests), store.sent / 1e6
 
     requests, megabytes = await cost(damage.inspect(repository))

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.cluster_backups.settings import ROW, BackupProgress, ClusterBackups
+from swarmlet.model.volumes.records import MAX_REPOSITORIES
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import (
@@ -14,6 +15,7 @@ from swarmlet.state.commands import (
     RequestClusterBackup,
     SetClusterBackups,
 )
+from swarmlet.state.repositories import check_of
 from swarmlet.state.store import Store, StoreView, applies
 
 
@@ -45,7 +47,22 @@ def _set_backups(store: Store, command: SetClusterBackups, now: Instant) -> Outc
         _drop_replaced_backups(store, new)
         if old and old.volumes_repository_id == new.volumes_repository_id:
             _follow_copied_backups(store, old.volumes_repository, new.volumes_repository)
+        _resume_replaced_backups(store, new)
+        _carry_given_up(store, new.cluster_repository, new.cluster_repository_id)
+        _carry_given_up(store, new.volumes_repository, new.volumes_repository_id)
     return None
+
+
+def _carry_given_up(store: Store, repository: str, repository_id: str) -> None:
+    """Give up in a copy of a repository what was given up in it. Else that is reported again."""
+    check = check_of(store, repository, repository_id)
+    given_up = dict.fromkeys(check.given_up)
+    for _, other in sorted(store.repository_checks.items()):
+        if other.repository_id == repository_id:
+            given_up |= dict.fromkeys(other.given_up)
+    if tuple(given_up) != check.given_up:
+        check = replace(check, given_up=tuple(given_up), version=store.index)
+        store.put(store.repository_checks, check.key, check)
 
 
 def _follow_copied_backups(store: Store, source: str, target: str) -> None:
@@ -67,7 +84,7 @@ def _follow_copied_backups(store: Store, source: str, target: str) -> None:
 
 
 def _drop_replaced_backups(store: Store, settings: ClusterBackups) -> None:
-    """Forget the volumes' backups in a repository whose place a new one has taken.
+    """Set aside the volumes' backups in a repository whose place a new one has taken.
 
     A volume without a service gets no further backup, and would count as backed up for ever.
     """
@@ -78,8 +95,32 @@ def _drop_replaced_backups(store: Store, settings: ClusterBackups) -> None:
         others = tuple(other for other in group.backups if other != record)
         latest = max((other.data_at for other in others), default=Instant(0))
         new = replace(group, backups=others, backed_up_at=latest, version=store.index)
+        new = replace(new, replaced_backups=(*group.replaced_backups, record)[-MAX_REPOSITORIES:])
         if record == group.backups[-1]:
             new = replace(new, verified_id="", verified_at=Instant(0))
+        store.replace_volumes([group], [new])
+
+
+def _resume_replaced_backups(store: Store, settings: ClusterBackups) -> None:
+    """Give the volumes their records of a repository that was replaced, and has come back.
+
+    Else the backups there would count as those of other volumes, and never expire.
+    """
+    for group in store.volumes.ordered():
+        replaced = {record.repository_id: record for record in group.replaced_backups}
+        record = replaced.pop(settings.volumes_repository_id, None)
+        if record is None or group.backup_record(settings.volumes_repository):
+            continue
+        if not set(group.names) <= set(record.names):
+            continue  # backups with the name of a volume that has joined since may be another's
+        records = (*group.backups, replace(record, repository=settings.volumes_repository))
+        new = replace(
+            group,
+            backups=tuple(sorted(records[-MAX_REPOSITORIES:], key=lambda each: each.data_at)),
+            replaced_backups=tuple(replaced.values()),
+            backed_up_at=max(group.backed_up_at, record.data_at),
+            version=store.index,
+        )
         store.replace_volumes([group], [new])
 
 

@@ -174,7 +174,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     | dict.fromkeys(
         ("by_default", "apart", "refusal", "found", "new_since", "earlier_backup"), V0_5
     )
-    | dict.fromkeys(("backup_pause", "owed_since", "failed_id"), V0_6),
+    | dict.fromkeys(("backup_pause", "owed_since", "failed_id", "replaced_backups"), V0_6),
 }
 
 #: msgspec evaluates the annotations at each call, which costs more than all else here.

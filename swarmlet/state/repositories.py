@@ -56,7 +56,23 @@ def _request_backups(store: Store, command: RequestVolumeBackups, _now: Instant)
     if store.effective_format < formats.V0_6:
         return STALE
     _owe_backups(store, store.volumes.ordered())
+    _check_for_skipped_volumes(store)
     return None
+
+
+def _check_for_skipped_volumes(store: Store) -> None:
+    """Call for a check if the cluster's place has backups of a volume that gets no new one.
+
+    A backup misses only the lost backups of its own volumes.
+    """
+    settings = store.cluster_backups
+    if settings is None:
+        return
+    users = (g for g in store.volumes.ordered() if g.backup_record(settings.volumes_repository))
+    if any(labels.REPOSITORY.name not in group_labels(store, group) for group in users):
+        check = check_of(store, settings.volumes_repository, settings.volumes_repository_id)
+        check = replace(check, requested=store.index, version=store.index)
+        store.put(store.repository_checks, check.key, check)
 
 
 @applies
@@ -80,7 +96,8 @@ def _put_check(store: Store, command: PutRepositoryCheck, _now: Instant) -> Outc
     if store.effective_format < formats.V0_6 or new.version != old.version:
         return STALE
     groups = store.volumes.ordered()
-    in_use = {check_key(r.repository, r.repository_id) for group in groups for r in group.backups}
+    records = (record for group in groups for record in group.backups + group.replaced_backups)
+    in_use = {check_key(record.repository, record.repository_id) for record in records}
     if settings := store.cluster_backups:
         in_use.add(check_key(settings.cluster_repository, settings.cluster_repository_id))
     for key in sorted(store.repository_checks.keys() - in_use - {new.key}):

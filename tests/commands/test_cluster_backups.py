@@ -1,13 +1,17 @@
 """``swarmlet backup``: what it stores, what it tells a user to keep, and when it says "done"."""
 
 import base64
+from unittest import mock
 
 import pytest
+from swarmlet.state.cluster_backups import progress_of
 
 from tests.commands.outages import take_down
 from tests.sim.cluster.archivist import PATH, PLACE, misbehaving
 from tests.sim.cluster.keeper import BACKUPS, writer_spec
 from tests.sim.cluster.laptop.blocking import wait
+from tests.sim.cluster.restic import Fatal
+from tests.sim.cluster.store import KINDS
 from tests.sim.cluster.users import service_spec
 
 ENABLE = ("backup", "enable", "--env-file", "backup.env", PLACE)
@@ -205,3 +209,106 @@ def test_a_place_without_a_bucket_is_refused_before_a_node_gets_the_secret(cli, 
     add_volume(cluster, "data", BACKUPS)
     result = cli("volume", "backups", "--from", "s3:https://s3.test", "data")
     assert "invalid place for backups: the address names no bucket" in result.err
+
+
+def lose_backup_of_unused_volume(cluster, store):
+    cluster.ok("service", "rm", "db-data")
+    cluster.sleep(15)
+    return store.lose("snapshots")
+
+
+def give_up_damaged(cluster):
+    assert cluster.run("backup", "check").status == 1
+    cluster.sleep(15)
+    cluster.ok("backup", "check", "--forget-damaged", "--yes")
+
+
+def test_a_given_up_backup_that_returns_is_whole_and_its_next_loss_is_noticed(cli, cluster, store):
+    lost = lose_backup_of_unused_volume(cluster, store)
+    give_up_damaged(cluster)
+    assert "damaged" in cli("backup", "ls").out
+    store.files["snapshots"].update(lost)
+    cluster.ok("backup", "check")
+    assert "damaged" not in cli("backup", "ls").out
+    store.lose("snapshots")
+    assert last_backup(cluster) in cli("backup", "check").err
+
+
+def test_a_backup_that_is_back_in_time_is_not_given_up(cli, cluster, store):
+    lost = lose_backup_of_unused_volume(cluster, store)
+    assert cli("backup", "check").status == 1
+    store.files["snapshots"].update(lost)
+    cluster.ok("backup", "check", "--forget-damaged", "--yes")
+    assert "damaged" not in cli("backup", "ls").out
+
+
+@pytest.mark.parametrize("verb", ["check", "now"])
+def test_a_check_or_a_backup_takes_back_a_given_up_state_and_backup(cli, cluster, store, verb):
+    idents = (last_backup(cluster), progress_of(cluster.world.view).backup_id[:8])
+    stores = (store, cluster.world.volumes.state_restic.store)
+    lost = {each: each.lose("snapshots") for each in stores}
+    give_up_damaged(cluster)
+    for each in stores:
+        each.files["snapshots"].update(lost[each])
+    cluster.ok("backup", verb)
+    for each in stores:
+        each.lose("snapshots", *lost[each])
+    result = cli("backup", "check")
+    assert all(ident in result.err for ident in idents)
+
+
+def test_a_given_up_backup_is_not_reported_again_in_a_copy_of_the_place(cluster, store):
+    lose_backup_of_unused_volume(cluster, store)
+    cluster.world.volumes.state_restic.store.lose("snapshots")
+    give_up_damaged(cluster)
+    cluster.ok("backup", "enable", "--env-file", "backup.env", f"{PLACE}-copy")  # the same stores
+    assert f"{PLACE}-copy/volumes: no file is missing" in cluster.ok("backup", "check").err
+
+
+def test_now_fails_if_a_volume_without_a_service_has_lost_its_backup(cli, cluster, store):
+    lose_backup_of_unused_volume(cluster, store)
+    result = cli("backup", "now")
+    assert result.status == 1
+    assert "make a new one: swarmlet volume backup data" in result.err
+    cluster.ok("volume", "backup", "data")
+    cluster.ok("backup", "now")
+
+
+def test_a_backup_of_several_volumes_is_reported_with_all_their_names(cluster):
+    mounts = [{"Type": "volume", "Source": name, "Target": f"/{name}"} for name in ("data", "logs")]
+    cluster.create(service_spec("db", "serves:1", container={"Mounts": mounts}))
+    assert "volume data + logs: backed up as" in cluster.ok(*ENABLE).err
+
+
+def refusing_passwords(cluster):
+    refusal = Fatal("wrong password or no key found")
+    return mock.patch.object(cluster.world.volumes.restic, "_run", side_effect=refusal)
+
+
+def test_whoever_reads_backups_after_the_loss_of_the_key_is_told_to_enable(cli, cluster, store):
+    by_id = f"cp --backup {last_backup(cluster)} data:/writes writes"
+    with refusing_passwords(cluster):
+        for line in ("volume backups data", "volume restore -y data", by_id):
+            assert f"run swarmlet backup enable {PLACE}" in cli(*line.split()).err
+
+
+def test_a_wrong_password_for_the_place_of_a_service_is_blamed_on_its_secret(cli, cluster):
+    wait(cluster.world.keeper.create_password)
+    add_volume(cluster, "data", BACKUPS)
+    cluster.ok("volume", "backup", "data")
+    with refusing_passwords(cluster):
+        assert "was created into the secret" in cli("volume", "backups", "data").err
+
+
+@pytest.mark.parametrize("place", [PLACE, f"{PLACE}-found"])
+def test_the_backups_go_on_in_a_repository_that_returns_after_a_new_start(cluster, store, place):
+    first = last_backup(cluster)
+    lost = {kind: store.lose(kind) for kind in KINDS}
+    cluster.world.volumes.restic.may_be_made = True
+    cluster.ok(*ENABLE)
+    store.files.update(lost)
+    result = cluster.ok("backup", "enable", "--env-file", "backup.env", place)
+    assert "another volume" not in result.err
+    [record] = cluster.world.view.volumes.get("data").backups[-1:]
+    assert (record.since, record.kept[0]) == (0, first)
+    cluster.ok("backup", "check")

@@ -224,6 +224,11 @@ def _conclude(app: App, watch: BackupWatch) -> None:
     if watch.failed:
         advice = "mend the cause; the cluster tries again by itself, or run swarmlet backup now"
         raise CliError(f"the backup of {name_first(watch.failed)} has failed", advice=advice)
+    if watch.unprotected:
+        raise CliError(
+            f"the latest backup of volume {name_first(watch.unprotected)} cannot be restored",
+            advice=f"make a new one: swarmlet volume backup {watch.unprotected[0]}",
+        )
     _note_next(app, overview)
 
 

@@ -19,6 +19,8 @@ class BackupWatch:
 
     def __init__(self, app: App, limit: float | None) -> None:
         self.failed: list[str] = []
+        #: The volumes that get no new backup, and whose latest one cannot be restored.
+        self.unprotected: list[str] = []
         self._app = app
         self._deadline = None if limit is None else app.monotonic() + limit
 
@@ -54,9 +56,28 @@ class BackupWatch:
                 if not any(volume["IsAwaited"] for volume in volumes):
                     break
         self.await_state(request["Number"])
+        if not self.failed:  # else the check would meet the same trouble, and only delay the error
+            self._await_check_of_skipped()
+
+    def _await_check_of_skipped(self) -> None:
+        """Report the volumes that get no new backup, if their latest is lost or unchecked."""
+        with self._app.note_if_slow("checking the backups of the other volumes …"):
+            skipped = next(
+                each
+                for each in map(_skipped_volumes, self.overviews("check"))
+                if not any(_is_coming(repository) for _, repository in each)
+            )
+        for volume, repository in skipped:
+            title = _title(volume)
+            if volume["IsDamaged"]:
+                self._app.warn(f"{title}: its latest backup is damaged, and it gets no new one")
+                if repository["Problem"]:  # a backup that was given up must not fail it for ever
+                    self.unprotected += volume["Names"]
+            elif repository["IsAwaited"]:
+                self._app.warn(f"{title}: not checked, because {repository['Obstacle']}")
 
     def _report_volume(self, volume: Json, index: int) -> None:
-        title = f"volume {volume['Names'][0]}"
+        title = _title(volume)
         last = volume["Last"]
         if last is None or last["Index"] < index:
             self.fail(title, volume["Status"] or "its backup was cancelled")
@@ -94,6 +115,20 @@ class BackupWatch:
                 self.failed.append(place)
             else:
                 self._app.note(f"{place}: no file is missing, and the data that was read is whole")
+
+
+def _title(volume: Json) -> str:
+    return f"volume {' + '.join(volume['Names'])}"
+
+
+def _skipped_volumes(overview: Json) -> list[tuple[Json, Json]]:
+    """The volumes that have backups but get no new one, each with the state of its repository."""
+    return [
+        (volume, repository)
+        for volume in overview["Volumes"]
+        for repository in overview["Repositories"]
+        if not volume["HasPlace"] and volume["Repository"] == repository["Repository"]
+    ]
 
 
 def _has_answered(overview: Json, number: int) -> bool:

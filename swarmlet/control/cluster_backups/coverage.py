@@ -42,6 +42,8 @@ class VolumeCoverage(NamedTuple):
     last_backup: OperationResult | None
     #: For how long its last backup has paused its tasks, in nanoseconds.
     pause: int
+    #: The backup that a restore would take is damaged, or gone.
+    has_lost_latest: bool
 
 
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
@@ -59,6 +61,7 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             is_awaited=awaits_backup(view, group),
             last_backup=group.result(OperationKind.BACKUP),
             pause=group.backup_pause,
+            has_lost_latest=protection.has_lost_latest(view, group),
         )
 
 

@@ -107,6 +107,7 @@ def order(
         altered=check.altered,
         expected=tuple((names, without_given_up(check, idents)) for names, idents in expected),
         to_forget=check.to_forget,
+        given_up=check.given_up,
     )
 
 
@@ -222,6 +223,11 @@ def after_verdict(
         error="",
         failures=0,
     )
+
+
+def with_returned(check: RepositoryCheck, listed: Sequence[str]) -> RepositoryCheck:
+    """Let given-up backups count again that the repository lists. Else no new loss would show."""
+    return replace(check, given_up=tuple(ident for ident in check.given_up if ident not in listed))
 
 
 def newly_damaged(before: RepositoryCheck, after: RepositoryCheck) -> set[str] | None:
@@ -343,8 +349,10 @@ def _record_health(
         new = after_failure(old, op.attempt, reply.error, now)
     elif op.kind is Kind.CHECK:
         new = after_verdict(old, op.attempt, op.data_at, reply.damage)
+        new = with_returned(new, reply.returned)
     elif op.kind is Kind.BACKUP and not reply.error:
         new = after_backup(view, old, reply.damage, now, needs_check=reply.needs_check)
+        new = with_returned(new, reply.record.kept if reply.record else ())
     elif reply.damage:
         new = after_use(view, old, reply.damage, needs_check=op.kind is not Kind.BACKUP)
     elif skipped_latest(view, op, reply):

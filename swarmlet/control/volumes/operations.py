@@ -26,6 +26,7 @@ from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
+    MAX_REPOSITORIES,
     BackupRecord,
     BackupSpec,
     EarlierBackup,
@@ -46,9 +47,6 @@ from swarmlet.state.commands import ReplaceVolumeGroups
 from swarmlet.state.lookup import node_name
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import group_labels
-
-#: A group records its latest backup in this many repositories at most.
-MAX_REPOSITORIES: Final = 8
 
 #: Each try of a verification restores the whole backup. After this many, it is rarely repeated.
 VERIFY_TRIES: Final = 3

@@ -78,6 +78,7 @@ async def show_backups(call: ApiCall) -> ApiResponse:
             "IsAwaited": volume.is_awaited,
             "Last": _last_backup(volume.last_backup),
             "Pause": volume.pause,
+            "IsDamaged": volume.has_lost_latest,
         }
         for volume in coverage.volume_coverage(view, call.backend.now())
     ]

@@ -165,6 +165,7 @@ class StateSaver(LeaderTask):
             after = checks.after_backup(
                 view, check, backup.damage, self._now(), needs_check=backup.needs_check
             )
+            after = checks.with_returned(after, progress.kept)
             # The check first: a command that waits for the note then sees the damage too.
             return [note] if after == check else [PutRepositoryCheck(check=after), note]
 
@@ -180,7 +181,7 @@ class StateSaver(LeaderTask):
         remembered = progress_of(view).kept
         order = checks.order(check, began_at, [((), remembered)])
         place = self._node.part(BackupPlace)
-        found = None
+        verdict = damage.CheckVerdict()
         error = ""
         try:
             repository = place.repository(settings.place, settings.secret)
@@ -190,7 +191,7 @@ class StateSaver(LeaderTask):
             succession.require_own_place(view, self._leader.generation, states)
             await place.require_admin_key(settings)
             order = replace(order, unexpired=timing.unexpired(check, remembered, states))
-            found = await damage.check(repository, order, place.work_folder, tag=CLUSTER_TAG)
+            verdict = await damage.check(repository, order, place.work_folder, tag=CLUSTER_TAG)
         except FAILURES as exc:
             error = describe(exc)
 
@@ -199,7 +200,8 @@ class StateSaver(LeaderTask):
                 return [
                     PutRepositoryCheck(check=checks.after_failure(check, began, error, self._now()))
                 ]
-            after = checks.after_verdict(check, began, began_at, found)
+            after = checks.after_verdict(check, began, began_at, verdict.damage)
+            after = checks.with_returned(after, verdict.returned)
             if checks.newly_damaged(check, after) is None:
                 return [PutRepositoryCheck(check=after)]
             healing = RequestClusterBackup(number=progress_of(view).requested + 1)

@@ -114,6 +114,8 @@ class CheckOrder(msgspec.Struct, frozen=True, kw_only=True):
     unexpired: tuple[str, ...] = ()
     #: The short IDs of backups to remove if they are still damaged.
     to_forget: tuple[str, ...] = ()
+    #: The short IDs of the backups that were given up. The check says which of them are back.
+    given_up: tuple[str, ...] = ()
     #: The backups that have failed a verification, and those that have passed one since.
     refuted: tuple[str, ...] = ()
     verified: tuple[str, ...] = ()

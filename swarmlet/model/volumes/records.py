@@ -71,6 +71,10 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     discards: bool = False
 
 
+#: A group records its latest backup in this many repositories at most.
+MAX_REPOSITORIES: Final = 8
+
+
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The latest backup of a group in one repository of restic."""
 
@@ -291,6 +295,9 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     owed_since: int = 0
     #: The last backup that has failed a verification, unless it has passed one since.
     failed_id: str = ""
+    #: The records of the cluster's repositories whose place a new one has taken. They count as
+    #: no backups, unless such a repository comes back.
+    replaced_backups: tuple[BackupRecord, ...] = ()
 
     @property
     def id(self) -> str:

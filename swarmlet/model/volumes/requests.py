@@ -264,3 +264,5 @@ class VolumeReply(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     needs_check: bool = False
     #: The short IDs of the backups that have expired since the group's last recorded backup.
     expired: tuple[str, ...] = ()
+    #: The short IDs of the backups that were given up, and that a check has found again.
+    returned: tuple[str, ...] = ()

@@ -199,8 +199,8 @@ class VolumeBackups:
         """Check a repository, and reply with its damage, if any."""
         repository = await self._repository(request)
         await repository.open_known(request.order.repository_id, anew=_anew_command(request))
-        work_folder = self._storage.work_folder
-        return VolumeReply(damage=await damage.check(repository, request.order, work_folder))
+        verdict = await damage.check(repository, request.order, self._storage.work_folder)
+        return VolumeReply(damage=verdict.damage, returned=verdict.returned)
 
 
 def _anew_command(request: BackUpVolumes | CheckRepository) -> str:

@@ -267,9 +267,15 @@ async def trace_failure(
 # --- a scheduled or requested check ---------------------------------------------------------------
 
 
+class CheckVerdict(NamedTuple):
+    damage: Damage | None = None
+    #: The short IDs of the backups that were given up, and that the repository lists again.
+    returned: tuple[str, ...] = ()
+
+
 async def check(
     repository: Repository, order: CheckOrder, work: WorkFolder, *, tag: str = ""
-) -> Damage | None:
+) -> CheckVerdict:
     """Check a repository, mend its index, and return what remains damaged.
 
     ``tag`` is the kind of tag of the backups that ``order`` expects without naming volumes.
@@ -288,14 +294,17 @@ async def check(
             findings = await inspector.repair(known) if findings else None
     damaged = _describe([s for s in snapshots if s.id in broken], snapshots)
     gone = _vanished(snapshots, order, tag)
+    listed = {snapshot.id[:SHORT_ID] for snapshot in snapshots}
+    returned = tuple(sorted(listed.intersection(order.given_up + order.to_forget)))
     if findings is None and not gone:
-        return None
+        return CheckVerdict(None, returned)
     damage = as_damage(findings) if findings else Damage(reason=VANISHED)
-    return Damage(
+    damage = Damage(
         reason=_ALTERED if unreadable else damage.reason,
         backups=(*gone, *damaged)[-MAX_LISTED:],
         altered=damage.altered + unreadable,
     )
+    return CheckVerdict(damage, returned)
 
 
 async def _unreadable_files(repository: Repository) -> tuple[str, ...]:

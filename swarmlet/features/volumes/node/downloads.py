@@ -10,7 +10,7 @@ from swarmlet.features.volumes.archive_stream import ArchiveStream, DamageReport
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
-from swarmlet.features.volumes.node.reading import BackupReader
+from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes.labels import is_archive
@@ -55,7 +55,8 @@ async def _restore(storage: VolumeStorage, request: ReadFiles, work: Path) -> No
         return
     repository = Repository(spec.repository, request.secret, await storage.restic_cache())
     reader = BackupReader(repository, request.name, storage.work_folder)
-    chosen = await reader.choose(spec.backup_id, for_restore=True, refuted=request.refuted)
+    with explaining_lost_key(spec):
+        chosen = await reader.choose(spec.backup_id, for_restore=True, refuted=request.refuted)
     async with reader.explaining(chosen):
         await repository.restore_path(chosen, Path("/", request.name, "_data", request.path), work)
 

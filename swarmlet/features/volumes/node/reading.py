@@ -1,7 +1,7 @@
 """Finds the backup of a volume that a request means, and explains why it cannot be read."""
 
-from collections.abc import AsyncGenerator, Collection
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Collection, Generator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Final
 
 from msgspec.structs import replace
@@ -9,7 +9,12 @@ from msgspec.structs import replace
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import RepositoryDamaged
 from swarmlet.features.volumes.node import damage, files
-from swarmlet.features.volumes.node.restic import Backup, Repository
+from swarmlet.features.volumes.node.restic import (
+    Backup,
+    Repository,
+    WrongPassword,
+    lost_cluster_key,
+)
 from swarmlet.model.volumes import choice
 from swarmlet.model.volumes.checks import (
     MAX_LISTED,
@@ -18,11 +23,23 @@ from swarmlet.model.volumes.checks import (
     DamagedBackup,
     rebuild_advice,
 )
+from swarmlet.model.volumes.records import CLUSTER_KEY, BackupSpec
 
 _INDEX_ADVICE: Final = (
     "the store has lost data, or only the repository's index is damaged; try again after "
     "swarmlet backup check; if that cannot run, as without the volume's node"
 )
+
+
+@contextmanager
+def explaining_lost_key(spec: BackupSpec) -> Generator[None]:
+    """If the block fails at the cluster's own password, name the command that adds its key."""
+    try:
+        yield
+    except WrongPassword as exc:
+        if spec.secret_id != CLUSTER_KEY:
+            raise
+        raise lost_cluster_key(spec.repository) from exc
 
 
 class BackupReader:

@@ -320,21 +320,16 @@ class Repository:
         That must be ``ident``, unless it is "". ``anew`` is the command with which a user begins
         another repository, if this is not one of the cluster's two.
         """
-        place = self._location.rpartition("/")[0]
-        enable = f"swarmlet backup enable {shlex.quote(place)}"
         advice = (
             "mount its storage or bring its files back; if they are lost, begin anew: "
-            f"{anew or enable}"
+            f"{anew or _enable_command(self._location)}"
         )
         try:
             found = await self.open(create=False)
         except WrongPassword as exc:
             if anew:
                 raise  # a user may have changed the secret
-            raise WrongPassword(
-                f"a password of the cluster no longer opens {self._location}: the store has lost "
-                f"a file in its folder keys, or has another repository there; run {enable}"
-            ) from exc
+            raise lost_cluster_key(self._location) from exc
         except RepositoryMissing as exc:
             raise FailedPrecondition(
                 f"the repository with the earlier backups is not there; {advice} ({exc.message})"
@@ -555,6 +550,18 @@ class RepositoryMissing(FailedPrecondition):
 
 class WrongPassword(FailedPrecondition):
     """No key of a restic repository fits the password."""
+
+
+def lost_cluster_key(location: str) -> WrongPassword:
+    """The error for one of the cluster's two repositories, whose passwords no user has typed."""
+    return WrongPassword(
+        f"a password of the cluster no longer opens {location}: the store has lost a file in its "
+        f"folder keys, or has another repository there; run {_enable_command(location)}"
+    )
+
+
+def _enable_command(location: str) -> str:
+    return f"swarmlet backup enable {shlex.quote(location.rpartition('/')[0])}"
 
 
 def _explained(failure: files.ProgramFailed) -> FailedPrecondition:

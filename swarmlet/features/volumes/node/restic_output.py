@@ -191,6 +191,11 @@ def explain(errors: str, ending: str) -> str:
             "of the account"
         )
     message = f"{ending}: {said}" if said else ending
+    if is_wrong_password(errors):
+        return (
+            f"{message}; put the RESTIC_PASSWORD with which the repository was created into the "
+            "secret; if it has that, bring back the files of the repository's folder keys"
+        )
     if is_locked(errors):
         return f"{message}; the lock of a process that has ended lapses in 30 minutes"
     if not all(_is_absent(answer) or is_garbled(answer) for answer in answers):

@@ -10,7 +10,7 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VerifyBackup
 from swarmlet.features.volumes.node import files
 from swarmlet.features.volumes.node.backups import TAR
-from swarmlet.features.volumes.node.reading import BackupReader
+from swarmlet.features.volumes.node.reading import BackupReader, explaining_lost_key
 from swarmlet.features.volumes.node.restic import Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import choice
@@ -45,7 +45,8 @@ class VolumeRestores:
     async def list_backups(self, request: ListBackups) -> VolumeReply:
         """The complete backups of a volume, the oldest first."""
         cache = await self._storage.restic_cache()
-        listed = await read_backups(request.backup.repository, request.secret, cache)
+        with explaining_lost_key(request.backup):
+            listed = await read_backups(request.backup.repository, request.secret, cache)
         return VolumeReply(backups=tuple(b for b in listed if request.name in b.names))
 
     async def fetch(self, request: FetchVolumes) -> VolumeReply:
@@ -98,9 +99,10 @@ class VolumeRestores:
             return _Unpacked(backup, [])
         repository = await self._repository(request)
         reader = BackupReader(repository, sources[0], self._storage.work_folder)
-        chosen = await reader.choose(
-            spec.backup_id, for_restore=request.installs, refuted=request.refuted
-        )
+        with explaining_lost_key(spec):
+            chosen = await reader.choose(
+                spec.backup_id, for_restore=request.installs, refuted=request.refuted
+            )
         async with reader.explaining(chosen):
             warnings = await repository.restore(chosen, sources, work)
         if chosen.failure and request.installs:
