@@ -312,3 +312,8 @@ def test_the_backups_go_on_in_a_repository_that_returns_after_a_new_start(cluste
     [record] = cluster.world.view.volumes.get("data").backups[-1:]
     assert (record.since, record.kept[0]) == (0, first)
     cluster.ok("backup", "check")
+
+
+def test_the_backups_in_an_unknown_repository_in_the_place_are_not_taken_for_own(cluster, store):
+    store.files["config"][""] = {"id": "f" * 64}
+    assert "1 earlier backups of another volume" in cluster.ok(*ENABLE).err

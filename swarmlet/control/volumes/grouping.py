@@ -362,6 +362,8 @@ def _backups_of_format_6(
     last = group.result(Kind.BACKUP)
     if not repository or last is None or last.failures:
         return ()
+    if group.replaced_backups:
+        return ()  # another repository is in that place now, and what it has must not expire
     if not older_texts.is_backup_to(last.message, repository):
         return ()
     return (BackupRecord(repository=repository),)
