@@ -99,6 +99,8 @@ def pytest_unconfigure(config):
     if choice == "quick":
         left_out["first"] = ("the simulation, and the commands in it", "./scripts/test")
     reporter.write_line("This run left out:")
+    if config.option.file_or_dir or config.option.keyword or config.option.markexpr:
+        reporter.write_line("  the tests of this tier that your paths, -k or -m do not select")
     for what, command in left_out.values():
         reporter.write_line(f"  {what:<46}{command}")
     for line in describe_skips(reporter.stats.get("skipped", [])):

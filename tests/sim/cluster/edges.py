@@ -21,6 +21,7 @@ from swarmlet.agent.core.counters import UsageCounters
 from swarmlet.agent.networks import controller, peer_health
 from swarmlet.agent.tasks import monitor, secrets, serving, worker
 from swarmlet.consensus import disk, driver, transport
+from swarmlet.features.dashboard import disk_meter, folder_sizes
 from swarmlet.features.diagnostics import node as network_probe
 from swarmlet.features.https.proxy.node import ProxyNode
 from swarmlet.features.https.status import node as route_checks
@@ -44,7 +45,7 @@ from swarmlet.rpc import listener
 from swarmlet.rpc.calls import JoinRaftRequest
 from swarmlet.rpc.channel import stream_errors
 from swarmlet.rpc.core.messages import Hello
-from swarmlet.runtime import clock, fallback, pacing, polling
+from swarmlet.runtime import clock, durable, fallback, pacing, polling
 from swarmlet.security import tls
 
 from tests.sim.cluster import image_store
@@ -190,6 +191,7 @@ def _log(_logger, level: str, fields: dict):
 
 def _replacements(world) -> list[tuple[object, str, object]]:
     network, poll = world.network, trio._core._run.TheIOManager.get_events
+    virtual_time = SimpleNamespace(monotonic=world.clock.current_time)
 
     def get_events(manager, timeout: float) -> list:
         """The only real socket is trio's own, which it needs to end a run."""
@@ -204,6 +206,8 @@ def _replacements(world) -> list[tuple[object, str, object]]:
         (trio._core._run.TheIOManager, "get_events", get_events),
         *((module, "sleep_until", world.clock.sleep_until) for module in (trio, trio._timeouts)),
         (clock, "wall_clock", lambda: here().wall_clock() if is_daemon() else world.true_time()),
+        *((module, "time", virtual_time) for module in (durable, disk_meter, folder_sizes)),
+        (durable, "_failures", {}),  # their times are those of this run's clock
         (polling._Poller, "wait", _poll_as_caller),
         (pacing.StepAlarm, "installed", lambda _: nullcontext()),  # no step takes any time
         (pacing.RoundGate, "wait", _pass),

@@ -36,6 +36,16 @@ def test_skips(reason):
     pytest.skip(reason)
 """
 
+INTERRUPTED = """
+import os, signal
+
+def test_fails(): assert False
+
+def test_presses_ctrl_c():
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    os.killpg(0, signal.SIGINT)
+"""
+
 
 @pytest.fixture
 def checkout(tmp_path):
@@ -68,7 +78,14 @@ def run_script(checkout: Path, *options: str, user: int = 1000, status: int = 0)
         "SWARMLET_PLAYGROUND_DIR": str(checkout),  # so that it mounts nothing
     }
     command = [checkout / "scripts/test", "-n0", *options]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        command,
+        env=environment,
+        capture_output=True,
+        text=True,
+        check=False,
+        start_new_session=True,
+    )
     assert done.returncode == status, done.stdout + done.stderr
     return done.stdout + done.stderr
 
@@ -119,7 +136,18 @@ def test_a_release_run_has_the_marked_tests_and_repeats_the_stories(checkout):
 
 def test_a_path_limits_the_run_and_a_failure_fails_it(checkout):
     (checkout / "tests/sim/test_failing.py").write_text("def test_fails(): assert False")
-    assert passed(run_script(checkout, "tests/sim", status=1)) == {"story plain"}
+    output = run_script(checkout, "tests/sim", status=1)
+    assert passed(output) == {"story plain"}
+    assert "This run left out:\n  the tests of this tier that your paths" in output
+
+
+def test_an_interrupted_run_reports_its_failures_so_far(checkout):
+    (checkout / "tests/sim/test_interrupted.py").write_text(INTERRUPTED)
+    assert "1 failed" in run_script(checkout, "tests/sim", status=130)
+
+
+def test_help_describes_the_tiers_and_installs_nothing(checkout):
+    assert run_script(checkout, "--help").startswith("Run one tier")
 
 
 def test_the_real_tier_tells_an_ordinary_user_to_use_sudo(checkout):

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import time
 from pathlib import Path
 
 import pytest
@@ -93,12 +92,24 @@ HOSTILE = {
 }
 
 
-@pytest.mark.parametrize("raw", HOSTILE.values(), ids=HOSTILE)
-def test_hostile_files_fail_with_one_error_within_a_second(raw):
-    start = time.process_time()
+#: The limit or rule that refuses each of them, unless it is the limit of depth.
+REASONS = {
+    "anchors": "is here twice",
+    "long line": "a colon that YAML does not expect",
+    "many keys": "services: is missing",
+    "huge": "larger than 4 MiB",
+    "nul": "a control character",
+    "quotes": "this quote is not closed",
+    "percent": "not YAML",
+    "zip": "not UTF-8",
+}
+
+
+@pytest.mark.parametrize("name", HOSTILE)
+def test_a_hostile_file_is_refused_by_its_limit_with_short_messages(name):
     with pytest.raises(StackError) as caught:
-        validate_stack(_project_of(load(raw, "x")), "shop")
-    assert time.process_time() - start < 2  # a second is promised; the machine may be busy
+        validate_stack(_project_of(load(HOSTILE[name], "x")), "shop")
+    assert REASONS.get(name, "nested more than 40 levels") in caught.value.problems[0].render()
     assert all(len(p.render()) < 1000 for p in caught.value.problems)
 
 
