@@ -55,6 +55,17 @@ def pytest_collection():
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    """Let Ctrl-C end the run. A nursery wraps it, so pytest would fail one test and go on."""
+    try:
+        return (yield)
+    except BaseExceptionGroup as group:
+        if group.subgroup(KeyboardInterrupt):
+            raise KeyboardInterrupt from None
+        raise
+
+
 def pytest_collection_finish():
     gc.freeze()
 

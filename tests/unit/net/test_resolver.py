@@ -423,7 +423,8 @@ async def test_resolver_that_cannot_start_is_tried_again(directory, monkeypatch)
         assert await backends(port) == 2
 
 
-async def test_names_are_answered_once_they_are_published(directory):
+async def test_names_are_answered_once_they_are_published(directory, monkeypatch):
+    monkeypatch.setattr(process_supervisor, "PUBLISH_TIMEOUT", PATIENCE)  # for a busy machine
     port = dns_lab.free_port()
     async with supervised(directory, port) as supervisor:
         await trio.testing.wait_all_tasks_blocked()

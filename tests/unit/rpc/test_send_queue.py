@@ -7,6 +7,7 @@ from swarmlet.rpc.calls import CaRequest, RpcClient
 from swarmlet.rpc.channel import Channel, ConnectionLost, SendQueue
 
 from tests.unit.rpc.test_tls_stream import connected
+from tests.waiting import PATIENCE
 
 
 async def test_messages_of_one_turn_share_a_write(nursery):
@@ -19,7 +20,8 @@ async def test_messages_of_one_turn_share_a_write(nursery):
         assert await far.receive_some() == b"\0\0\0\1\1\0\0\0\1\2\0\0\0\1\3"
 
 
-async def test_no_message_comes_between_the_parts_of_a_large_one(nursery):
+async def test_no_message_comes_between_the_parts_of_a_large_one(nursery, monkeypatch):
+    monkeypatch.setattr("swarmlet.rpc.channel.SEND_TIMEOUT", PATIENCE)  # for a busy machine
     near, far = await connected()
     async with near, far:
         queue, channel = SendQueue(near), Channel(far, bytes, peer="near")

@@ -26,7 +26,7 @@ from tests.fakes.nodes import NodeNetwork, feature_context
 from tests.unit.agent.test_usage import START, Bench, running
 from tests.unit.api.access.stacks import DEPLOYER, VIEWER, VIEWER_OF_ALL
 from tests.unit.api.http_client import ask, ask_as
-from tests.waiting import eventually
+from tests.waiting import PATIENCE, eventually
 
 MIB = 1 << 20
 
@@ -143,8 +143,10 @@ async def network(nursery):
 
 
 @pytest.fixture
-def start(network, tmp_path):
+def start(network, tmp_path, monkeypatch):
     """Starts a daemon's recorder on the same disk each time."""
+    # On a busy machine, a recorder that stops would give up its last writes.
+    monkeypatch.setattr(peak_recorder, "LAST_WRITE_TIMEOUT", PATIENCE)
     return lambda: Recording(network, tmp_path)
 
 

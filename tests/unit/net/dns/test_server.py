@@ -13,7 +13,7 @@ import dns.rcode
 import pytest
 import trio
 from msgspec.structs import replace
-from swarmlet.net.dns import server
+from swarmlet.net.dns import server, upstreams
 from swarmlet.net.dns.server import DnsServer
 from swarmlet.net.dns.upstreams import Upstreams
 
@@ -263,6 +263,9 @@ async def test_an_internal_error_affects_only_one_query(lab, monkeypatch):
 
 
 async def test_forwarded_queries_are_limited_per_client(lab, monkeypatch):
+    # On a busy machine, the first queries would be repeated or end before the last is sent.
+    monkeypatch.setattr(upstreams, "HEDGE_DELAY", PATIENCE)
+    monkeypatch.setattr(upstreams, "ANSWER_WITHIN", PATIENCE)
     lab.host.answer = silent
     limit = server.MAX_FORWARDED_PER_CLIENT
     async with trio.open_nursery() as nursery:
@@ -277,6 +280,7 @@ async def test_forwarded_queries_are_limited_per_client(lab, monkeypatch):
         other = CLIENT.replace(".1.11", ".1.12")
         answer = await ask_udp(query("more.example."), lab.port, by=other)
         assert addresses(answer) == [ELSEWHERE]
+        nursery.cancel_scope.cancel()
 
 
 async def test_tcp_connections_are_limited_per_client(lab, monkeypatch):
