@@ -317,3 +317,25 @@ def test_the_backups_go_on_in_a_repository_that_returns_after_a_new_start(cluste
 def test_the_backups_in_an_unknown_repository_in_the_place_are_not_taken_for_own(cluster, store):
     store.files["config"][""] = {"id": "f" * 64}
     assert "1 earlier backups of another volume" in cluster.ok(*ENABLE).err
+
+
+def test_a_given_up_backup_does_not_fail_now_when_the_check_has_no_result(cluster, store):
+    lose_backup_of_unused_volume(cluster, store)
+    give_up_damaged(cluster)
+    with refusing_passwords(cluster):
+        result = cluster.ok("backup", "now")
+    assert "volume data: its latest backup is damaged" in result.err
+    assert "cannot be checked" in result.err
+
+
+def test_a_volume_is_named_if_a_returned_repository_displaces_its_latest_backup(cluster, store):
+    lost = {kind: store.lose(kind) for kind in KINDS}
+    cluster.world.volumes.restic.may_be_made = True
+    cluster.ok(*ENABLE)
+    cluster.ok("service", "rm", "db-data")
+    cluster.sleep(15)
+    store.files.update(lost)
+    remedy = f"volume backup --to {PLACE}/volumes data"
+    assert remedy in cluster.ok(*ENABLE).err
+    cluster.ok(*remedy.split())
+    assert remedy not in cluster.ok("backup", "ls").err

@@ -71,7 +71,7 @@ class BackupWatch:
             title = _title(volume)
             if volume["IsDamaged"]:
                 self._app.warn(f"{title}: its latest backup is damaged, and it gets no new one")
-                if repository["Problem"]:  # a backup that was given up must not fail it for ever
+                if not volume["IsGivenUp"]:  # else the command would fail for ever
                     self.unprotected += volume["Names"]
             elif repository["IsAwaited"]:
                 self._app.warn(f"{title}: not checked, because {repository['Obstacle']}")

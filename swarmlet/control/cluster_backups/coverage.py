@@ -7,13 +7,14 @@ from typing import NamedTuple
 
 from swarmlet.control.cluster_backups import contents
 from swarmlet.control.volumes import protection
-from swarmlet.control.volumes.checks import usual_record
+from swarmlet.control.volumes.checks import usual_check, usual_record
 from swarmlet.control.volumes.settings import is_lost, services_of
 from swarmlet.control.volumes.unmanaged import unmanaged_mounts
 from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_first
 from swarmlet.model.specs import Mount
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.checks import SHORT_ID
 from swarmlet.model.volumes.default_policy import SETTING
 from swarmlet.model.volumes.records import (
     OperationKind,
@@ -44,6 +45,8 @@ class VolumeCoverage(NamedTuple):
     pause: int
     #: The backup that a restore would take is damaged, or gone.
     has_lost_latest: bool
+    #: That backup is gone, and nobody misses it any more.
+    is_given_up: bool
 
 
 def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
@@ -62,7 +65,14 @@ def volume_coverage(view: StoreView, now: Instant) -> Iterator[VolumeCoverage]:
             last_backup=group.result(OperationKind.BACKUP),
             pause=group.backup_pause,
             has_lost_latest=protection.has_lost_latest(view, group),
+            is_given_up=_has_given_up_latest(view, group),
         )
+
+
+def _has_given_up_latest(view: StoreView, group: VolumeGroup) -> bool:
+    record = usual_record(view, group)
+    check = usual_check(view, group)
+    return bool(record and check and record.backup_id[:SHORT_ID] in check.given_up)
 
 
 def awaits_backup(view: StoreView, group: VolumeGroup) -> bool:
@@ -168,7 +178,9 @@ def _left_behind(view: StoreView) -> Iterator[str]:
 def _has_latest_in(group: VolumeGroup, repository: str) -> bool:
     """Whether a repository has a backup of a group, and no other one has a later backup."""
     record = group.backup_record(repository)
-    return record is not None and all(other.data_at <= record.data_at for other in group.backups)
+    # A repository that has come back has older data than the one that stood in for it.
+    others = group.backups + group.replaced_backups
+    return record is not None and all(other.data_at <= record.data_at for other in others)
 
 
 def _lacks_schedule(settings: Mapping[str, str]) -> bool:

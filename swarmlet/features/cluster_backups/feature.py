@@ -79,6 +79,7 @@ async def show_backups(call: ApiCall) -> ApiResponse:
             "Last": _last_backup(volume.last_backup),
             "Pause": volume.pause,
             "IsDamaged": volume.has_lost_latest,
+            "IsGivenUp": volume.is_given_up,
         }
         for volume in coverage.volume_coverage(view, call.backend.now())
     ]
