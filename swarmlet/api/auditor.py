@@ -42,11 +42,13 @@ from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL, docker_name
 from swarmlet.model.objects import Cluster, Task
 from swarmlet.model.specs import NodeSpec
+from swarmlet.model.stack_plans import PlanStep, StepAction
+from swarmlet.model.stacks import decode_spec
 from swarmlet.obs.audit_entry import MAX_FIELDS, AuditEntry, AuditResult, clip
 from swarmlet.obs.audit_log import AuditLog, AuditSeries, to_datetime
 from swarmlet.runtime.clock import format_time
 from swarmlet.state import lookup
-from swarmlet.state.commands import AnyCommand, PutCluster
+from swarmlet.state.commands import AnyCommand, BeginPlan, PutCluster
 from swarmlet.state.store import StoreView
 
 RequestHandler = Callable[[Exchange, Caller], Awaitable[None]]
@@ -108,7 +110,29 @@ class AuditedRequest:
         """Add the commands' object and fields to the entry, then commit them."""
         for command in commands:
             self._note_command(command)
+        plans = (command.plan for command in commands if isinstance(command, BeginPlan))
+        steps = [e for plan in plans for step in plan.steps for e in self._entries_of(step)]
         await self._backend.propose(*commands)
+        for entry in steps:
+            self._log.end(entry, _series(entry, None))
+
+    def _entries_of(self, step: PlanStep) -> Iterator[AuditEntry]:
+        """What a plan asks of one service. The leader's writes are no requests, and leave none."""
+        entry = replace(self.entry, object=clip(step.service), result=AuditResult.OK)
+        old = self._backend.view().service(step.service_id)
+        if step.action in {StepAction.STOP, StepAction.REMOVE}:
+            yield replace(entry, action=f"service.{step.action}")
+        elif step.writes:
+            action = "service.update" if old else "service.create"
+            spec = decode_spec(step.spec)
+            changes: dict[str, object] = {"TaskTemplate.ForceUpdate": None}
+            if spec is not None:
+                changes = dict(changed_fields(old.spec if old else None, spec))
+            details = _limited(audit_actions.details(action, changes))
+            fields = _limited(changes) if old else ()
+            yield replace(entry, action=action, fields=fields, details=details)
+        if step.starts:
+            yield replace(entry, action="service.start")
 
     async def update_node(self, node_id: str, expect: int, spec: NodeSpec) -> None:
         """Add the node's changed fields to the entry, then replace its spec."""

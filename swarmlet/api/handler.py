@@ -9,6 +9,7 @@ from typing import Final, TypeVar, TypeVarTuple
 from urllib.parse import parse_qsl
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.api.backend import Backend
 from swarmlet.api.core import bodies
@@ -100,6 +101,16 @@ class ApiCall(msgspec.Struct, frozen=True, kw_only=True):
     query: Mapping[str, str]
     stale_reasons: list[Unavailable] = msgspec.field(default_factory=list[Unavailable])
     _parsed: list[Json] = msgspec.field(default_factory=list[Json])
+    _part_login: str = ""
+
+    def for_part(self, body: Json, query: Mapping[str, str], login: str) -> "ApiCall":
+        """The call as if one part of its request had been sent alone."""
+        return replace(self, query=query, _parsed=[body], _part_login=login)
+
+    @property
+    def registry_auth(self) -> str:
+        """The registry login that the client has sent; "" if there is none."""
+        return self._part_login or self.exchange.request.header(b"x-registry-auth")
 
     async def engine_path(self, path: str) -> str:
         """Prefix a path with the client's API version, or the nearest one the engine supports."""

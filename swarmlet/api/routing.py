@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from functools import wraps
 from typing import Final
 from urllib.parse import unquote_to_bytes
 
@@ -10,6 +11,7 @@ import msgspec
 from swarmlet.api.handler import ApiCall, ApiResponse
 from swarmlet.errors import InvalidInput
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import Reply, Request, TypedRoute
 
 # Short names for the rows of route tables.
 VIEW: Final = Permission.VIEW
@@ -57,6 +59,26 @@ def routes(*rows: tuple[str, str, Permission, RouteHandler]) -> tuple[Route, ...
         Route(method, tuple(path.split("/")[1:]), permission, handler)
         for method, path, permission, handler in rows
     )
+
+
+def typed_route(
+    declared: TypedRoute[Request, Reply], handle: Callable[[ApiCall, Request], Awaitable[Reply]]
+) -> Route:
+    """Build the route of a declaration, for a handler that takes and returns its types."""
+
+    @wraps(handle)
+    async def handler(call: ApiCall) -> ApiResponse:
+        if declared.method == "POST" and await call.raw_body():
+            request = await call.body(declared.request)
+        else:
+            try:
+                request = msgspec.convert(call.query, declared.request, strict=False)
+            except msgspec.ValidationError as exc:
+                raise InvalidInput(f"invalid request: {exc}") from exc
+        return ApiResponse(await handle(call, request))
+
+    [route] = routes((declared.method, declared.path, declared.permission, handler))
+    return route
 
 
 class Router:

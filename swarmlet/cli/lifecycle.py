@@ -1,8 +1,7 @@
 """``stop``, ``start`` and ``restart``: for services, for stacks, and for names of either."""
 
-from collections import Counter
-from collections.abc import Callable, Container, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Container, Iterator, Sequence
+from typing import Final
 
 import click
 
@@ -17,36 +16,91 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import wait
 from swarmlet.cli.service.change import force_update
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_progress
+from swarmlet.cli.stacks import ordered
+from swarmlet.cli.stacks.ordered import Waiting
+from swarmlet.cli.stacks.turn import Turn
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.dependencies import deployment_stages
+from swarmlet.model.plan_routes import PlanRequest
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.stack_plans import PlanKind, StepAction
+from swarmlet.model.stacks import stack_of
 
 _FOLLOW: Final = "swarmlet service ls"
 
 
-class Waiting(NamedTuple):
-    """Whether a command returns at once, and else for how many seconds it waits at most."""
+def _by_stack(
+    app: App, services: Sequence[ApiService], kind: PlanKind
+) -> Iterator[tuple[Turn | None, list[ApiService]]]:
+    """Group services by the plan that handles them; with None, those that the command does itself.
 
-    detach: bool = False
-    timeout: float | None = None
+    These are in no stack, or have managers of an older release. And one service alone is stopped
+    or started by one write, which must work at once, whoever deploys.
+    """
+    names = {service.spec.name: service for service in services}
+    stacks: dict[str, list[ApiService]] = {}
+    for service in services:
+        stacks.setdefault(stack_of(service.spec), []).append(service)
+    turns = {}
+    for stack, members in stacks.items():
+        if stack and (len(members) > 1 or kind is PlanKind.RESTART):
+            if turn := Turn.ask_for(app, stack, kind):
+                turns[stack] = turn
+
+    def is_in_plan(service: ApiService) -> bool:
+        main = names.get(main_name_in(service.spec.labels), service)
+        return stack_of(main.spec) in turns
+
+    if others := [service for service in services if not is_in_plan(service)]:
+        yield None, others
+    for stack, turn in turns.items():
+        yield turn, stacks[stack]
 
 
-def stop_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
-    """Stop services, and wait until their tasks have ended."""
-    _set_all(app, services, stopped=True)
-    if not waiting.detach:
-        _wait(app, services, waiting.timeout)
+def _carry_out(app: App, turn: Turn, plan: PlanRequest, waiting: Waiting) -> None:
+    wait.print_results(app, ordered.carry_out(app, turn, plan, waiting, app.out))
+
+
+def stop_services(
+    app: App, services: Sequence[ApiService], waiting: Waiting, stages: Sequence[Sequence[str]] = ()
+) -> None:
+    """Stop services, each before those that it needs, or else in these ``stages`` of names."""
+    for turn, members in _by_stack(app, services, PlanKind.STOP):
+        needs = ordered.stored_needs(members)
+        order = stages or deployment_stages([*needs], needs)[::-1]
+        if turn is not None:
+            steps = tuple(ordered.ending_steps(order, StepAction.STOP))
+            replaces = ordered.ends_all(app, turn, needs)
+            _carry_out(
+                app, turn, PlanRequest(kind=turn.kind, steps=steps, replaces=replaces), waiting
+            )
+            continue
+        for stage in stages or [[*needs]]:
+            together = [service for service in members if service.spec.name in stage]
+            _set_all(app, together, stopped=True)
+            if not waiting.detach:
+                _wait(app, together, waiting.timeout)
 
 
 def start_services(
     app: App, services: Sequence[ApiService], waiting: Waiting, *, force: bool = False
 ) -> None:
-    """Start stopped services together, and wait until all run; with ``force``, without data too."""
+    """Start stopped services, each after those that it needs; with ``force``, without data too."""
     if not force:
         require_startable(app, services)
-    if _starts_several_of_a_stack(services):
-        app.note("these start together; compose start and stack deploy follow depends_on")
+    for turn, members in _by_stack(app, services, PlanKind.START):
+        if turn is None:
+            _start_together(app, members, waiting, force=force)
+        else:
+            steps = tuple(ordered.starting_steps(ordered.stored_needs(members)))
+            plan = PlanRequest(kind=turn.kind, steps=steps, starts_without_data=force)
+            _carry_out(app, turn, plan, waiting)
+
+
+def _start_together(
+    app: App, services: Sequence[ApiService], waiting: Waiting, *, force: bool = False
+) -> None:
     _set_all(app, services, stopped=False, force=force)
     if waiting.detach:
         return
@@ -55,24 +109,8 @@ def start_services(
     _wait(app, services, waiting.timeout, unchanged=unchanged)
 
 
-def _starts_several_of_a_stack(services: Sequence[ApiService]) -> bool:
-    """The cluster does not store ``depends_on``, so a worker may start before its database."""
-    stacks = Counter(s.spec.labels.get(STACK_LABEL) for s in services if s.stopped)
-    return any(count > 1 for stack, count in stacks.items() if stack)
-
-
 def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting) -> None:
-    """Start the stopped services, and replace the tasks of the others by a rolling update.
-
-    One follows the other, or a new task might crash because its database is restarting too.
-    """
-    began = app.monotonic()
-
-    def time_left() -> float | None:
-        if waiting.timeout is None:
-            return None
-        return max(0.0, waiting.timeout - (app.monotonic() - began))
-
+    """Start the stopped services, and replace the tasks of the others by a rolling update."""
     stopped = [service for service in services if service.stopped]
     running = _to_replace(app, [service for service in services if not service.stopped])
     if not stopped and not running:
@@ -81,7 +119,28 @@ def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting)
             advice="to run it again: swarmlet service update --force JOB, "
             "or with a schedule: swarmlet job run JOB",
         )
-    start_services(app, stopped, waiting)
+    require_startable(app, stopped)
+    for turn, members in _by_stack(app, [*stopped, *running], PlanKind.RESTART):
+        to_start = [service for service in members if service.stopped]
+        to_replace = [service for service in members if not service.stopped]
+        if turn is None:
+            _restart_one_by_one(app, to_start, to_replace, waiting)
+        else:
+            steps = tuple(ordered.restarting_steps(to_start, to_replace))
+            _carry_out(app, turn, PlanRequest(kind=turn.kind, steps=steps), waiting)
+
+
+def _restart_one_by_one(
+    app: App, stopped: Sequence[ApiService], running: Sequence[ApiService], waiting: Waiting
+) -> None:
+    began = app.monotonic()
+
+    def time_left() -> float | None:
+        if waiting.timeout is None:
+            return None
+        return max(0.0, waiting.timeout - (app.monotonic() - began))
+
+    _start_together(app, stopped, waiting)
     for number, service in enumerate(running, start=1):
         force_update(app, service.id)
         app.out(service.spec.name)
@@ -171,9 +230,9 @@ _HELP: Final = {
     "They keep their settings, replicas and data, and are no problem. They stay stopped until "
     "start, restart or stack deploy.",
     "start": "Start stopped {} with the replicas that they had, and wait until they run.\n\n"
-    "They start together, whatever depends_on says. compose start and stack deploy follow it.",
+    "Each starts after those that it depends on.",
     "restart": "Replace the tasks of {} as an update does, one service after the other.\n\n"
-    "Stopped services are started. Jobs do not run again. The order is not that of depends_on.",
+    "Stopped services are started. Jobs do not run again.",
 }
 
 _FORCE: Final = click.option(

@@ -24,7 +24,7 @@ from swarmlet.control.placement import notes as placement_notes
 from swarmlet.control.releases import status as release
 from swarmlet.control.schedules.timing import schedule_notes, schedule_times
 from swarmlet.control.sidecars import status as sidecar_status
-from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks import plan_supervisor, rollback
 from swarmlet.control.volumes import notes as volume_notes
 from swarmlet.model import label_places, service_labels
 from swarmlet.model.objects import Service
@@ -52,6 +52,7 @@ _SOURCES: Final[dict[str, Callable[[StoreView, Service], Iterable[str]]]] = {
     "http": route_notes.inactive_notes,
     "volume": volume_notes.service_lines,
     "job": rollback.notes,
+    "held": plan_supervisor.notes,
     "schedule": schedule_notes,
     "scaling": scaling_notes,
     "update": fallback.notes,

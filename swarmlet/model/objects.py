@@ -1022,6 +1022,11 @@ class Author(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
     node_id: str = ""
     process: int = 0
 
+    @property
+    def name(self) -> str:
+        """Who it is, in a sentence."""
+        return self.client or self.login or self.user or "somebody"
+
 
 #: The author of automatic changes, such as an update that rolls itself back.
 THE_CLUSTER: Final = Author()

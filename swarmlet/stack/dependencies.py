@@ -1,38 +1,17 @@
 """Which services of a stack wait for others (``depends_on``). Pure."""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from enum import StrEnum
 from graphlib import CycleError, TopologicalSorter
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
+from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.stack.merge import names_to_mapping, pairs_to_mapping
 from swarmlet.stack.reader import FieldReader
 
 #: Maximum dependency cycles that are reported; each search takes time.
 MAX_CYCLES: Final = 20
-
-
-class DependencyCondition(StrEnum):
-    """What a service must have reached before those that depend on it are deployed."""
-
-    STARTED = "service_started"
-    HEALTHY = "service_healthy"
-    COMPLETED = "service_completed_successfully"
-
-
-class Dependency(NamedTuple):
-    """A service, by its name in the cluster, that another one waits for.
-
-    A dependency that is not ``required`` may fail or be missing. With ``restart``, a deployment
-    that replaces its tasks also replaces those of the service that waits.
-    """
-
-    service: str
-    condition: DependencyCondition = DependencyCondition.STARTED
-    required: bool = True
-    restart: bool = False
 
 
 def dependencies(services: FieldReader, namespace: str) -> dict[str, tuple[Dependency, ...]]:
@@ -103,22 +82,3 @@ def to_complete(after: Mapping[str, Sequence[Dependency]]) -> frozenset[str]:
         for dependency in all_dependencies
         if dependency.condition is DependencyCondition.COMPLETED
     )
-
-
-def deployment_stages(
-    names: Sequence[str], after: Mapping[str, Sequence[Dependency]]
-) -> list[list[str]]:
-    """Group the services into stages; each stage depends only on earlier stages."""
-    positions = {name: position for position, name in enumerate(names)}
-    graph = {
-        name: {wait.service for wait in after.get(name, ()) if wait.service in positions}
-        for name in names
-    }
-    sorter = TopologicalSorter(graph)
-    sorter.prepare()
-    batches = []
-    while sorter.is_active():
-        ready = sorted(sorter.get_ready(), key=positions.__getitem__)
-        sorter.done(*ready)
-        batches.append(ready)
-    return batches

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from swarmlet.model import service_labels
+from swarmlet.model.dependencies import Dependency
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import PATH_MEMORY
 from swarmlet.model.networks import NetworkSpec
@@ -20,7 +21,7 @@ from swarmlet.model.volumes import default_policy
 from swarmlet.model.volumes.labels import missing_place
 from swarmlet.stack import schema, values
 from swarmlet.stack.container import ContainerConverter
-from swarmlet.stack.dependencies import Dependency, dependencies, to_complete
+from swarmlet.stack.dependencies import dependencies, to_complete
 from swarmlet.stack.extensions import ATOMIC, EXTENSION_KEY, label_locations
 from swarmlet.stack.https import StackRoutes, with_stack_logins, with_stack_secrets
 from swarmlet.stack.labels import warn_of_ignored_labels

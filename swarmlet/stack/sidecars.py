@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from swarmlet.model import sidecars
+from swarmlet.model.dependencies import Dependency, DependencyCondition
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
-from swarmlet.stack.dependencies import Dependency, DependencyCondition
 from swarmlet.stack.extensions import label_locations
 from swarmlet.stack.reader import FieldReader
 

@@ -33,6 +33,7 @@ from swarmlet.state.commands import Refusal
 from swarmlet.state.https.routes import MayDisplace, displaces_none, resolve_routes
 from swarmlet.state.ipam import first_free_subnet
 from swarmlet.state.lookup import node_name
+from swarmlet.state.plans import planned_specs
 from swarmlet.state.store import PortKey, Store, StoreView
 
 #: Published ports that the cluster chooses (swarmkit's range).
@@ -129,7 +130,11 @@ def network_in_use(store: Store, network_id: str) -> Refusal | None:
 
 def _first_user(store: Store, network_id: str) -> tuple[About, int] | None:
     """A network's first service, else task, else container, and how many of that kind it has."""
-    if services := [service.spec.name for service in store.services_in(network_id)]:
+    services = {service.spec.name for service in store.services_in(network_id)}
+    for spec in planned_specs(store):
+        if any(network.target == network_id for network in spec.effective_networks):
+            services.add(spec.name)
+    if services:
         name = min(services)
         return About("service", (name,), f"service {name}"), len(services)
     holders = list(store.address_holders(network_id))

@@ -39,6 +39,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.recovery import Recovery
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
+from swarmlet.model.stack_plans import Plan, PlanFailure, PlanState, TakenStep
 from swarmlet.model.stacks import Deployment, DeploymentState
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -145,10 +146,15 @@ class SetStopped(Command, frozen=True, kw_only=True):
     """Stop a service, or start it again. Since format 9.
 
     Like :class:`ScaleService`, this is not an update. A repetition changes nothing.
+    With ``for_job`` (format 10), a stop lasts only for a job, and a start ends only such a stop.
     """
 
     id: str
     is_stopped: bool
+    for_job: bool = False
+
+
+formats.SINCE[SetStopped] = {"for_job": formats.V0_6}
 
 
 class DeleteService(Command, frozen=True, kw_only=True):
@@ -568,6 +574,60 @@ class PutRepositoryCheck(Command, frozen=True, kw_only=True):
 
     check: RepositoryCheck
     heals: tuple[str, ...] = ()
+
+
+class JoinLine(Command, frozen=True, kw_only=True):
+    """Give a plan without steps the last place in line, unless it is known. Since format 10."""
+
+    stack: str
+    plan: Plan
+
+
+class BeginPlan(Command, frozen=True, kw_only=True):
+    """Let a plan run, with its ``deployment`` as a new version of the stack. Since format 10.
+
+    It is refused if a plan comes first that is not among the ``replaced``, or if the newest
+    deployment or the versions of the services are not the given ones. A repetition changes nothing.
+    """
+
+    stack: str
+    plan: Plan
+    deployment: Deployment | None = None
+    after_deployment: str = ""
+    seen: dict[str, int] | None = None
+    replaced: tuple[str, ...] = ()
+
+
+ServiceWrite = PutService | SetStopped | DeleteService
+
+
+class TakeSteps(Command, frozen=True, kw_only=True):
+    """Record steps of a running plan that has taken ``expect`` of them. Since format 10.
+
+    Their writes are part of the command, so no change of leader repeats one, which would run a job
+    twice. A write that is refused for good fails the plan.
+    """
+
+    stack: str
+    id: str
+    expect: int
+    taken: tuple[TakenStep, ...]
+    writes: tuple[ServiceWrite, ...] = ()
+
+
+class EndPlan(Command, frozen=True, kw_only=True):
+    """End a plan that has the state ``expect``; without a failure, it succeeds. Since format 10.
+
+    Its version in the history gets ``version_state``, or with None stays as it is.
+    """
+
+    stack: str
+    id: str
+    expect: PlanState = PlanState.RUNNING
+    failure: PlanFailure | None = None
+    version_state: DeploymentState | None = None
+    unsettled: tuple[str, ...] = ()
+    unused_files: tuple[DeleteSecret | DeleteConfig, ...] = ()
 
 
 if TYPE_CHECKING:

@@ -90,6 +90,8 @@ V0_5: Final = 9
 #: A volume group may owe a backup, and knows which one has failed its verification.
 #: The cluster's backups know whether somebody has set ``keep``.
 #: The host names of removed nodes are remembered, for their locks in repositories.
+#: Stacks have plans, which may stop a service for a job. What a plan needs cannot be removed, and a
+#: deployment that has ended cannot write the services of a later one.
 V0_6: Final = 10
 #: The newest format that this version reads.
 NEWEST: Final = V0_6

@@ -46,6 +46,7 @@ from swarmlet.state import (
     images,
     ingress,
     notifications,
+    plan_commands,
     recovery,
     repositories,
     schedules,
@@ -77,6 +78,7 @@ FEATURES: Final = (
     cluster_backups,
     images,
     notifications,
+    plan_commands,
     recovery,
     repositories,
     schedules,
@@ -441,6 +443,12 @@ def _set_stopped(store: Store, command: commands.SetStopped, now: Instant) -> Ou
     old = store.service(command.id)
     if old is None:
         return Refusal(NotFound.code, f"service {command.id} not found")
+    if command.for_job and old.id in store.stopped and old.id not in store.held_for_jobs:
+        return None  # a user has stopped it, and only a user starts it
+    if command.for_job and command.is_stopped:
+        store.put(store.held_for_jobs, old.id, now)
+    else:
+        store.delete(store.held_for_jobs, old.id)
     if command.is_stopped and stopping.is_held(store, old):
         # As if stopped before the loss: the recovery does not start it, and its data still counts.
         store.put(store.stopped, old.id, Instant(store.stopped[old.id] - 1))

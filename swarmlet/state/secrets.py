@@ -2,10 +2,11 @@
 
 from swarmlet.errors import InvalidInput
 from swarmlet.model.https.options import PASSWORD
-from swarmlet.model.https.routes import TLS_SECRET
+from swarmlet.model.https.routes import TLS_SECRET, route_secrets
 from swarmlet.model.objects import Config, Secret, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.commands import Refusal
+from swarmlet.state.plans import planned_specs
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 
@@ -32,7 +33,14 @@ def referencing_services(view: StoreView, kind: str, ident: str) -> list[str]:
         routes = view.routes.of(service.id)
         return any(r.tls == TLS_SECRET + name or PASSWORD.read(r.labels) == name for r in routes)
 
-    return sorted(service.spec.name for service in view.services() if refers_to_it(service))
+    names = {service.spec.name for service in view.services() if refers_to_it(service)}
+    for spec in planned_specs(view):
+        if (
+            ident in dict(_file_references(kind, spec))
+            or name in route_secrets(spec.labels).values()
+        ):
+            names.add(spec.name)
+    return sorted(names)
 
 
 def missing_references(view: StoreView, new: Service, old: Service | None) -> Refusal | None:

@@ -15,6 +15,7 @@ from swarmlet.model.https.routes import RouteRecord, with_routes_of
 from swarmlet.model.objects import THE_CLUSTER, Author, Service, UpdateState
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import FailureCause, PlanFailure, PlanKind
 from swarmlet.model.stacks import (
     DEFAULT_TIMEOUT,
     Deployment,
@@ -36,6 +37,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.https.routes import as_format_reads, is_leftover, settle_routes
+from swarmlet.state.plans import close_plan, running_plan
 from swarmlet.state.store import Store, StoreView, applies
 
 #: How many versions of a stack are kept, and how many bytes of specs. The last two always stay.
@@ -57,6 +59,11 @@ def latest(view: StoreView, stack: str) -> Deployment | None:
 
 def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
     return (service for service in view.services() if stack_of(service.spec) == stack)
+
+
+def service_versions(view: StoreView, stack: str) -> dict[str, int]:
+    """The version that clients see of each service of a stack, by name."""
+    return {s.spec.name: s.written or s.version for s in stack_services(view, stack)}
 
 
 def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
@@ -91,6 +98,19 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
         return Refusal(FailedPrecondition.code, f"deployments need format {formats.V0_3}")
     if command.expect not in {None, last.version if last else 0}:
         return STALE
+    if plan := running_plan(store, command.stack):
+        new = command.deployment
+        if new.author == THE_CLUSTER:
+            return STALE  # it would leave a stop or a restart half done
+        if new.returns_to is None and any(plan.pending()):
+            message = (
+                f"a {plan.kind} of stack {command.stack} by {plan.author.name} is under way; "
+                "repeat the command after its end"
+            )
+            return Refusal(FailedPrecondition.code, message)
+        noun = "deployment" if new.returns_to is None else "rollback"
+        failure = PlanFailure(FailureCause.OVERTAKEN, f"a {noun} by {new.author.name} replaced it")
+        close_plan(store, command.stack, plan, failure)
     existed = any(stack_services(store, command.stack))
     _append_deployment(store, command.stack, command.deployment, now, existed=existed)
     return None
@@ -151,6 +171,10 @@ def _delete_deployments(store: Store, command: DeleteDeployments, _now: Instant)
     last = latest(store, command.stack)
     if command.expect not in {None, last.version if last else 0}:
         return STALE
+    plan = running_plan(store, command.stack)
+    if plan is not None and plan.kind is not PlanKind.REMOVAL:
+        failure = PlanFailure(FailureCause.OVERTAKEN, "somebody has removed the stack")
+        close_plan(store, command.stack, plan, failure)
     _put_history(store, command.stack, ())
     return None
 
@@ -220,7 +244,8 @@ def _put_history(store: Store, stack: str, history: tuple[Deployment, ...]) -> N
 def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal | None:
     """Refuse a service change that arrives after its stack deployment has ended.
 
-    Only if that or a later deployment is atomic or a rollback: others may overlap, as in Docker.
+    Only if that or a later deployment is atomic or a rollback, or has the same service: older
+    commands may deploy different services side by side.
     """
     if not command.deployment:
         return None
@@ -228,11 +253,24 @@ def write_refusal(store: Store, command: PutService | DeleteService) -> Refusal 
         for index, own in enumerate(history):
             if own.id != command.deployment or own.state.is_open:
                 continue
-            if any(d.atomic or d.returns_to is not None for d in history[index:]):
+            plan = running_plan(store, stack)
+            if plan is not None and plan.id == own.id and not own.needs_rollback:
+                return None  # the leader spares what others have written since
+            is_exclusive = any(d.atomic or d.returns_to is not None for d in history[index:])
+            if is_exclusive or _is_taken_over(store, command, history[index + 1 :]):
                 reason = own.message or f"version {history[-1].number} has begun"
                 message = f"version {own.number} of stack {stack} has ended already: {reason}"
                 return Refusal(FailedPrecondition.code, message)
     return None
+
+
+def _is_taken_over(
+    store: Store, command: PutService | DeleteService, later: tuple[Deployment, ...]
+) -> bool:
+    service = command.service if isinstance(command, PutService) else store.service(command.id)
+    if service is None or store.effective_format < formats.V0_6:
+        return False
+    return any(service.spec.name in deployment.services for deployment in later)
 
 
 def applying_deployment(view: StoreView, command: PutService) -> Deployment | None:
@@ -282,6 +320,12 @@ def _record_unannounced(
     name = _service_name(old, new)
     if old and new and is_same_version(*(as_format_reads(store, s) for s in (old.spec, new))):
         return
+    plan = running_plan(store, stack)
+    if new and plan and last and plan.id == last.id:
+        if any(step.writes and step.service == name for step in plan.pending()):
+            # The plan will replace this spec, so it still ends with the version that was asked for.
+            _add_change(store, stack, old, new)
+            return
     joins = (
         last is not None
         and last.inferred

@@ -42,6 +42,7 @@ from swarmlet.model.schedules.labels import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.schedules.runs import ScheduleStatus
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import Labels, PortConfig, Role
+from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -187,6 +188,10 @@ class StoreView:
         self.repository_checks = KeyedTable(RepositoryCheck, since=formats.V0_6)
         #: When each of the last removed nodes was removed, by its host name.
         self.removed_hosts = KeyedTable(Instant, since=formats.V0_6, watched=False)
+        #: What commands have handed over for each stack (:mod:`.plans`).
+        self.plans = KeyedTable(tuple[Plan, ...], since=formats.V0_6)
+        #: When a plan stopped each service for a job. The leader starts these again.
+        self.held_for_jobs = KeyedTable(Instant, since=formats.V0_6, watched=False)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():
@@ -599,6 +604,7 @@ class Store(StoreView):
         self.delete(self.exclusive_ports, service_id)
         self.delete(self.confined, service_id)
         self.delete(self.stopped, service_id)
+        self.delete(self.held_for_jobs, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)
         self.service_names.release(old.spec.name)

@@ -29,8 +29,17 @@ def require_own_command(view: StoreView, caller: Caller, command: commands.AnyCo
     match command:
         case commands.BeginDeployment():
             require_own_stack(caller, command.stack)
-            _require_own_names(view, caller, command)
-        case commands.SetDeploymentState() | commands.DeleteDeployments():
+            _require_own_names(view, caller, _names_in(view, command))
+        case commands.BeginPlan(plan=plan, deployment=deployment):
+            require_own_stack(caller, command.stack)
+            _require_own_names(view, caller, (step.service for step in plan.steps))
+            _require_own_names(view, caller, deployment.obsolete if deployment else ())
+        case (
+            commands.SetDeploymentState()
+            | commands.DeleteDeployments()
+            | commands.JoinLine()
+            | commands.EndPlan(unused_files=())
+        ):
             require_own_stack(caller, command.stack)
         case commands.ReplaceVolumeGroups():
             new_names = (name for group in command.groups for name in group.names)
@@ -148,13 +157,18 @@ def require_own_stack(caller: Caller, stack: str) -> None:
     raise _outside(caller, f"this request is for stack {stack[:80]}")
 
 
-def _require_own_names(view: StoreView, caller: Caller, command: commands.BeginDeployment) -> None:
-    """Refuse a deployment that would watch, remove or restore a service of another stack."""
-    deployment, owners = command.deployment, Owners(view)
+def _names_in(view: StoreView, command: commands.BeginDeployment) -> list[str]:
+    """The names of the services that a deployment would watch, remove or restore."""
+    deployment = command.deployment
     names = [*deployment.services, *deployment.obsolete]
     if deployment.returns_to is not None:
         for later in view.deployments.get(command.stack, ()):
             names += later.changes if later.number > deployment.returns_to else ()
+    return names
+
+
+def _require_own_names(view: StoreView, caller: Caller, names: Iterable[str]) -> None:
+    owners = Owners(view)
     for name in names:
         if not caller.sees_stack(owners.owner(SERVICE, name)):
             raise _outside(caller, f"service {name[:80]} belongs to none of your stacks")

@@ -31,6 +31,7 @@ from swarmlet.model.objects import (
     Service,
     Task,
 )
+from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
@@ -158,6 +159,8 @@ class ScopedView(StoreView):
             "confined": self._row_of_service,
             "schedules": self._row_of_service,
             "deployments": self._deployments,
+            "plans": self._plans,
+            "held_for_jobs": self._row_of_service,
             "certificates": self._certificate,
             "certificate_issuers": lambda _, issuers: replace(
                 issuers, root=replace(issuers.root, key=""), account_key=""
@@ -275,6 +278,16 @@ class ScopedView(StoreView):
         message = without_foreign_names(self.source, self._caller, deployment.message)
         plain = without_foreign_names(self.source, self._caller, deployment.plain_message)
         return replace(deployment, message=message, plain_message=plain)
+
+    def _plans(self, stack: str, plans: tuple[Plan, ...]) -> tuple[Plan, ...] | None:
+        return tuple(map(self._plan, plans)) if self._caller.sees_stack(stack) else None
+
+    def _plan(self, plan: Plan) -> Plan:
+        """Hide its specs and logins, and the services of other stacks that its failure names."""
+        if plan.failure is None:
+            return plan.without_specs() if plan.is_open else plan
+        message = without_foreign_names(self.source, self._caller, plan.failure.message)
+        return replace(plan, failure=replace(plan.failure, message=message, plain_message=""))
 
     def _is_granted(self, kind: GrantKind, name: str) -> bool:
         return any(map(self._caller.has_any_of, self._owners.grantees(kind, name)))

@@ -25,7 +25,7 @@ HARMLESS_ACTIONS: Final = frozenset(
 )  # fmt: skip
 
 #: Steps of a command whose changes have entries of their own. They are not kept if they succeed.
-ROUTINE_ACTIONS: Final = frozenset({"image.connect", "stack.progress"})
+ROUTINE_ACTIONS: Final = frozenset({"image.connect", "stack.progress", "stack.wait"})
 
 #: The fields of requests and specs whose values an entry shows, by action. None holds a secret.
 _SHOWN: Final = {
@@ -40,7 +40,7 @@ _SHOWN: Final = {
     "service.forward": "Port",
     "service.run": "User WriteVolumes",
     "service.update": "Mode.Replicated.Replicas TaskTemplate.ContainerSpec.Image",
-    "stack.deploy": "Obsolete",
+    "stack.deploy": "Kind Obsolete Replaces",
     "stack.grants": "Add Remove RemoveAll",
     "stack.progress": "State",
     "stack.rollback": "To",
@@ -95,6 +95,9 @@ _RENAMED: Final = {
     "POST image.create": "image.pull",
     "GET image.get": "image.save",
     "POST stack.deployments": "stack.deploy",
+    "POST stack.plans": "stack.deploy",
+    "POST stack.plans.wait": "stack.wait",
+    "POST stack.plans.cancel": "stack.cancel",
     "POST network.check": "network.repair",
 }
 

@@ -28,7 +28,7 @@ from swarmlet.control.sidecars import admission as sidecars
 from swarmlet.control.sidecars.admission import Planned
 from swarmlet.control.volumes.notes import volume_warnings
 from swarmlet.control.volumes.settings import require_backup_place
-from swarmlet.errors import InvalidInput
+from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model import constraints
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.field_errors import FieldProblem, raise_problems
@@ -122,29 +122,56 @@ def admit_start(call: ApiCall, service: Service) -> None:
     require_data(call.unfiltered.view(), service)
 
 
+def follows_main(sidecar: Service, main: Service, verb: str) -> FailedPrecondition:
+    """The refusal to stop or start a sidecar alone."""
+    return FailedPrecondition(
+        f"{sidecar.spec.name} is a sidecar, which runs whenever {main.spec.name} does",
+        advice=f"swarmlet service {verb} {main.spec.name}",
+    )
+
+
 async def warnings(call: ApiCall, admitted: Admitted, old: Service | None) -> list[SpecNotice]:
     """All warnings for the response to a request that writes one service, after the write."""
-    view, spec, before = call.backend.view(), admitted.requested, old.spec if old else None
+    before = old.spec if old else None
+    in_stack = bool(call.query.get("deployment"))
+    return [
+        *await request_warnings(call, admitted, old),
+        *state_warnings(call.backend.view(), admitted.requested, before, in_stack=in_stack),
+        *_loosened_guards(call, admitted, before),
+        *_stays_stopped(call, old),
+    ]
+
+
+async def request_warnings(
+    call: ApiCall, admitted: Admitted, old: Service | None
+) -> list[SpecNotice]:
+    """The warnings that follow from a request alone, whenever its service is written."""
+    spec = admitted.requested
+    ignored = await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec)
     return [
         *await call.step(service_warnings, spec),
-        *map(SpecNotice, allowed_clients.warnings(view, spec)),
-        *map(SpecNotice, network_policies.warnings(view, spec)),
-        *sidecars.warnings(view, spec, before, in_stack=bool(call.query.get("deployment"))),
-        *map(SpecNotice, route_notes.write_warnings(view, spec)),
-        *map(SpecNotice, route_notes.unreached_proxies(view, spec, before)),
-        *_loosened_guards(call, admitted, before),
-        *map(SpecNotice, bypassed_guards(before, spec)),
+        *map(SpecNotice, bypassed_guards(old.spec if old else None, spec)),
         *map(SpecNotice, constraints.preference_warnings(spec.task_template.effective_placement)),
-        *map(
-            SpecNotice,
-            await call.step(bodies.ignored_values, await call.parsed_body(), ServiceSpec),
-        ),
-        *volume_warnings(view, spec),
-        *map(SpecNotice, serving.warnings(view, spec, before)),
-        *map(SpecNotice, planned_work.update_warnings(view, old and view.service(old.id))),
-        *_stays_stopped(call, old),
+        *map(SpecNotice, ignored),
         *admitted.warnings,
         *(await call.step(_changed_volumes, old, admitted.spec) if old else ()),
+    ]
+
+
+def state_warnings(
+    view: StoreView, spec: ServiceSpec, before: ServiceSpec | None, *, in_stack: bool
+) -> list[SpecNotice]:
+    """The warnings that depend on the cluster, once a service has been written."""
+    updated = view.service_by_name(spec.name) if before else None
+    return [
+        *map(SpecNotice, allowed_clients.warnings(view, spec)),
+        *map(SpecNotice, network_policies.warnings(view, spec)),
+        *sidecars.warnings(view, spec, before, in_stack=in_stack),
+        *map(SpecNotice, route_notes.write_warnings(view, spec)),
+        *map(SpecNotice, route_notes.unreached_proxies(view, spec, before)),
+        *volume_warnings(view, spec),
+        *map(SpecNotice, serving.warnings(view, spec, before)),
+        *map(SpecNotice, planned_work.update_warnings(view, updated)),
     ]
 
 

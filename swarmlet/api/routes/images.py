@@ -47,7 +47,7 @@ async def ask_registry(
 
     Raises SwarmletError.
     """
-    auth = login or call.exchange.request.header(b"x-registry-auth")
+    auth = login or call.registry_auth
     path = f"/distribution/{quote(image, safe='/:@')}/json"
     with trio.move_on_after(patience):
         headers = {"X-Registry-Auth": auth} if auth else None
@@ -106,7 +106,7 @@ def _pushed_image_warnings(
 
 
 def _unpinned_warnings(call: ApiCall, spec: ServiceSpec, stored: str) -> list[SpecNotice]:
-    has_login = bool(stored or call.exchange.request.header(b"x-registry-auth"))
+    has_login = bool(stored or call.registry_auth)
     if not has_login or not mirror.is_mirroring(call.backend.view()):
         return []
     text = (
@@ -126,7 +126,7 @@ async def _stay_pinned(
     image, before = spec.template.container.image, old.spec.template.container.image
     reference = ImageReference.parse(image)
     login = stored_login(old, image)
-    has_own_login = bool(call.exchange.request.header(b"x-registry-auth"))
+    has_own_login = bool(call.registry_auth)
     try:
         await ask_registry(call, image)
     except SwarmletError as exc:
@@ -202,7 +202,7 @@ async def _write_login(call: ApiCall) -> None:
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     policy.require_changeable(call, service)
-    if not (auth := call.exchange.request.header(b"x-registry-auth")):
+    if not (auth := call.registry_auth):
         raise InvalidInput("this route needs the header X-Registry-Auth")
     if (renewed := logins.with_login(service, auth)) == service:
         return

@@ -1,6 +1,6 @@
 """``/services``: lists, inspects, creates, updates, stops, starts and removes services."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -25,7 +25,7 @@ from swarmlet.control.updater import (
     with_new_spec,
     with_previous_spec,
 )
-from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, OutOfSequence
+from swarmlet.errors import InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
 from swarmlet.model.networks import NODE_LOCAL
@@ -55,16 +55,20 @@ async def list_services(call: ApiCall) -> ApiResponse:
     """``GET /services``; ``health=true`` adds the health of each, as for a single service."""
     criteria = filters.parse_filters(call.query.get("filters", ""), filters.SERVICE_FILTERS)
     view = await fresh_view(call)
-    entries = _list_entries(
-        view, criteria, with_status=call.checked_flag("status"), with_health=call.flag("health")
+    entries = list_entries(
+        view,
+        filters.filter_services(view, criteria),
+        with_status=call.checked_flag("status"),
+        with_health=call.flag("health"),
     )
     return await streaming.respond_json(call, json_stream.json_array(entries))
 
 
-def _list_entries(
-    view: StoreView, criteria: filters.Filters, *, with_status: bool, with_health: bool
+def list_entries(
+    view: StoreView, services: Iterable[Service], *, with_status: bool = False, with_health: bool
 ) -> Iterator[Json | None]:
-    for service in sorted(filters.filter_services(view, criteria), key=attrgetter("id")):
+    """Encode services for a list. Yields None between short steps."""
+    for service in sorted(services, key=attrgetter("id")):
         encoded = _list_entry(service, view)
         if with_status:
             counts = yield from service_status.task_counts_to_json(service, view)
@@ -132,7 +136,7 @@ async def create_service(call: ApiCall) -> ApiResponse:
     call.backend.view()  # fail first if this node is no manager
     ident = call.backend.new_id()
     admitted = await _admit_new(call, ident)
-    service = Service(id=ident, spec=admitted.spec, registry_auth=_registry_auth(call))
+    service = Service(id=ident, spec=admitted.spec, registry_auth=call.registry_auth)
     status = status_of_new_sidecar(call.backend.view(), service, call.backend.now())
     service = replace(service, update_status=status)
     author = await service_history.identify_author(call)
@@ -205,7 +209,7 @@ async def _write(
             registry_auth=_auth_of_update(call, service, admitted.spec),
             scaling=admitted.scaling,
         )
-    if (auth := _registry_auth(call)) and logins.is_same_registry(requested, admitted.spec):
+    if (auth := call.registry_auth) and logins.is_same_registry(requested, admitted.spec):
         changed = logins.with_login(changed, auth)
     await policy.put_service(
         call,
@@ -274,17 +278,14 @@ async def _set_stopped(call: ApiCall, *, stops: bool) -> ApiResponse:
     view = await fresh_view(call)
     service = find_service(view, call.params["id"])
     policy.require_changeable(call, service)
-    # A recovery starts what it has stopped itself, so a user's stop is news then.
-    if is_stopped(view, service) == stops and not (stops and is_held(view, service)):
+    # A recovery or a plan starts what it has stopped itself, so a user's stop is news then.
+    is_temporary = is_held(view, service) or service.id in view.held_for_jobs
+    if is_stopped(view, service) == stops and not (stops and is_temporary):
         return ApiResponse()
     if view.format < formats.V0_5:
         raise formats.older_manager("cannot keep a service stopped")
     if main := main_of(view, service):
-        verb = "stop" if stops else "start"
-        raise FailedPrecondition(
-            f"{service.spec.name} is a sidecar, which runs whenever {main.spec.name} does",
-            advice=f"swarmlet service {verb} {main.spec.name}",
-        )
+        raise admission.follows_main(service, main, "stop" if stops else "start")
     if not (stops or call.flag("force")):
         admission.admit_start(call, service)
     await call.backend.propose(SetStopped(id=service.id, is_stopped=stops))
@@ -317,10 +318,6 @@ def _rollback(call: ApiCall) -> str:
     return value
 
 
-def _registry_auth(call: ApiCall) -> str:
-    return call.exchange.request.header(b"x-registry-auth")
-
-
 def _may_keep_login(call: ApiCall, old: ServiceSpec, new: ServiceSpec) -> bool:
     """Whether a stored login stays. A deployer must not have it sent to another registry."""
     return call.caller.is_admin or logins.is_same_registry(old, new)
@@ -331,7 +328,7 @@ def _auth_of_update(call: ApiCall, service: Service, spec: ServiceSpec) -> str:
     source = call.query.get("registryAuthFrom", "")
     if source not in {"", "spec", "previous-spec"}:
         raise InvalidInput(f"unsupported registryAuthFrom value: {source}")
-    auth = _registry_auth(call)
+    auth = call.registry_auth
     if auth:
         return auth
     if source != "previous-spec":

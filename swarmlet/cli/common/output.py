@@ -10,7 +10,7 @@ from swarmlet.cli.common import template
 from swarmlet.cli.errors import BadValue
 from swarmlet.model import older_texts
 from swarmlet.model.json_types import Json
-from swarmlet.model.notices import NoticeCause, notices_from_json, texts_of
+from swarmlet.model.notices import NoticeCause, SpecNotice, notices_from_json, texts_of
 from swarmlet.runtime import durable
 
 
@@ -66,12 +66,17 @@ def print_warnings(app: App, answer: Json, *, but: NoticeCause | None = None) ->
     """Print the warnings in the response to a create or update, unless already printed."""
     answer = answer or {}
     notices = notices_from_json(answer)
-    if notices is None:
-        shown = texts_of(app.explained)
-        texts = answer.get("Warnings") or ()
-        new = [text for text in texts if not older_texts.repeats_warning(text, shown)]
-    else:
-        wanted = (notice for notice in notices if notice.cause != but)
-        new = [notice.text for notice in wanted if not any(map(notice.repeats, app.explained))]
-    for text in new:
-        app.warn(text)
+    if notices is not None:
+        print_notices(app, (notice for notice in notices if notice.cause != but))
+        return
+    shown = texts_of(app.explained)
+    for text in answer.get("Warnings") or ():
+        if not older_texts.repeats_warning(text, shown):
+            app.warn(text)
+
+
+def print_notices(app: App, notices: Iterable[SpecNotice]) -> None:
+    """Print those of a manager's warnings that the command has not given in its own words."""
+    for notice in notices:
+        if not any(map(notice.repeats, app.explained)):
+            app.warn(notice.text)

@@ -42,6 +42,10 @@ def list_services(app: App, query: Mapping[str, str] | None = None) -> list[ApiS
     return decode(fetch_services(app, query), list[ApiService])
 
 
+def list_stack_services(app: App, name: str) -> list[Json]:
+    return fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
+
+
 def get_service(app: App, name: str) -> Json:
     """Fetch one service by name, ID or unique ID prefix."""
     return app.client.get(f"/services/{quote_segment(name)}")

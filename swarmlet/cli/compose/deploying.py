@@ -15,11 +15,9 @@ from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.selection import only_services
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.json_types import Json
+from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.builds import builders_of
 from swarmlet.stack.compose.outline import profiles_of
-
-#: Seconds for which ``up`` waits, without ``--wait``, that a started service becomes healthy.
-PATIENCE: Final = 20.0
 
 #: The values of ``pull_policy`` that ask for no look-up of a tag that is known.
 _KEEPING_POLICIES: Final = ("", "missing", "if_not_present", "never", "build")
@@ -46,7 +44,7 @@ def load_services(
 
 def waiting_options(*, wait: bool, wait_timeout: int) -> DeployOptions:
     """The options for ``--wait`` and ``--wait-timeout``."""
-    options = DeployOptions(patience=None if wait else PATIENCE)
+    options = DeployOptions(goal=Goal.SERVING if wait else Goal.STARTED)
     if wait_timeout:
         return options._replace(timeout=wait_timeout, is_default_timeout=False)
     return options
@@ -64,9 +62,10 @@ def deploy_services(
     if options.prune or not project.is_set("COMPOSE_IGNORE_ORPHANS"):
         in_hand.update(map(project.full_name, project.orphans))
     options = options._replace(
-        spared=project.existing.keys() - in_hand,
+        # Also those that a colleague creates while this command waits for its turn.
+        spared={*project.existing, *map(project.full_name, project.outline)} - in_hand,
         treatments={project.full_name(name): each for name, each in treatments.items()},
-        is_always_recorded=False,
+        is_brief=True,
     )
     return deploy_stack(app, loaded, project.name, project.existing, options)
 

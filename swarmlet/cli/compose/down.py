@@ -18,6 +18,7 @@ from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks import commands, networks, pulled_images, secrets
 from swarmlet.cli.stacks.config import load_stack
+from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.sidecars import main_name_in
@@ -49,8 +50,9 @@ def stop_in_order(app: App, project: ComposeProject, names: Iterable[str]) -> No
     if not own:
         app.note(f"{project.name}: no service to stop")
     app.prints_data = False
-    for stage in ending_stages(project.outline, own):
-        lifecycle.stop_services(app, [chosen[name] for name in stage], lifecycle.Waiting())
+    in_files = ending_stages(project.outline, own) if project.outline else []
+    stages = [[chosen[name].spec.name for name in stage] for stage in in_files]
+    lifecycle.stop_services(app, [chosen[name] for name in own], Waiting(), stages)
 
 
 @click.command(epilog=example("swarmlet compose down", "swarmlet compose down -v --yes"))

@@ -24,6 +24,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.one_offs import OneOffRequest
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.compose.outline import with_dependencies
 
 _NO_CLIENTS: Final = "a one-off gets no clients; start the service: swarmlet compose up -d SERVICE"
@@ -86,7 +87,7 @@ def run(app: App, /, service: str, command: tuple[str, ...], **how: Json) -> int
     loaded = deploying.load_services(app, project, selected, sources)
     _require_idle_possible(project, loaded, service)
     options = DeployOptions(
-        prune=how["remove_orphans"], auth=how["auth"], atomic=False, detach=True
+        prune=how["remove_orphans"], auth=how["auth"], atomic=False, goal=Goal.WRITTEN
     )
     images = deploying.ImageChoice(how["pull"], builds_all=how["build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)

@@ -15,7 +15,9 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
 from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.stack_plans import PlanKind
 from swarmlet.stack.compose.memory import is_remembered
 from swarmlet.stack.compose.outline import with_dependencies, with_dependents
 
@@ -32,7 +34,7 @@ def start(app: App, names: tuple[str, ...], wait_timeout: int, *, wait: bool) ->
     if not project.outline:
         services = [project.deployed[name].details for name in chosen]
         app.prints_data = False
-        lifecycle.start_services(app, services, lifecycle.Waiting())
+        lifecycle.start_services(app, services, Waiting())
         return
     treatments = {
         name: Treatment.RELOAD if _is_down(app, project, name) else Treatment.KEEP
@@ -40,7 +42,7 @@ def start(app: App, names: tuple[str, ...], wait_timeout: int, *, wait: bool) ->
         if name in project.deployed
     }
     options = deploying.waiting_options(wait=wait, wait_timeout=wait_timeout)
-    _deploy_as_they_are(app, project, treatments, options)
+    _deploy_as_they_are(app, project, treatments, options._replace(kind=PlanKind.START))
 
 
 @click.command(epilog=example("swarmlet compose restart", "swarmlet compose restart web"))
@@ -58,7 +60,7 @@ def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
     if not project.outline:
         services = [project.deployed[name].details for name in chosen]
         app.prints_data = False
-        lifecycle.restart_services(app, services, lifecycle.Waiting())
+        lifecycle.restart_services(app, services, Waiting())
         return
     if not no_deps:
         dependents = with_dependents(project.outline, chosen, restarting=True)
@@ -68,7 +70,7 @@ def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
         # If no task runs, there is none to spare, and the restart may bring the corrected file.
         if status.running or status.step:
             lifecycle.require_decided(status, retry="swarmlet compose up -d")
-    options = deploying.waiting_options(wait=False, wait_timeout=0)
+    options = deploying.waiting_options(wait=False, wait_timeout=0)._replace(kind=PlanKind.RESTART)
     _deploy_as_they_are(app, project, dict.fromkeys(chosen, Treatment.RESTART), options)
 
 

@@ -14,6 +14,7 @@ from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import BadValue, UsageError, parse_option
 from swarmlet.cli.logs import LogOptions
 from swarmlet.cli.stacks.config import NO_SEND, SEND
+from swarmlet.cli.stacks.deploy import REPLACE
 from swarmlet.cli.stacks.selection import with_replicas
 from swarmlet.cli.stacks.treatments import Treatment
 from swarmlet.model.json_types import Json
@@ -44,6 +45,7 @@ _RUN_IT: Final = "swarmlet compose run SERVICE ends with that service, and has i
 @flags.NO_DEPS
 @flags.REMOVE_ORPHANS
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N replicas this time.")
+@REPLACE
 @SEND
 @NO_SEND
 @click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing.")
@@ -93,6 +95,7 @@ def up(app: App, /, names: tuple[str, ...], **how: Json) -> None:
         prune=how["remove_orphans"] or project.is_set("COMPOSE_REMOVE_ORPHANS"),
         dry=how["dry_run"],
         auth=how["auth"],
+        replaces=how["replace"],
     )
     images = deploying.ImageChoice(how["pull"], how["build"], how["no_build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)

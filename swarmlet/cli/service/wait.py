@@ -136,7 +136,7 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     needs_all = timeout is not None and not is_default_timeout
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
     try:
-        with _progress_view(app) as view:
+        with progress_view(app) as view:
             statuses = watch.run(view, timeout, check, ends_with)
     except KeyboardInterrupt:
         if follow:
@@ -146,9 +146,13 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
         print_failure_log(app, (problem.task_id for problem in watch.problems()))
         raise
     if until is None and not scaling:
-        for name in in_release(statuses):
-            app.note(f"to go on with the release: swarmlet service promote {name}")
+        name_promotions(app, statuses)
     return statuses
+
+
+def name_promotions(app: App, statuses: Sequence[ServiceProgress]) -> None:
+    for name in in_release(statuses):
+        app.note(f"to go on with the release: swarmlet service promote {name}")
 
 
 def in_release(statuses: Sequence[ServiceProgress]) -> list[str]:
@@ -156,28 +160,34 @@ def in_release(statuses: Sequence[ServiceProgress]) -> list[str]:
     return list(dict.fromkeys(status.main or status.name for status in statuses if status.step))
 
 
-def print_results(app: App, statuses: Sequence[ServiceProgress]) -> None:
+def print_results(
+    app: App, statuses: Sequence[ServiceProgress], *, only_warnings: bool = False
+) -> None:
     """Print a last line and the warnings for each service after a successful wait."""
     for status in statuses:
-        if status.scheduled:
-            app.note(f"service {status.name}: runs on its schedule; see swarmlet job ls")
-        elif status.step:
+        if status.step and not status.scheduled:
             continue  # the wait has printed the step of the release
-        elif status.desired == 0 and not status.updating:
-            state = status.idle_state if status.idle or status.main else "no node can run it"
-            app.note(f"service {status.name}: {state}")
-            for remark in status.remarks:
-                app.warn(str(remark))
-            for node in status.health.unheard_nodes if status.stopped else ():
-                app.warn(f"node {node} is down, and may run {status.name} until it returns")
-        elif status.endings and not status.running:
-            app.note(f"service {status.name}: {len(status.endings)}/{status.desired} complete")
-        else:
-            state = "job complete" if status.job else "converged"
-            suffix = f", {len(status.endings)} complete" if status.endings else ""
-            app.note(f"service {status.name}: {status.running}/{status.desired} {state}{suffix}")
-            for warning in _shortcomings(status):
-                app.warn(warning)
+        result, warnings = _result_of(status)
+        if not only_warnings:
+            app.note(f"service {status.name}: {result}")
+        for warning in warnings:
+            app.warn(warning)
+
+
+def _result_of(status: ServiceProgress) -> tuple[str, Iterable[str]]:
+    if status.scheduled:
+        return "runs on its schedule; see swarmlet job ls", ()
+    if status.desired == 0 and not status.updating:
+        state = status.idle_state if status.idle or status.main else "no node can run it"
+        warnings = list(map(str, status.remarks))
+        for node in status.health.unheard_nodes if status.stopped else ():
+            warnings.append(f"node {node} is down, and may run {status.name} until it returns")
+        return state, warnings
+    if status.endings and not status.running:
+        return f"{len(status.endings)}/{status.desired} complete", ()
+    state = "job complete" if status.job else "converged"
+    suffix = f", {len(status.endings)} complete" if status.endings else ""
+    return f"{status.running}/{status.desired} {state}{suffix}", _shortcomings(status)
 
 
 def _shortcomings(status: ServiceProgress) -> Iterator[str]:
@@ -206,7 +216,7 @@ def print_failure_log(app: App, task_ids: Iterable[str]) -> None:
         console.echo(one_line(line), err=True)
 
 
-def _progress_view(app: App) -> AbstractContextManager[ProgressView]:
+def progress_view(app: App) -> AbstractContextManager[ProgressView]:
     if app.is_terminal(err=True) and not app.quiet and os.environ.get("TERM") != "dumb":
         return live_progress(color=app.uses_color(err=True))
     return nullcontext(PlainProgress(app))
@@ -304,6 +314,29 @@ def _update_deadline(spec: ServiceSpec) -> float:
     return UPDATE_DEADLINE + (pause + grace) / NANOS
 
 
+class Shortages:
+    """Asks once for each reason why a task finds no node: the manager examines all nodes for it."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+        self._shortages: dict[tuple[str, str], Sequence[str]] = {}
+
+    def added_to(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
+        """Append to unschedulable tasks' errors the constraint or resource that no node offers."""
+        problems = list(status.problems)
+        for index, problem in enumerate(problems[:SHOWN]):
+            if not problem.unschedulable:
+                continue
+            key = (service_id, problem.message)
+            if key not in self._shortages:
+                detailed = fetch_progress(self._app.client, service_id, detailed=True)[1].problems
+                shortages = (other.lacking for other in detailed if other.task == problem.task)
+                self._shortages[key] = next(shortages, ())
+            message = "; ".join([problem.message, *self._shortages[key]])
+            problems[index] = problem._replace(message=message)
+        return status._replace(problems=problems)
+
+
 class _ConvergenceWatcher:
     def __init__(
         self,
@@ -334,7 +367,7 @@ class _ConvergenceWatcher:
         self._started_names: set[str] = set()
         #: The names of unchanged services whose tasks have run for longer than the monitor time.
         self._stable: set[str] = set()
-        self._shortages: dict[tuple[str, str], Sequence[str]] = {}
+        self._shortages = Shortages(app)
         self._deadlines: defaultdict[str, _ProgressDeadline] = defaultdict(_ProgressDeadline)
         self._specs: dict[str, ServiceSpec] = {}
         self._runs = one_shots.RepeatedRuns()
@@ -371,11 +404,9 @@ class _ConvergenceWatcher:
             if timeout is None:
                 self._require_progress(statuses)
             elif now - self._started > timeout:
-                culprit = _service_to_blame(statuses, self._problems)
+                culprit = service_to_blame(statuses, self._problems)
                 self._culprit = culprit.name if culprit else ""
-                error = _timeout_error(
-                    statuses, culprit, timeout, self._problems.get(self._culprit)
-                )
+                error = timeout_error(statuses, culprit, timeout, self._problems.get(self._culprit))
                 raise self._marked_if_slow(error, statuses)
             self.app.sleep(POLL)
 
@@ -388,7 +419,7 @@ class _ConvergenceWatcher:
                 earlier = self._problems.get(status.name)
                 # Without a task's error, the cluster's message has said what the update waits for.
                 if status.name == error.service and (status.troubles or earlier):
-                    error.why = _describe_obstacle(status, earlier)
+                    error.why = describe_obstacle(status, earlier)
             raise
 
     def _refuse_endless_runs(self, statuses: Sequence[ServiceProgress]) -> None:
@@ -409,7 +440,7 @@ class _ConvergenceWatcher:
                 error = ServiceDidNotConverge(
                     status.name,
                     f"{status.name} made no progress for {seconds:.0f} s: {status.summary}",
-                    why=status.step or _describe_obstacle(status, None),
+                    why=status.step or describe_obstacle(status, None),
                     advice=f"swarmlet service why {status.name}; the cluster keeps trying, "
                     "and --timeout waits longer",
                 )
@@ -437,7 +468,7 @@ class _ConvergenceWatcher:
                 view.show(statuses, stable_in=None)
                 self._culprit = status.name
                 # A task that an update gave up on while it started has left no failure behind.
-                raise _failure_error(status, failure, self._failed_checks.get(status.name))
+                raise failure_error(status, failure, self._failed_checks.get(status.name))
         if self._until is not None:
             view.show(statuses, stable_in=None)
             return all(map(self._until, statuses))
@@ -486,21 +517,6 @@ class _ConvergenceWatcher:
             return now - self._started >= min(NO_NODE, self.monitor)
         return status.converged
 
-    def _with_shortages(self, service_id: str, status: ServiceProgress) -> ServiceProgress:
-        """Append to unschedulable tasks' errors the constraint or resource that no node offers."""
-        problems = list(status.problems)
-        for index, problem in enumerate(problems[:SHOWN]):
-            if not problem.unschedulable:
-                continue
-            key = (service_id, problem.message)
-            if key not in self._shortages:
-                detailed = fetch_progress(self.app.client, service_id, detailed=True)[1].problems
-                shortages = (other.lacking for other in detailed if other.task == problem.task)
-                self._shortages[key] = next(shortages, ())
-            message = "; ".join([problem.message, *self._shortages[key]])
-            problems[index] = problem._replace(message=message)
-        return status._replace(problems=problems)
-
     def _fetch_statuses(self) -> list[ServiceProgress]:
         now = utc_now()
         statuses = []
@@ -508,7 +524,7 @@ class _ConvergenceWatcher:
         stable = set()
         fetched = fetch_all_progress(self.app.client, self.ids)
         for service_id, (service, reported) in zip(self.ids, fetched, strict=True):
-            status = self._as_awaited(service_id, self._with_shortages(service_id, reported))
+            status = self._as_awaited(service_id, self._shortages.added_to(service_id, reported))
             statuses.append(status)
             self._specs[status.name] = service.spec
             self._deadlines[status.name].observe(service, status, self.app.monotonic())
@@ -552,7 +568,7 @@ def has_run_for(status: ServiceProgress, seconds: float, now: dt.datetime) -> bo
     return since is not None and (now - since).total_seconds() > seconds
 
 
-def _describe_obstacle(status: ServiceProgress, earlier: TaskProblem | None) -> str:
+def describe_obstacle(status: ServiceProgress, earlier: TaskProblem | None) -> str:
     """Describe why a service has not converged: one task error and one failing health check."""
     problems = status.problems[:1]
     if not problems and earlier is not None:
@@ -561,18 +577,18 @@ def _describe_obstacle(status: ServiceProgress, earlier: TaskProblem | None) -> 
     return "; ".join(map(str, filter(None, reasons)))
 
 
-def _failure_error(
+def failure_error(
     status: ServiceProgress, failed: str, earlier: TaskProblem | None
 ) -> ServiceDidNotConverge:
     return ServiceDidNotConverge(
         status.name,
         f"{status.name} did not converge: {failed}",
-        why=_describe_obstacle(status, earlier),
+        why=describe_obstacle(status, earlier),
         advice=f"swarmlet service why {status.name}",
     )
 
 
-def _service_to_blame(
+def service_to_blame(
     statuses: Sequence[ServiceProgress], problems: Container[str]
 ) -> ServiceProgress | None:
     """Pick the service that a timeout error names, preferring one whose tasks had errors."""
@@ -581,7 +597,7 @@ def _service_to_blame(
     return next((s for s in statuses if s.name in problems or s.failing_checks), None)
 
 
-def _timeout_error(
+def timeout_error(
     statuses: Sequence[ServiceProgress],
     culprit: ServiceProgress | None,
     timeout: float,
@@ -610,6 +626,6 @@ def _timeout_error(
     return ServiceDidNotConverge(
         name,
         message,
-        why=_describe_obstacle(culprit, problem) or culprit.line,
+        why=describe_obstacle(culprit, problem) or culprit.line,
         advice=f"swarmlet service why {name}; the cluster keeps trying",
     )

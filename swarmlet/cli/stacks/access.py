@@ -7,8 +7,8 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.api_objects import ApiObject, decode
 from swarmlet.cli.common.limited_access import ask_first, is_limited
 from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.stacks import config, secrets
-from swarmlet.cli.stacks.commands import list_stack_services
 from swarmlet.cli.stacks.config import LoadedStack
 from swarmlet.cli.stacks.history import stack_path
 from swarmlet.errors import NotAllowed

@@ -13,21 +13,17 @@ from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.options import NO_RESOLVE, STACK, TIMEOUT, YES, FilterValues, list_options
 from swarmlet.cli.common.output import count_of
+from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.common.table import Column, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, PartialFailure
 from swarmlet.cli.stacks import data, idempotent, networks, secrets
 from swarmlet.client.api import encode_filters, quote_segment
 from swarmlet.model.json_types import Json
-from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.volumes.reports import DataKind, StackData, VolumeRemoval
 
 COLUMNS: Final = (Column("NAME", "Name"), Column("SERVICES", "Services"))
 _STATE: Final = Column("STATE", "State")
-
-
-def list_stack_services(app: App, name: str) -> list[Json]:
-    return listing.fetch_services(app, encode_filters(label=[f"{STACK_LABEL}={name}"]))
 
 
 def editable_services(app: App, name: str) -> dict[str, EditableService]:

@@ -5,6 +5,7 @@ from typing import NamedTuple
 
 from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks.treatments import Treatment
+from swarmlet.model.stack_plans import Goal, PlanKind
 
 
 class DeployOptions(NamedTuple):
@@ -20,7 +21,9 @@ class DeployOptions(NamedTuple):
     diff: bool = False
     auth: bool = False
     resolve: str = "always"
-    detach: bool = False
+    goal: Goal = Goal.SERVING
+    #: Whether it ends the plans that run or wait, in place of waiting for them.
+    replaces: bool = False
     timeout: float | None = 600.0
     is_default_timeout: bool = True
 
@@ -30,9 +33,8 @@ class DeployOptions(NamedTuple):
     known_images: Mapping[str, PinnedImage | None] = {}
     #: By service; the others get what the file says.
     treatments: Mapping[str, Treatment] = {}
-    #: Seconds after which a service that has started need not become healthy; None for never.
-    patience: float | None = None
-    #: Whether the history gets a version even if no service changes.
-    is_always_recorded: bool = True
+    kind: PlanKind = PlanKind.DEPLOYMENT
+    #: What does not change is neither printed nor entered into the history.
+    is_brief: bool = False
     #: The Compose project that an import stops first, so the stack may have its data and ports.
     imported: str = ""

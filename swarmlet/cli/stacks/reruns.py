@@ -1,22 +1,28 @@
 """Which unchanged services of a Compose file get new tasks, as at ``docker compose up``."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
 from swarmlet.cli.service.convergence import ServiceProgress, fetch_all_progress
 from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
+from swarmlet.model.dependencies import Dependency
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.spec_diff import comparable
-from swarmlet.stack.dependencies import Dependency
 
 _FINAL: Final = (SlotProblemCause.ENDED, SlotProblemCause.FAILED)
 
 
 def with_reruns(
-    app: App, services: Mapping[str, DesiredService], after: Mapping[str, Sequence[Dependency]]
+    app: App,
+    services: Mapping[str, DesiredService],
+    after: Mapping[str, Sequence[Dependency]],
+    jobs_run: Collection[str],
 ) -> dict[str, DesiredService]:
-    """The services, of which those run again that have ended, or that restart with another."""
+    """The services, of which those run again that have ended, or that restart with another.
+
+    ``jobs_run`` have run while the command waited for its turn. Only a change runs them again.
+    """
     existing = {
         name: service.existing.details.id
         for name, service in services.items()
@@ -32,6 +38,8 @@ def with_reruns(
             result[name] = services[name]._replace(is_forced=True)
         else:
             result[name] = services[name]._replace(reruns=_reruns(status))
+    for name in result.keys() & jobs_run:
+        result[name] = result[name]._replace(reruns=False)
     return result
 
 

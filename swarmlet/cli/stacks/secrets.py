@@ -3,7 +3,6 @@
 import base64
 import copy
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -171,24 +170,3 @@ def warn_of_backup_secrets(
                 f"the secret {file.name} is removed with the stack; "
                 "its backups cannot be restored without a copy of that password"
             )
-
-
-def prune_files(app: App, stack: str, services: Sequence[ApiService]) -> None:
-    """Remove the versions of secrets and configs that no service, rollback or backup needs."""
-    files = list_stack_files(app, stack)
-    if not files:
-        return
-    # Only the manager knows the files of backups, and of the versions in the stack's history.
-    used_ids = set(app.client.find(f"/swarmlet/stacks/{quote_segment(stack)}/files") or ())
-    of_routes: set[str] = set()
-    for service in services:
-        # Without the files of the previous spec, ``service rollback`` would fail.
-        for spec in (service.spec, service.previous_spec):
-            used_ids.update(secret.secret_id for secret in spec.task_template.container.secrets)
-            used_ids.update(config.config_id for config in spec.task_template.container.configs)
-            of_routes.update(route_secrets(spec.labels).values())
-    for file in files:
-        is_used = file.id in used_ids or (file.kind == SECRET and file.name in of_routes)
-        if file.is_version and not is_used and not file.is_memory:
-            with suppress(RemoteError):  # a service outside the stack uses it
-                remove_files(app, [file])

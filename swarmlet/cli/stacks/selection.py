@@ -9,18 +9,13 @@ from swarmlet.model.autoscaling import replica_range
 
 
 def only_services(loaded: LoadedStack, names: Collection[str]) -> LoadedStack:
-    """The stack with only the services of these full names, which wait only for each other."""
+    """The stack with only the services of these full names."""
     stack = loaded.stack
     services = [spec for spec in stack.services if spec["Name"] in names]
     # An external network that only the others join need not exist yet.
     joined = {each["Target"] for s in services for each in s["TaskTemplate"].get("Networks") or ()}
     networks = [network for network in stack.networks if network.name in joined]
-    after = {
-        name: tuple(dependency for dependency in waits if dependency.service in names)
-        for name, waits in stack.after.items()
-        if name in names
-    }
-    return loaded._replace(stack=stack._replace(services=services, networks=networks, after=after))
+    return loaded._replace(stack=stack._replace(services=services, networks=networks))
 
 
 def with_replicas(loaded: LoadedStack, replicas: Mapping[str, int]) -> LoadedStack:

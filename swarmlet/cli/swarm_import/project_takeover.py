@@ -33,6 +33,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.networks import NODE_LOCAL, find_overlap
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.stack_plans import Goal
 from swarmlet.stack.resources import StackNetwork
 
 
@@ -117,7 +118,7 @@ class ProjectTakeover:
         return DeployOptions(
             atomic=False,
             auth=self._sides.with_auth,
-            detach=True,
+            goal=Goal.WRITTEN,
             timeout=self._sides.timeout,
             is_default_timeout=False,
             known_images=self._images.by_service(),
@@ -192,7 +193,7 @@ class ProjectTakeover:
             StackNetwork(n.name, missing.get(n.name, n.body)) for n in loaded.stack.networks
         ]
         loaded = loaded._replace(stack=loaded.stack._replace(networks=networks))
-        options = self._options()._replace(dry=True, detach=False)
+        options = self._options()._replace(dry=True, goal=Goal.SERVING)
         subject = f"stack {self._sides.name}"
         try:
             with self._app.capture_output() as output:
@@ -281,10 +282,11 @@ class ProjectTakeover:
         app, name = self._app, self._sides.name
         try:
             deploy_stack(app, self._stack(), name, editable_services(app, name), self._options())
+        except StillStarting as slow:  # others wait for a slow one
+            slow.advice = "it goes on starting in the cluster; run the command again"
+            slow.outcome = ""
+            raise
         except DidNotConverge as error:
-            if isinstance(slow := error.__cause__, StillStarting):  # others wait for a slow one
-                slow.advice = "it goes on starting in the cluster; run the command again"
-                raise slow from None
             error.advice = (
                 takeover.AFTER_FAILURE
             )  # the deployment's own is about a stack that stays

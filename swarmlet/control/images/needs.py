@@ -9,6 +9,7 @@ from swarmlet.model.images.store import ImageReference
 from swarmlet.model.naming import IMAGE_ID
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.state.history import spec_changes
+from swarmlet.state.plans import planned_specs
 from swarmlet.state.stacks import earlier_specs
 from swarmlet.state.store import StoreView
 
@@ -45,6 +46,8 @@ def image_uses(view: StoreView) -> Iterator[ImageUse | None]:
             running.add(_image_of(service.fallback.spec))
         yield from (ImageUse(image, service.spec.name, is_recent=True) for image in running)
         yield None
+    for spec in list(planned_specs(view)):
+        yield ImageUse(_image_of(spec), spec.name, is_recent=True)
     for stack in list(view.deployments):
         for spec in reversed(list(earlier_specs(view, stack))):
             versions[spec.name].append(_image_of(spec))

@@ -13,7 +13,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.sidecars.versions import is_broken
 from swarmlet.control.stacks import rollback, verdict
 from swarmlet.control.stacks.rollback import Step
-from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.control.stacks.verdict import MONITOR, Readiness, Verdict
 from swarmlet.model.objects import THE_CLUSTER, Author
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.sidecars import is_sidecar
@@ -26,14 +26,13 @@ from swarmlet.state.commands import (
     DeleteDeployments,
     SetDeploymentState,
 )
+from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks import SAME_DEPLOYMENT, is_removed, latest
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.
 CHECK_INTERVAL: Final = SECOND // 2
-#: Services must keep running this long, or for a longer ``monitor`` of their update.
-MONITOR: Final = 5 * SECOND
-#: A client that has more to write reports every 10 s. After this timeout it counts as gone.
+#: A client that writes the services itself reports every 10 s. After this time it counts as gone.
 CLIENT_SILENCE: Final = 30 * SECOND
 #: A crash loop is a failure when nothing else has been starting for this long.
 CRASH_LOOP_GRACE: Final = 30 * SECOND
@@ -86,7 +85,7 @@ class DeploymentSupervisor:
 
     @staticmethod
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
-        stacks = set(change.of(view.deployments))
+        stacks = {*change.of(view.deployments), *change.of(view.plans)}
         # These may fail a deployment that has succeeded. An open one is checked by its timer.
         ended = {t.service_id for t in change.tasks.values() if restart.ended_by_itself(t)}
         for service in filter(None, map(view.service, change.services | ended)):
@@ -110,7 +109,7 @@ class DeploymentSupervisor:
             commands += _late_failures(view, stack, history, now)
             if not history or not history[-1].state.is_open:
                 self._timers.pop(stack, None)
-                if history and history[-1].needs_rollback:
+                if history and history[-1].needs_rollback and not running_plan(view, stack):
                     commands.append(self._begin_automatic_rollback(view, stack, history))
                 continue
             last = history[-1]
@@ -160,7 +159,12 @@ class _OpenDeployment:
             if self._now - self._timers.written <= SAME_DEPLOYMENT:
                 return []
             return [DeleteDeployments(stack=self._stack, expect=self._deployment.version)]
-        if self._deployment.state is not DeploymentState.APPLYING:
+        is_written = self._deployment.state is not DeploymentState.APPLYING
+        plan = running_plan(self._view, self._stack)
+        if plan is not None and plan.id == self._deployment.id:
+            # The plan has its own verdict. An atomic deployment also fails by the stricter one.
+            return self._watch_services() if is_written and self._deployment.atomic else []
+        if is_written:
             return self._watch_services()
         if self._deployment.returns_to is None:
             return self._watch_client()

@@ -5,7 +5,7 @@ from collections.abc import Container
 from typing import Final, NamedTuple
 
 from swarmlet.control import failure_texts, restart, trial, updater
-from swarmlet.control.health import ServiceHealth, SlotProblem, Steps, evaluate_health
+from swarmlet.control.health import ServiceHealth, SlotProblem, evaluate_health
 from swarmlet.control.sidecars.versions import release_owner
 from swarmlet.model import older_texts
 from swarmlet.model.defaults import restart_policy
@@ -13,13 +13,15 @@ from swarmlet.model.objects import Service, Task
 from swarmlet.model.service_health import NOT_UPDATED, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.stacks import Deployment, DeploymentState, ServiceChange, decode_spec
-from swarmlet.runtime.clock import Instant
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.stacks import is_same_version, stack_services
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
 #: This many exits of one slot's tasks are a crash loop.
 CRASH_LOOP: Final = 3
+#: Services must keep running this long, or for a longer ``monitor`` of their update.
+MONITOR: Final = 5 * SECOND
 
 _RESTARTS: Final = frozenset({SlotProblemCause.FAILING, SlotProblemCause.RESTARTING})
 
@@ -48,11 +50,15 @@ class Verdict(NamedTuple):
     plain_reason: str = ""
     #: The name of the service that decides the verdict.
     service: str = ""
+    #: Its tasks end or find no node. A service that is only slow, or not healthy yet, is not stuck.
+    is_stuck: bool = False
 
     def of(self, name: str) -> "Verdict":
         """The verdict on the service with this name, as a verdict on its deployment."""
         plain_reason = self.plain_reason or self.reason
-        return Verdict(self.progress, f"{name}: {self.reason}", f"{name}: {plain_reason}", name)
+        return self._replace(
+            reason=f"{name}: {self.reason}", plain_reason=f"{name}: {plain_reason}", service=name
+        )
 
     def with_ending(self, ending: str) -> "Verdict":
         """The verdict with more words at the end of its reason."""
@@ -70,7 +76,7 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     in_looping_group: set[str] = set()
     for service in filter(None, map(view.service_by_name, names)):
         name = service.spec.name
-        verdicts[name] = _judge_service(view, service, deployment.changes.get(name))
+        verdicts[name] = judge_service(view, service, deployment.changes.get(name))
         main = main_name(service.spec)
         if main and verdicts[name].progress is Readiness.CRASH_LOOP:
             in_looping_group.add(main)
@@ -94,7 +100,7 @@ def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
         must_run = deployment.inferred or name in deployment.services
         service = view.service_by_name(name)
         if must_run and service:
-            verdict = _judge_service(view, service, change)
+            verdict = judge_service(view, service, change)
             if verdict.progress is Readiness.FAILED:
                 return verdict.of(name)
     return None
@@ -114,7 +120,7 @@ def late_failure(
         if not trial.applies_to(service.spec):
             continue
         if _has_failed_update(service, deployment):
-            verdict = _judge_service(view, service, change)
+            verdict = judge_service(view, service, change)
             if verdict.progress is Readiness.FAILED:
                 return verdict.of(name)
         elif crashed := _last_of_early_crashes(view, service, deployment):
@@ -176,7 +182,12 @@ def failed_service(deployment: Deployment) -> str:
     return older_texts.service_blamed_by_deployment(deployment.message, names)
 
 
-def _judge_service(view: StoreView, service: Service, change: ServiceChange | None) -> Verdict:
+def judge_service(
+    view: StoreView,
+    service: Service,
+    change: ServiceChange | None,
+    health: ServiceHealth | None = None,
+) -> Verdict:
     """The verdict on one service. ``change``: what the deployment wrote to it, if anything."""
     # A service that has rolled itself back is healthy, and would pass for a success.
     written = decode_spec(change.after) if change else None
@@ -196,7 +207,7 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
             else Verdict(Readiness.RUNNING)
         )
 
-    health = _run_to_end(evaluate_health(view, service))
+    health = health or health_of(view, service)
     status = service.update_status
     if status is not None:
         # A paused update goes on only if a user acts, so waiting would only use up the timeout.
@@ -222,7 +233,8 @@ def _judge_service(view: StoreView, service: Service, change: ServiceChange | No
         return Verdict(Readiness.RUNNING)
     progress = _unconverged_readiness(service, health)
     if problem := health.main_reason:
-        return Verdict(progress, problem.message, problem.plain_message)
+        is_stuck = any(r.cause in {*_RESTARTS, SlotProblemCause.NO_PLACE} for r in health.reasons)
+        return Verdict(progress, problem.message, problem.plain_message, is_stuck=is_stuck)
     return Verdict(progress, _describe_wait(service, health))
 
 
@@ -256,7 +268,8 @@ def _describe_wait(service: Service, health: ServiceHealth) -> str:
     return f"{health.counts.running} of {health.counts.wanted} tasks run"
 
 
-def _run_to_end(steps: Steps[ServiceHealth]) -> ServiceHealth:
+def health_of(view: StoreView, service: Service) -> ServiceHealth:
+    steps = evaluate_health(view, service)
     try:
         while True:
             next(steps)

@@ -42,7 +42,7 @@ async def inspect_distribution(call: ApiCall) -> ApiResponse:
     name, deadline = call.params["name"], trio.current_time() + REGISTRY_PATIENCE
     if stored := await _inspect_stored(call, name):
         return ApiResponse(stored)
-    login = call.exchange.request.header(b"x-registry-auth") or _login_of_service(call, name)
+    login = call.registry_auth or _login_of_service(call, name)
     # An admin's stock client waits for as long as the engine does.
     patience = math.inf if call.caller.is_admin else REGISTRY_PATIENCE
     answer = await ask_registry(call, name, login=login, patience=patience)
@@ -125,7 +125,7 @@ async def list_declared_volumes(call: ApiCall) -> ApiResponse:
         raise InvalidInput("this route needs the name of an image")
     view = await fresh_view(call)
     policy.require_image(call, name)
-    login = call.exchange.request.header(b"x-registry-auth") or _login_of_service(call, name)
+    login = call.registry_auth or _login_of_service(call, name)
     stack = call.query.get("builtFor")
     stored = (tags.kept_image(view, name, stack) if stack else None) or view.images.resolve(name)
     images = call.backend.part(NodeImages)

@@ -16,6 +16,7 @@ from swarmlet.api.routing import ADMIN, DEPLOY, VIEW, routes
 from swarmlet.control.https.route_notes import earlier_passwords, write_warnings
 from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
+from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
@@ -27,8 +28,8 @@ from swarmlet.control.stacks.verdict import (
 )
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFound, NotSupported
 from swarmlet.features.base import Feature
+from swarmlet.features.stacks import plans
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
-from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
@@ -43,7 +44,6 @@ from swarmlet.model.stack_reports import (
     ServiceStep,
 )
 from swarmlet.model.stacks import Action, Deployment, DeploymentState, ServiceChange, decode_spec
-from swarmlet.model.volumes.labels import SECRET as BACKUP_SECRET
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict
@@ -153,15 +153,8 @@ def _differences(before: ServiceSpec, after: ServiceSpec) -> tuple[Json, ...]:
 async def list_needed_files(call: ApiCall) -> ApiResponse:
     """``GET /swarmlet/stacks/{name}/files``: the secrets and configs of rollbacks and backups."""
     view = await fresh_view(call)
-    keys = {BACKUP_SECRET.get(service.spec.labels, "") for service in view.services()}
-    ids = {secret.id for secret in view.secrets.all() if keys & {secret.id, secret.spec.name}}
-    for spec in await run_steps(earlier_specs(view, call.params["name"])):
-        container = spec.task_template.container
-        ids.update(secret.secret_id for secret in container.secrets)
-        ids.update(config.config_id for config in container.configs)
-        of_routes = map(view.secrets.by_name, route_secrets(spec.labels).values())
-        ids.update(secret.id for secret in of_routes if secret)
-    return ApiResponse(sorted(ids))
+    specs = await run_steps(earlier_specs(view, call.params["name"]))
+    return ApiResponse(sorted(needed_files(view, specs)))
 
 
 async def delete_deployments(call: ApiCall) -> ApiResponse:
@@ -395,4 +388,4 @@ ROUTES: Final = routes(
     ("POST", "/swarmlet/services/check-paths", ADMIN, check_paths),
 )
 
-STACKS: Final = Feature(routes=ROUTES, parts=(PathFinder,))
+STACKS: Final = Feature(routes=(*ROUTES, *plans.ROUTES), parts=(PathFinder,))

@@ -1,6 +1,7 @@
 """Completes stack deployments on the leader, even if their client has disconnected."""
 
 from swarmlet.control.decision import Decision
+from swarmlet.control.stacks.plan_supervisor import PlanSupervisor
 from swarmlet.control.stacks.supervisor import DeploymentSupervisor
 from swarmlet.features.base import FeatureContext
 from swarmlet.manager.leader_task import LeaderContext
@@ -10,10 +11,18 @@ from swarmlet.state.store import StoreView
 
 
 def deployment_loop(leader: LeaderContext, _node: FeatureContext) -> ReconcileLoop:
-    supervisor = DeploymentSupervisor(leader.new_id)
+    return _loop("deployments", DeploymentSupervisor(leader.new_id), leader)
 
+
+def plan_loop(leader: LeaderContext, _node: FeatureContext) -> ReconcileLoop:
+    return _loop("plans", PlanSupervisor(leader.new_id), leader)
+
+
+def _loop(
+    name: str, supervisor: DeploymentSupervisor | PlanSupervisor, leader: LeaderContext
+) -> ReconcileLoop:
     def decide(view: StoreView, stacks: set[str], now: Instant) -> Decision:
         return supervisor.decide(view, stacks, now, leader.now.steady_since)
 
-    spec = LoopSpec("deployments", supervisor.dirty, decide, batch=1)
+    spec = LoopSpec(name, supervisor.dirty, decide, batch=1)
     return ReconcileLoop(spec, replica=leader.replica, proposer=leader.proposer, now=leader.now)

@@ -4,13 +4,13 @@ from collections import Counter
 from collections.abc import Iterator
 
 from swarmlet.model.basic_labels import LINKS
+from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.model.naming import SLOT_TEMPLATE
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.template_expansion import is_template
 from swarmlet.stack.compose.facts import Rewriting
 from swarmlet.stack.compose.nodes import NodeValue, map_entries, node_at, with_key, without_keys
 from swarmlet.stack.compose.settings import with_default
-from swarmlet.stack.dependencies import DependencyCondition
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.problems import Diagnostics

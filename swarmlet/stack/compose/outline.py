@@ -7,9 +7,9 @@ from collections.abc import Collection, Iterable, Mapping
 from graphlib import CycleError
 from typing import NamedTuple
 
+from swarmlet.model.dependencies import Dependency, deployment_stages
 from swarmlet.stack.compose.nodes import node_at
 from swarmlet.stack.compose.renaming import fit_service_name
-from swarmlet.stack.dependencies import Dependency, deployment_stages
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.merge import names_to_mapping
 from swarmlet.stack.project import EVERY, string_list

@@ -2,10 +2,10 @@
 
 from swarmlet.model import serving
 from swarmlet.model.basic_labels import RESTART_LATER
+from swarmlet.model.dependencies import DependencyCondition
 from swarmlet.stack.compose.facts import Rewriting
 from swarmlet.stack.compose.nodes import map_entries, node_at, with_key, without_keys
 from swarmlet.stack.compose.settings import with_default
-from swarmlet.stack.dependencies import DependencyCondition
 from swarmlet.stack.load import YamlNode
 
 

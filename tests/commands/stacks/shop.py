@@ -58,6 +58,10 @@ class Shop:
         parts = [{"Name": "swarmlet", "Version": version}]
         self.cluster.script("GET /version", (200, {"Components": parts}))
 
+    def refuse_plans(self) -> None:
+        """Answer as while a manager runs 0.5, so that commands take each step themselves."""
+        self.cluster.script("GET /swarmlet/stacks/shop/plans", (501, {"message": "older"}))
+
     # What the cluster stores.
 
     def services(self) -> list[str]:

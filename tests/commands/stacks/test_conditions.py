@@ -13,8 +13,8 @@ DB = {
 }
 
 
-@pytest.fixture
-def up(shop):
+@pytest.fixture(params=["leader", "older managers"])
+def up(shop, request):
     """Deploys db and other services, and gives those that are not waited for time to start."""
 
     def up(db, *others, status=0):
@@ -26,6 +26,8 @@ def up(shop):
 
     shop.cluster.world.registry.push("reg.test/db:1")
     shop.cluster.world.registry.delays["reg.test"] = 7
+    if request.param == "older managers":
+        shop.refuse_plans()
     return up
 
 
@@ -41,8 +43,8 @@ def needs_db(condition, more="", name="web"):
         ("started", "pulling", "within 6 s"),
         ("healthy", "healthy", ""),
         ("healthy", "starting", "within 6 s"),
-        ("healthy", "unhealthy", "shop_db is unhealthy; shop_web depends on it"),
-        ("healthy", "ending", "shop_db has ended"),
+        ("healthy", "unhealthy", "is unhealthy; shop_web depends on it"),
+        ("healthy", "ending", "has ended"),
         ("completed_successfully", "ending", ""),
         ("completed_successfully", "serving", "within 6 s"),
         ("completed_successfully", "failing", "shop_web depends on it and was not changed"),

@@ -285,12 +285,9 @@ def test_even_a_detached_deployment_starts_a_service_after_its_dependency(shop):
           web: {image: "app:1", depends_on: [db]}
           db: {image: "reg.test/db:1", healthcheck: {test: check}}
     """
-    assert shop.deploy(text, "-d").err.splitlines()[-4:] == [
-        "service shop_db: 0/1  1 preparing",
-        "service shop_db: 0/1  1 starting",
-        "service shop_web  created",
-        "follow it with: swarmlet stack ps shop",
-    ]
+    said = shop.deploy(text, "-d").err
+    assert said.index("shop_db: 0/1  1 preparing") < said.index("shop_web  created")
+    assert said.endswith("follow it with: swarmlet stack ps shop\n")
     shop.cluster.until(lambda: shop.running() == ["db", "web"])
     assert shop.service("db")["CreatedAt"] < shop.service("web")["CreatedAt"]
 

@@ -19,7 +19,7 @@ def test_a_stopped_stack_shows_as_stopped_and_comes_back(shop):
     shop.run("service scale shop_web=2")
     history = shop.run("stack history shop --format json").out
     stopped = shop.run("stop shop")
-    assert stopped.out.split() == ["shop_migrate", "shop_web", "shop_worker"]
+    assert stopped.out.split() == ["shop_web", "shop_migrate", "shop_worker"]
     assert stopped.err.endswith("service shop_worker: stopped\n")
     assert shop.running() == []
     assert shop.run("service ls").out.count("0/0 (stopped)") == 3
@@ -41,12 +41,6 @@ def test_a_stopped_stack_shows_as_stopped_and_comes_back(shop):
     assert shop.running() == ["web", "web", "worker"]
     assert shop.run("stack history shop --format json").out == history
     assert "migrate" not in shop.take_starts()
-
-
-def test_a_start_says_that_it_does_not_follow_depends_on(shop):
-    shop.run("stop shop")
-    assert "depends_on" not in shop.run("start shop_web").err
-    assert "these start together" in shop.run("start shop").err
 
 
 def test_names_are_checked_before_anything_stops(shop):
@@ -208,7 +202,7 @@ def test_a_deployment_fails_if_somebody_stops_one_of_its_services_meanwhile(shop
     [migration] = shop.cluster.until(lambda: shop.containers("migrate"))
     shop.run("stop shop_worker")
     shop.engine.end(migration["Id"], 0)
-    assert "shop_worker is stopped" in error_of(shop.cluster.finish(command))
+    assert "shop_worker: somebody has stopped it" in error_of(shop.cluster.finish(command))
 
 
 # --- logs, and older managers ---

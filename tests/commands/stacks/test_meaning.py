@@ -170,7 +170,7 @@ def test_a_port_that_an_older_release_left_open_is_closed_with_a_warning(shop):
 
 def test_a_one_shot_that_would_repeat_for_ever_ends_the_wait(shop):
     ended = shop.deploy("services: {web: {image: 'completes:1'}}", status=9)
-    assert "shop_web ends with status 0, and is started again for ever" in ended.err
+    assert "shop_web: it ends with status 0, and is started again for ever" in ended.err
     assert "deploy with --as-compose" in ended.err
 
 

@@ -14,11 +14,6 @@ from tests.commands.stacks.releases import release
 from tests.commands.stacks.shop import Shop, error_of
 
 
-@pytest.fixture(autouse=True)
-def _follows_rollbacks_each_second(monkeypatch):
-    monkeypatch.setattr("swarmlet.cli.common.polling.POLL", 1)
-
-
 @pytest.fixture
 def shop(cluster):
     shop = Shop(cluster)
@@ -104,21 +99,26 @@ def test_a_command_that_gives_up_records_the_service_that_it_waited_for(shop):
 
 
 @pytest.mark.usefixtures("rare_polls")
-def test_slow_dependency_is_not_mistaken_for_a_disconnected_client(shop):
+def test_with_older_managers_slow_dependency_is_not_mistaken_for_a_disconnected_client(shop):
+    shop.refuse_plans()
     failed = shop.deploy(
         release(migrate="serves:1", worker="app:2"), "--atomic", "--timeout=2m", status=9
     )
     assert "shop_migrate did not converge within 120 s" in error_of(failed)
 
 
-def test_refused_service_rolls_back_the_rest_of_an_atomic_deployment(shop):
+def test_with_older_managers_refused_service_rolls_back_the_rest_of_an_atomic_deployment(shop):
+    shop.refuse_plans()
     labels = "swarmlet.privileged: 'true'"
     failed = shop.deploy(release(worker="app:2", labels=labels), "--atomic", status=7)
     assert "shop is back at version 1" in error_of(failed)
     assert shop.running_images("worker") == ["app:1"]
 
 
-def test_interrupt_before_all_services_are_sent_rolls_back_an_atomic_deployment(shop):
+def test_with_older_managers_interrupt_before_all_services_are_sent_rolls_back_an_atomic_deployment(
+    shop,
+):
+    shop.refuse_plans()
     endless = release(migrate="serves:1", web="app:2", worker="app:2")
     command = shop.start_deploying(endless, "--atomic")
     shop.cluster.until(lambda: shop.running_images("worker") == ["app:2"])
@@ -131,7 +131,7 @@ def test_interrupt_before_all_services_are_sent_rolls_back_an_atomic_deployment(
 def test_default_deploy_timeout_does_not_abort_a_long_canary_release(shop):
     labels = "swarmlet.update.steps: '50%:1h,100%'"
     left = shop.deploy(release(web="app:2", labels=labels), "--atomic", status=9)
-    assert "the release goes on" in error_of(left)
+    assert "the deployment goes on" in error_of(left)
     assert shop.history()[0]["State"] == "converging"
 
 
@@ -192,6 +192,7 @@ def test_a_rollback_without_a_version_to_go_to_changes_nothing(shop):
 
 
 def test_managers_of_an_older_release_refuse_only_an_atomic_deployment(shop, monkeypatch):
+    shop.refuse_plans()
     monkeypatch.setattr("swarmlet.features.stacks.feature.formats", SimpleNamespace(V0_3=99))
     refused = shop.deploy(release(worker="app:2"), "--atomic", status=1)
     assert "--no-atomic" in error_of(refused)
@@ -222,7 +223,7 @@ def test_unchanged_services_cost_no_request_of_their_own(cluster):
     again = shop.start_deploying(file)
     assert cluster.finish(again).status == 0
     assert again.err.count("  unchanged") == again.err.count("1/1 converged") == 10
-    assert len(again.requests) == 10
+    assert len(again.requests) == 5
 
 
 def test_one_list_has_the_same_progress_as_a_request_for_each_service(shop):
@@ -237,7 +238,10 @@ def test_one_list_has_the_same_progress_as_a_request_for_each_service(shop):
 
 
 @pytest.mark.parametrize(("option", "status"), [("--no-atomic", 0), ("--atomic", 9)])
-def test_a_deployment_says_that_another_began_before_its_end(shop, option, status):
+def test_with_older_managers_a_deployment_says_that_another_began_before_its_end(
+    shop, option, status
+):
+    shop.refuse_plans()
     first = shop.start_deploying(release(web="app:2"), option)
     shop.cluster.until(lambda: "app:2" in shop.running_images("web"))
     first.suspend()

@@ -1,8 +1,8 @@
 """What stack files refer to: variables, other files, services that they extend, profiles."""
 
 import pytest
+from swarmlet.model.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.model.json_types import Json
-from swarmlet.stack.dependencies import Dependency, DependencyCondition, deployment_stages
 from swarmlet.stack.dump import dump_stack
 from swarmlet.stack.plan import Stack, validate_stack
 from swarmlet.stack.problems import StackError

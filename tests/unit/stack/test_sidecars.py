@@ -1,8 +1,8 @@
 """``network_mode: service:NAME`` in stack files: its labels, its errors, the order of stages."""
 
 import pytest
+from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.sidecars import OF, START
-from swarmlet.stack.dependencies import deployment_stages
 from swarmlet.stack.problems import StackError
 
 from tests.unit.stack.stacks import stack_of

@@ -4,7 +4,8 @@ import json
 
 import pytest
 import trio
-from swarmlet.cli.stacks.deployment import RecordedDeployment
+from swarmlet.cli.stacks.older_rollout import RecordedDeployment
+from swarmlet.cli.stacks.turn import Turn
 
 from tests.unit.cli.served import DEPLOY, run, served_cluster, write_file
 
@@ -24,9 +25,10 @@ async def test_the_history_names_the_user_at_the_socket(cluster):
 
 
 @pytest.mark.parametrize(("option", "status"), [("--no-atomic", 0), ("--atomic", 9)])
-async def test_a_deployment_says_that_another_began_just_before_its_end(
+async def test_with_older_managers_a_deployment_says_that_another_began_just_before_its_end(
     cluster, monkeypatch, option, status
 ):
+    monkeypatch.setattr(Turn, "ask_for", lambda *_: None)
     mark_succeeded = RecordedDeployment.mark_succeeded
 
     def after_another(record: RecordedDeployment) -> None:

@@ -1,7 +1,7 @@
 """The names by which the services of a Compose file find each other."""
 
 import pytest
-from swarmlet.stack.dependencies import Dependency
+from swarmlet.model.dependencies import Dependency
 
 from tests.unit.stack.compose.rewritten import refusals, rewritten
 

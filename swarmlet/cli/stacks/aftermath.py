@@ -1,0 +1,155 @@
+"""Says what a failed deployment has left behind, and follows the rollback of an atomic one."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import datetime
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService, ApiTask, decode
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
+from swarmlet.cli.common.services import list_stack_services
+from swarmlet.cli.common.tasks import fetch_tasks
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.service.wait import print_failure_log
+from swarmlet.cli.stacks import rollback
+from swarmlet.client.api import encode_filters
+from swarmlet.display.cells import ENDED
+from swarmlet.display.changes import OPEN_STATES
+from swarmlet.errors import SwarmletError
+from swarmlet.model import older_texts
+from swarmlet.model.paths import name_first
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_reports import RollbackPlan
+from swarmlet.model.stacks import Action, DeploymentState
+
+#: The maximum number of services that an error names; the others are counted.
+_MAX_NAMES: Final = 20
+
+#: The states of a version that is worth returning to.
+_GOOD_STATES: Final = frozenset({DeploymentState.SUCCEEDED, DeploymentState.UNRECORDED})
+
+
+def print_failed_log(app: App, service: str, began_at: str | None) -> None:
+    """Print the end of the log of a service's task that has failed since a deployment began."""
+    if not service or began_at is None:
+        return
+    started_at = datetime.fromisoformat(began_at)
+    with suppress(SwarmletError):
+        tasks = fetch_tasks(app, encode_filters(service=[service]))
+        ended = (task for task in tasks if task.error or task.desired_state in ENDED)
+        # The log of an older task would blame the version that worked.
+        own = (task for task in ended if datetime.fromisoformat(task.created_at) >= started_at)
+        print_failure_log(app, (task.id for task in sorted(own, key=_log_rank)))
+
+
+class Aftermath:
+    """``written`` are the deployment's specs, to say which guards a rollback takes away."""
+
+    def __init__(self, app: App, stack: str, written: Mapping[str, ServiceSpec]) -> None:
+        self._app = app
+        self._stack = stack
+        self._written = written
+
+    def explain(self, error: SwarmletError, deployment_id: str) -> None:
+        """Add the state of the stack to the error of a deployment."""
+        try:
+            record = rollback.find_deployment(self._app, self._stack, deployment_id)
+            if record is None:
+                return
+            if record.state == DeploymentState.FAILED:
+                explain = self._explain_rollback if record.atomic else self._explain_leftovers
+                explain(error, record.version)
+            elif record.atomic:
+                add_outcome(error, "nothing was taken back", self._history_advice)
+        except SwarmletError:
+            add_outcome(error, f"the state of {self._stack} is not known", self._history_advice)
+
+    @property
+    def _history_advice(self) -> str:
+        return f"see swarmlet stack history {self._stack}"
+
+    def _explain_leftovers(self, error: SwarmletError, version: int) -> None:
+        history = rollback.list_deployments(self._app, self._stack)
+        good = (entry.version for entry in history if entry.state in _GOOD_STATES)
+        target = next((number for number in good if number < version), version - 1)
+        plan = rollback.request(self._app, self._stack, target, dry_run=True)
+        changed = plan.services(Action.UPDATE, Action.CREATE, Action.REMOVE)
+        if not changed:
+            add_outcome(error, rollback.describe_jobs(plan))
+            return
+        undo = f"rollback --to {target}" if target else "rm"
+        add_outcome(
+            error,
+            stays_changed(changed),
+            f"to undo the deployment: swarmlet stack {undo} {self._stack} ({rollback.LIMITS})",
+        )
+
+    def _explain_rollback(self, error: SwarmletError, version: int) -> None:
+        """Wait for the rollback of a failed atomic deployment, and add its outcome to the error."""
+        app = self._app
+        stack = self._stack
+        app.note(f"{stack}: version {version} failed; taking it back")
+        if isinstance(error, DidNotConverge):  # its advice is for a service that stays as it is
+            error.advice = "correct the cause, and deploy again"
+        undo = rollback.wait_for_successor(app, stack, version)
+        target = undo.returns_to
+        if target is None:
+            add_outcome(
+                error, "another deployment began before it was taken back", self._history_advice
+            )
+            return
+        outcome = rollback.follow(app, stack, undo.id, timeout=None)
+        if outcome.state in OPEN_STATES:
+            result = "it is taken back when its stopped services start"
+            add_outcome(error, result, f"swarmlet stack start {stack}")
+            return
+        if outcome.state != DeploymentState.SUCCEEDED:
+            failure = outcome.message or "another deployment began"
+            add_outcome(error, f"taking it back failed too: {failure}", self._history_advice)
+            return
+        plan = rollback.request(app, stack, target, dry_run=True)
+        for warning in _warnings_with_guards_kept(plan):
+            app.warn(warning)
+        self._warn_of_guards_taken_back()
+        if target:
+            result = f"{stack} is back at version {target}"
+            rest = f"swarmlet stack ps {stack} shows the tasks"
+        else:
+            result = "its services were removed"
+            rest = f"swarmlet stack rm {stack} removes what is left"
+        add_outcome(error, f"{result}; {rollback.describe_jobs(plan) or rollback.LIMITS}", rest)
+
+    def _warn_of_guards_taken_back(self) -> None:
+        members = decode(list_stack_services(self._app, self._stack), list[ApiService])
+        restored = [member.spec for member in members if member.spec.name in self._written]
+        written = self._written.values()
+        warn_of_loosened_guards(self._app, written, restored, when="after the rollback, ")
+
+
+def _log_rank(task: ApiTask) -> tuple[bool, datetime, str]:
+    """Order tasks so that the last has the most useful log.
+
+    A task that has exited says more than one that was stopped for starting too slowly.
+    """
+    has_exited = task.status.state in ("failed", "complete")
+    return has_exited, datetime.fromisoformat(task.created_at), task.id
+
+
+def _warnings_with_guards_kept(plan: RollbackPlan) -> list[str]:
+    """A plan's warnings for an automatic rollback, which keeps the guards that the plan drops."""
+    if plan.dropped_guards is None:
+        return list(map(older_texts.warning_with_guard_kept, plan.warnings))
+    kept = {g.warning: f"{g.route} stays guarded by {g.guard}" for g in plan.dropped_guards}
+    return [kept.get(warning, warning) for warning in plan.warnings]
+
+
+def stays_changed(names: Sequence[str]) -> str:
+    verb = "stays" if len(names) == 1 else "stay"
+    return f"{name_first(names, _MAX_NAMES)} {verb} changed" if names else ""
+
+
+def add_outcome(error: SwarmletError, outcome: str, advice: str = "") -> None:
+    """Add the state of the stack, and advice, to an error."""
+    error.outcome = outcome
+    error.advice = "; ".join(filter(None, dict.fromkeys((error.advice, advice))))

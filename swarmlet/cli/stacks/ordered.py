@@ -1,0 +1,119 @@
+"""Has the leader stop, start, restart or remove services of a stack, in their order."""
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from graphlib import CycleError
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.services import list_stack_services
+from swarmlet.cli.service.convergence import ServiceProgress
+from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.cli.stacks.watching import PlanWatcher
+from swarmlet.errors import SwarmletError
+from swarmlet.model.dependencies import Dependency, dependencies_in, deployment_stages
+from swarmlet.model.plan_routes import PlanRequest, StepReport, StepRequest
+from swarmlet.model.quantities import NANOS
+from swarmlet.model.sidecars import is_sidecar
+from swarmlet.model.stack_plans import PlanKind, StepAction
+
+Needs = Mapping[str, Sequence[Dependency]]
+
+_DONE: Final = {
+    PlanKind.RESTART: "restarted",
+    PlanKind.START: "started",
+    PlanKind.STOP: "stopped",
+    PlanKind.REMOVAL: "removed",
+}
+
+
+class Waiting(NamedTuple):
+    """Whether a command returns at once, and else for how many seconds it waits at most."""
+
+    detach: bool = False
+    timeout: float | None = None
+
+
+def stored_needs(services: Sequence[ApiService]) -> Needs:
+    """What these services wait for, by name; nothing if labels set by hand form a cycle."""
+    needs = {service.spec.name: dependencies_in(service.spec.labels) for service in services}
+    try:
+        deployment_stages([*needs], needs)
+    except CycleError:
+        return dict.fromkeys(needs, ())
+    return needs
+
+
+def ending_steps(stages: Sequence[Sequence[str]], action: StepAction) -> list[StepRequest]:
+    """Each stage ends after the one before it, which can so save its work there."""
+    return [
+        StepRequest(service=name, action=action, after=tuple(map(Dependency, earlier)))
+        for earlier, stage in pairwise([(), *stages])
+        for name in stage
+    ]
+
+
+def starting_steps(needs: Needs) -> list[StepRequest]:
+    """A migration that failed last week must not keep down what has served since."""
+    return [
+        StepRequest(service=name, after=tuple(replace(need, required=False) for need in own))
+        for name, own in needs.items()
+    ]
+
+
+def restarting_steps(
+    stopped: Sequence[ApiService], running: Sequence[ApiService]
+) -> list[StepRequest]:
+    """One follows the other, or a new task might crash because its database is restarting too."""
+    needs = stored_needs([*stopped, *running])
+    to_replace = {service.spec.name for service in running}
+    steps: list[StepRequest] = []
+    for stage in deployment_stages([*needs], needs):
+        for name in stage:
+            if name in to_replace:
+                after = tuple(Dependency(earlier.service) for earlier in steps)
+                steps.append(StepRequest(service=name, after=after, restarts=True))
+            else:
+                steps += starting_steps({name: needs[name]})
+    return steps
+
+
+def ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
+    """Whether others change the stack, and nothing of it would run after these services end.
+
+    Such a stop or removal does not wait. One of a part does, or it would leave half a deployment.
+    """
+    if not turn.ahead:
+        return False
+    members = decode(list_stack_services(app, turn.stack), list[ApiService])
+    return all(s.spec.name in names or s.stopped or is_sidecar(s.spec) for s in members)
+
+
+def carry_out(
+    app: App, turn: Turn, plan: PlanRequest, waiting: Waiting, announce: Callable[[str], None]
+) -> list[ServiceProgress]:
+    """Hand a plan over, and ``announce`` each of its services. Raises SwarmletError."""
+    timeout = int((waiting.timeout or 0) * NANOS)
+    request = replace(plan, timeout=timeout, is_default_timeout=not timeout)
+    first = turn.hand_over(lambda: request, replaces=request.replaces, timeout=waiting.timeout)
+    for other in turn.ahead if request.replaces else ():
+        app.warn(f"this ends {describe(other)}")
+    if waiting.detach and first.failure is None:
+        for step in request.steps:
+            announce(step.service)
+        return []
+
+    def show(step: StepReport) -> None:
+        announce(step.service)
+
+    watcher = PlanWatcher(app, turn, request, show)
+    try:
+        return watcher.watch(first).statuses
+    except SwarmletError:
+        last = watcher.progress
+        if last is not None and last.failure is not None and last.pending:
+            app.warn(f"not {_DONE[turn.kind]}: {', '.join(last.pending)}")
+        raise

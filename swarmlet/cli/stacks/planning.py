@@ -1,0 +1,208 @@
+"""Works out what a deployment changes in a stack, and uploads what its services will need."""
+
+from collections.abc import Collection, Mapping, Sequence
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiObject, EditableService, decode
+from swarmlet.cli.common.loosening import warn_of_loosened_guards
+from swarmlet.cli.common.older_managers import has_older_manager
+from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.https.stack_checks import plan_routes
+from swarmlet.cli.stacks import (
+    access,
+    changes,
+    compose_projects,
+    config,
+    renames,
+    secrets,
+)
+from swarmlet.cli.stacks import networks as stack_networks
+from swarmlet.cli.stacks.build import build_images
+from swarmlet.cli.stacks.checks import require_workable
+from swarmlet.cli.stacks.commands import editable_services
+from swarmlet.cli.stacks.config import LoadedStack
+from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.cli.stacks.image_volumes import with_image_volumes
+from swarmlet.cli.stacks.images import resolve_images
+from swarmlet.cli.stacks.ports import port_holders, with_port_dependencies
+from swarmlet.cli.stacks.privileges import drop_forbidden_privileges
+from swarmlet.cli.stacks.reruns import with_reruns
+from swarmlet.cli.stacks.steps import StackChange
+from swarmlet.cli.stacks.treatments import treated_services, unsent_route_secrets
+from swarmlet.client.api import quote_segment
+from swarmlet.model.dependencies import DEPENDS_ON, Dependency, label_text
+from swarmlet.model.json_types import Json
+from swarmlet.model.publish_addresses import ADDRESS
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import Goal
+from swarmlet.stack.references import FileObjectKind
+from swarmlet.stack.resources import StackNetwork
+
+
+class Planner:
+    """Checks and builds once, and can then plan for each state in which it finds the stack.
+
+    The files are not read again: their owner may be on another branch after a long wait.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        loaded: LoadedStack,
+        name: str,
+        existing: Mapping[str, EditableService],
+        options: DeployOptions,
+    ) -> None:
+        self._app = app
+        self._loaded = loaded
+        self._name = name
+        self._existing = existing
+        self._options = options
+        self._confined = access.check_stack(app, loaded, name, prune=options.prune)
+        require_workable(app, loaded, name, existing, options)
+        self.images = resolve_images(app, loaded, name, existing, options)
+        self._built = build_images(app, loaded, name, dry=options.dry)
+        if self._built and not options.dry:
+            self.read_again()  # a build takes minutes
+
+    def read_again(self) -> None:
+        """Read the stack's services, which somebody may have changed. Raises SwarmletError."""
+        self._existing = editable_services(self._app, self._name)
+        require_workable(self._app, self._loaded, self._name, self._existing, self._options)
+
+    def work_out(self, *, stores_needs: bool, jobs_run: Collection[str] = ()) -> StackChange:
+        """Raises SwarmletError. With ``stores_needs``, the managers know ``depends_on``."""
+        app, options, prune = self._app, self._options, self._options.prune
+        existing = {name: s for name, s in self._existing.items() if name not in options.spared}
+        planned = self._desired(self._loaded.stack.services)
+        loaded = with_image_volumes(app, self._loaded, self._name, planned, options)
+        stack = loaded.stack
+
+        in_file = {spec.name: spec for spec in decode(stack.services, list[ServiceSpec])}
+        current = {name: service.details.spec for name, service in existing.items()}
+        compose_projects.require_harmless(app, in_file, current, imported=options.imported)
+        # Else a restart would be refused for a port or a route of the file that it does not apply.
+        kept = {name for name, treatment in options.treatments.items() if treatment.keeps_settings}
+        to_be = in_file | {name: current[name] for name in kept & in_file.keys() & current.keys()}
+        moves = plan_routes(app, self._name, to_be, current, prune=prune)
+        ports = moves.with_holders(port_holders(app, to_be, current, prune=prune))
+        # An obsolete service must give up its port or its volume before another one can have it.
+        in_the_way = renames.former_writers(in_file, current, prune=prune).union(*ports.values())
+
+        asked = self._desired(self._upload(loaded, stores_needs=stores_needs))
+        desired = with_reruns(
+            app, treated_services(asked, options.treatments), stack.after, jobs_run
+        )
+        self._check(asked, desired, current)
+        obsolete = sorted(existing.keys() - desired.keys())
+        return StackChange(
+            asked=asked,
+            desired=moves.ordered(desired),
+            after=with_port_dependencies(_among(stack.after, desired), ports),
+            in_the_way={name: existing[name] for name in obsolete if name in in_the_way},
+            obsolete={name: existing[name] for name in obsolete if name not in in_the_way},
+            atomic=stack.atomic if options.atomic is None else options.atomic,
+            seen={name: s.document["Version"]["Index"] for name, s in self._existing.items()},
+        )
+
+    def _desired(self, specs: Sequence[Json]) -> dict[str, changes.DesiredService]:
+        answers, logins = self.images
+        return changes.desired_services(specs, self._existing, self._built, answers, logins)
+
+    def _upload(self, loaded: LoadedStack, *, stores_needs: bool) -> list[Json]:
+        """Create the networks and files that are missing, and return the specs to store."""
+        specs = _prepare_specs(self._app, loaded, self._name, dry=self._options.dry)
+        for spec in specs if stores_needs else ():
+            if needs := loaded.stack.after.get(spec["Name"]):
+                spec["Labels"][DEPENDS_ON.name] = label_text(self._name, needs)
+        specs = drop_forbidden_privileges(self._app, specs)
+        return access.with_confined_fields(specs, self._confined)
+
+    def _check(
+        self,
+        asked: Mapping[str, changes.DesiredService],
+        desired: Mapping[str, changes.DesiredService],
+        current: Mapping[str, ServiceSpec],
+    ) -> None:
+        app, options = self._app, self._options
+        for text in unsent_route_secrets(asked, options.treatments):
+            app.warn(text)
+        changes.require_platforms(app, desired, detach=options.goal is Goal.WRITTEN)
+        changes.check_changes(app, desired)
+        warn_of_loosened_guards(
+            app,
+            [spec for name, spec in current.items() if options.prune or name in desired],
+            [change.spec for change in desired.values()],
+            when="after this deployment, ",
+        )
+
+
+def _among(
+    after: Mapping[str, Sequence[Dependency]], names: Collection[str]
+) -> dict[str, list[Dependency]]:
+    """The services of a deployment wait only for each other."""
+    return {name: [need for need in after.get(name, ()) if need.service in names] for name in names}
+
+
+def _prepare_specs(app: App, loaded: LoadedStack, name: str, *, dry: bool) -> list[Json]:
+    """Create missing networks, secrets and configs unless ``dry``; return specs that use them."""
+    stack = loaded.stack
+    desired = config.desired_files(stack.files, loaded.data)
+    networks, files = resolve_externals(app, stack.networks, desired)
+    files |= secrets.ensure_files(app, desired, dry=dry)
+    if not dry:
+        secrets.drop_older_memory(app, name, desired)
+    networks |= stack_networks.ensure_networks(app, name, stack.networks, dry=dry)
+    specs = stack.services
+    if stack.labels_before_ipv6 and has_older_manager(app, name):
+        specs = [_without_ipv6_address(app, spec, stack.labels_before_ipv6) for spec in specs]
+    return stack_networks.with_network_ids(secrets.with_file_references(specs, files), networks)
+
+
+def _without_ipv6_address(app: App, spec: Json, older: Mapping[str, dict[str, str]]) -> Json:
+    name = decode(spec, ServiceSpec).name
+    if (labels := older.get(name)) is None:
+        return spec
+    app.warn(
+        f"service {name} is published at {labels.get(ADDRESS.name, 'every IPv4 address')}"
+        ": a manager with an older release of swarmlet cannot publish ports at an IPv6 address; "
+        "upgrade all managers, then deploy again"
+    )
+    return spec | {"Labels": labels}
+
+
+def resolve_externals(
+    app: App,
+    networks: Sequence[StackNetwork],
+    files: Sequence[secrets.DesiredFile],
+) -> tuple[dict[str, str], dict[tuple[FileObjectKind, str], Json]]:
+    """Look up a stack's external objects: network IDs, and references to secrets and configs.
+
+    Raises NoSuchObject, which names all that are missing.
+    """
+    missing: dict[str, str] = {}  # the command that creates each missing object
+    ids: dict[str, str] = {}
+    for network in networks:
+        if network.body is None:
+            path = f"/networks/{quote_segment(network.name)}"
+            if existing := app.client.find(path, {"scope": "swarm"}):
+                ids[network.name] = decode(existing, stack_networks.ApiNetwork).id
+            else:
+                missing[f"network {network.name}"] = f"swarmlet network create {network.name}"
+    references: dict[tuple[FileObjectKind, str], Json] = {}
+    for file in files:
+        if file.body is None:
+            if existing := app.client.find(f"{file.kind.path}/{quote_segment(file.name)}"):
+                file_id = decode(existing, ApiObject).id
+                references[file.kind, file.stack_key] = file.reference(file_id)
+            else:
+                noun = file.kind.noun
+                missing[f"{noun} {file.name}"] = f"swarmlet {noun} create {file.name} FILE"
+    if missing:
+        verb = "does" if len(missing) == 1 else "do"
+        raise NoSuchObject(
+            f"{', '.join(missing)} {verb} not exist, nothing was deployed",
+            why="the stack file declares this as external, so swarmlet does not create it",
+            advice=", ".join(missing.values()),
+        )
+    return ids, references

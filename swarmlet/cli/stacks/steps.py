@@ -1,0 +1,133 @@
+"""Turns what a deployment changes into the steps of a plan. Pure."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from swarmlet.cli.common.api_objects import EditableService
+from swarmlet.cli.service import registry
+from swarmlet.cli.stacks.changes import DesiredService, replaces_tasks
+from swarmlet.cli.stacks.deploy_options import DeployOptions
+from swarmlet.model.budgets import MIN_AVAILABLE
+from swarmlet.model.defaults import update_policy
+from swarmlet.model.dependencies import Dependency, DependencyCondition
+from swarmlet.model.plan_routes import PlanRequest, StepRequest
+from swarmlet.model.quantities import NANOS
+from swarmlet.model.releases import STEPS
+from swarmlet.model.sidecars import is_sidecar
+from swarmlet.model.spec_diff import comparable
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import PlanKind, StepAction
+from swarmlet.model.volumes.default_policy import follows_one_of, is_single
+
+
+class StackChange(NamedTuple):
+    """What a deployment does to a stack. Services go by their full names."""
+
+    #: What the files ask of each service, and what it gets with its treatment.
+    asked: dict[str, DesiredService]
+    desired: dict[str, DesiredService]
+    after: Mapping[str, Sequence[Dependency]]
+    #: The services that the files lack: those whose port or volume another needs, and the others.
+    in_the_way: dict[str, EditableService]
+    obsolete: dict[str, EditableService]
+    atomic: bool
+    #: The version of each service on which all this rests.
+    seen: dict[str, int]
+
+
+def plan_request(change: StackChange, options: DeployOptions) -> PlanRequest:
+    pruned = [*change.obsolete] if options.prune else []
+    steps = [StepRequest(service=name, action=StepAction.REMOVE) for name in change.in_the_way]
+    steps += (_step(change, name, options) for name in writing_order(change.desired))
+    # A service that a rollback creates again may not find its data, so it outlasts the verdict.
+    if not change.atomic:
+        steps += (StepRequest(service=name, action=StepAction.REMOVE) for name in pruned)
+    return PlanRequest(
+        kind=options.kind,
+        steps=tuple(steps),
+        seen=change.seen,
+        goal=options.goal,
+        timeout=int((options.timeout or 0) * NANOS),
+        is_default_timeout=options.is_default_timeout,
+        atomic=change.atomic,
+        obsolete=tuple(pruned) if change.atomic else (),
+        is_always_recorded=not options.is_brief,
+        replaces=options.replaces,
+    )
+
+
+def writing_order(services: Mapping[str, DesiredService]) -> list[str]:
+    """The order of services that do not wait for each other."""
+    specs = {name: service.spec for name, service in services.items()}
+    # Replicas that have spread cannot join the node of a volume that they are to share.
+    names = sorted(specs, key=lambda name: follows_one_of(specs[name], list(specs.values())))
+    # Sidecars come first, so that their main tasks are placed with room for them.
+    return sorted(names, key=lambda name: not is_sidecar(specs[name]))
+
+
+def _step(change: StackChange, name: str, options: DeployOptions) -> StepRequest:
+    service = change.desired[name]
+    if service.existing is None:
+        registry.pin_image(service.spec_json, service.digest)
+    jobs = migrations_of(change, name) if options.kind is PlanKind.DEPLOYMENT else []
+    return StepRequest(
+        service=name,
+        action=StepAction.IDLE if service.is_idle else StepAction.RUN,
+        after=tuple(change.after.get(name, ())),
+        stops_for=tuple(jobs) if jobs and not reason_to_serve(service.spec) else (),
+        spec=service.spec_json if service.existing is None else service.changed,
+        registry_auth=next(iter(service.headers.values()), ""),
+    )
+
+
+def migrations_of(change: StackChange, name: str) -> list[str]:
+    """The new or changed jobs that a running service of a Compose file waits for."""
+    service = change.desired[name]
+    if service.existing is None or service.existing.details.stopped or service.is_idle:
+        return []
+    if not service.is_as_compose or service.spec.is_job or is_sidecar(service.spec):
+        return []
+    return sorted(job for job in _awaited_jobs(change, name) if _is_changed(change.desired[job]))
+
+
+def _awaited_jobs(change: StackChange, name: str) -> set[str]:
+    """The jobs that must complete before a service, and those that must before them."""
+    found: set[str] = set()
+    needs = list(change.after.get(name, ()))
+    while needs:
+        need = needs.pop()
+        job = change.desired.get(need.service)
+        is_awaited = need.condition is DependencyCondition.COMPLETED and need.service not in found
+        if is_awaited and job is not None and job.spec.is_job and not job.is_idle:
+            found.add(need.service)
+            needs += change.after.get(need.service, ())
+    return found
+
+
+def _is_changed(job: DesiredService) -> bool:
+    """Whether a job does other work than before. One that only runs again finds nothing to do."""
+    if job.existing is None or job.is_unbuilt:
+        return True
+    changed = job._replace(is_forced=False, reruns=False).changed
+    return changed is not None and replaces_tasks(comparable(job.existing.spec_json), changed)
+
+
+def reason_to_serve(spec: ServiceSpec) -> str:
+    """What shows that a service must serve throughout a deployment; "" if nothing does."""
+    if not is_single(spec):
+        return "several replicas"
+    if update_policy(spec.update_config).start_first:
+        return "order: start-first"
+    if STEPS.name in spec.labels:
+        return "a release in steps"
+    return "a budget" if MIN_AVAILABLE.name in spec.labels else ""
+
+
+def describe_migrations(change: StackChange) -> Iterator[str]:
+    """A line for each service that waits for a changed job: whether it stops for that."""
+    for name, service in change.desired.items():
+        if jobs := ", ".join(migrations_of(change, name)):
+            if reason := reason_to_serve(service.spec):
+                yield f"service {name}  serves with its old version during {jobs}: it has {reason}"
+            else:
+                yield f"service {name}  stops before {jobs}, and starts after it"

@@ -1,0 +1,154 @@
+"""Waits until a stack has no other writer, and hands a plan over to the leader."""
+
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common import ago
+from swarmlet.cli.common.polling import ATTEMPTS, poll
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.client.api import RemoteError, is_unknown_route
+from swarmlet.client.typed import ask
+from swarmlet.display.changes import author_cells
+from swarmlet.errors import OutOfSequence, SwarmletError
+from swarmlet.model import plan_routes
+from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
+from swarmlet.model.plan_routes import (
+    PlanProgress,
+    PlanRequest,
+    PlanSummary,
+    ProgressQuery,
+    StackTurns,
+    TurnRequest,
+)
+from swarmlet.model.stack_plans import PlanKind, PlanState
+
+#: Seconds for the answer to a handover, in which the manager may ask a registry for each service.
+_HANDOVER_TIMEOUT: Final = 120.0
+
+
+class Turn:
+    """One command's turn to change a stack."""
+
+    def __init__(self, app: App, stack: str, kind: PlanKind, turns: StackTurns) -> None:
+        self.stack = stack
+        self.kind = kind
+        self.id = turns.next_id
+        self.ahead = turns.ahead
+        #: Whether the stack may have changed since the command has read it.
+        self.has_waited = False
+        #: The jobs that other deployments have run meanwhile.
+        self.jobs_run: tuple[str, ...] = ()
+        self._app = app
+        self._is_in_line = False
+
+    @classmethod
+    def ask_for(cls, app: App, stack: str, kind: PlanKind) -> "Turn | None":
+        """Look who else changes a stack. None if a manager is too old to carry out plans."""
+        try:
+            return cls(app, stack, kind, ask(app.client, plan_routes.TURNS, Nothing(), name=stack))
+        except RemoteError as error:
+            # An older manager refuses a deployer every route that it does not know.
+            if error.status in {403, 501} or is_unknown_route(error):
+                return None
+            raise
+
+    def ask(self, route: TypedRoute[Request, Reply], request: Request) -> Reply:
+        return ask(self._app.client, route, request, name=self.stack, id=self.id)
+
+    def hand_over(
+        self, work_out: Callable[[], PlanRequest], *, replaces: bool, timeout: float | None
+    ) -> PlanProgress:
+        """Wait for the turn, then work out the plan and hand it over. Raises SwarmletError."""
+        for _ in range(ATTEMPTS):
+            with self._leaving_line_on(BaseException):
+                if (self.ahead or self.has_waited) and not replaces:
+                    self._wait(timeout)
+                request = work_out()
+            with self._leaving_line_on(RemoteError):
+                if progress := self._send(request):
+                    return progress
+            self.has_waited = True
+        self._leave_line()
+        raise DidNotConverge(
+            f"others keep changing {self.stack}; nothing was changed by this command",
+            advice=f"swarmlet stack history {self.stack} shows who; then repeat the command",
+        )
+
+    def _send(self, request: PlanRequest) -> PlanProgress | None:
+        """None if somebody else was first. The plan's ID makes a repetition harmless."""
+        client = self._app.client
+        usual = client.timeout
+        client.timeout = max(usual, _HANDOVER_TIMEOUT)
+        try:
+            return next(poll(self._app, lambda: self.ask(plan_routes.HAND_OVER, request)))
+        except KeyboardInterrupt:
+            self._app.note(f"the cluster may have begun the {self.kind}; {self.ways_on}")
+            raise
+        except SwarmletError as error:
+            if not isinstance(error, RemoteError) or error.status == 503:
+                self._is_in_line = False  # to leave it would cancel the plan, if that has begun
+                error.outcome = f"the cluster may have begun the {self.kind}; {self.ways_on}"
+            elif error.remote_code == OutOfSequence.code:
+                return None
+            raise
+        finally:
+            client.timeout = usual
+
+    @property
+    def ways_on(self) -> str:
+        stack = self.stack
+        return f"follow it: swarmlet work follow {stack}; cancel it: swarmlet work cancel {stack}"
+
+    def _wait(self, timeout: float | None) -> None:
+        app = self._app
+        self.has_waited = self._is_in_line = True
+        next(poll(app, lambda: self.ask(plan_routes.JOIN_LINE, TurnRequest(kind=self.kind))))
+        shown = ""
+        for progress in poll(app, lambda: self.ask(plan_routes.PROGRESS, ProgressQuery()), timeout):
+            if progress.state != PlanState.WAITING:
+                raise DidNotConverge(
+                    f"this {self.kind} of {self.stack} did not begin; nothing was changed by it",
+                    why=progress.failure.message if progress.failure else "",
+                    advice=f"see swarmlet stack history {self.stack}, then repeat the command",
+                )
+            self.ahead = progress.ahead
+            if not self.ahead:
+                self.jobs_run = progress.jobs_run
+                return
+            if self.ahead[0].id != shown:
+                shown = self.ahead[0].id
+                app.note(f"{self.stack}: waiting for {self._describe_line()}")
+        raise DidNotConverge(
+            f"{self.stack} was busy for {timeout:.0f} s; nothing was changed by this command",
+            why=f"it waited for {self._describe_line()}" if self.ahead else "",
+            advice=f"repeat the command, or end the other one: swarmlet work cancel {self.stack}",
+        )
+
+    def _describe_line(self) -> str:
+        first, *others = self.ahead
+        line = describe(first) + (f", and {len(others)} more" if others else "")
+        return f"{line}; --replace would not wait" if self.kind is PlanKind.DEPLOYMENT else line
+
+    @contextmanager
+    def _leaving_line_on(self, kind: type[BaseException]) -> Generator[None]:
+        try:
+            yield
+        except kind:
+            self._leave_line()
+            raise
+
+    def _leave_line(self) -> None:
+        """Spare those behind this command the time in which the leader finds it gone."""
+        if self._is_in_line:
+            self._is_in_line = False
+            with suppress(SwarmletError):
+                self.ask(plan_routes.CANCEL, Nothing())
+
+
+def describe(work: PlanSummary) -> str:
+    """Such as ``the deployment by ann (2 minutes ago)``."""
+    return (
+        f"the {work.kind} by {author_cells(work.author)['Who']} ({ago.describe_age(work.began_at)})"
+    )

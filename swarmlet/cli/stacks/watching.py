@@ -1,0 +1,244 @@
+"""Shows how the leader carries out a plan, and turns the leader's verdict into the command's."""
+
+import signal
+import threading
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from typing import Final, NamedTuple
+
+from swarmlet.cli.app import App
+from swarmlet.cli.common.api_objects import ApiService, decode
+from swarmlet.cli.common.output import print_notices
+from swarmlet.cli.common.polling import poll
+from swarmlet.cli.errors import DidNotConverge
+from swarmlet.cli.service import one_shots, wait
+from swarmlet.cli.service.convergence import ServiceProgress, TaskProblem, parse_progress
+from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
+from swarmlet.cli.stacks.aftermath import print_failed_log
+from swarmlet.cli.stacks.turn import Turn, describe
+from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
+from swarmlet.model import plan_routes
+from swarmlet.model.plan_routes import (
+    FailureReport,
+    PlanProgress,
+    PlanRequest,
+    ProgressQuery,
+    StepReport,
+)
+from swarmlet.model.quantities import NANOS
+from swarmlet.model.stack_plans import FailureCause, PlanKind, PlanState, StepAction, StepEffect
+
+#: Seconds beyond its timeout for which a command waits that the leader ends its plan.
+_VERDICT_WITHIN: Final = 10.0
+
+
+class Outcome(NamedTuple):
+    """A plan that has succeeded: the services of its steps, and all of its stack."""
+
+    statuses: list[ServiceProgress]
+    #: Those that have started, and do not serve.
+    unsettled: list[ServiceProgress]
+    deployed: list[ApiService]
+
+
+class PlanWatcher:
+    """``show_step`` prints a taken step. ``is_brief`` leaves out services that just run on."""
+
+    def __init__(
+        self,
+        app: App,
+        turn: Turn,
+        request: PlanRequest,
+        show_step: Callable[[StepReport], None],
+        *,
+        is_brief: bool = False,
+    ) -> None:
+        self._app = app
+        self._turn = turn
+        self._request = request
+        self._show_step = show_step
+        self._is_brief = is_brief
+        self._taken: list[StepReport] = []
+        self._statuses: list[ServiceProgress] = []
+        self._deployed: list[ApiService] = []
+        #: The latest trouble of each service. A task that keeps crashing has none at times.
+        self._troubles: dict[str, TaskProblem] = {}
+        self._rollbacks: dict[str, str] = {}
+        self._shortages = wait.Shortages(app)
+        self._awaited_jobs: tuple[str, ...] = ()
+        self._all_run_since: float | None = None
+        #: The latest report on the plan.
+        self.progress: PlanProgress | None = None
+
+    def watch(self, first: PlanProgress) -> Outcome:
+        """Follow the plan from the answer to its handover to its end. Raises SwarmletError."""
+        app = self._app
+        goes_on = f"the {self._turn.kind} goes on in the cluster"
+        try:
+            with _interrupted_by_sigterm():
+                last = self._follow(first)
+        except KeyboardInterrupt:
+            app.warn(f"{goes_on}; {self._turn.ways_on}")
+            raise
+        except SwarmletError as error:
+            error.outcome = f"the outcome is not known; {self._turn.ways_on}"
+            raise
+        if last.state == PlanState.RUNNING:
+            late = self._timeout_error("")
+            late.outcome = goes_on
+            late.advice = self._turn.ways_on
+            raise late
+        if last.failure is not None:
+            raise self._error_of(last, last.failure)
+        for file in last.cleaned:
+            app.note(f"Removing {file}")
+        if last.successor is not None:
+            app.warn(f"{self._turn.stack} has changed again since, by {describe(last.successor)}")
+        unsettled = [status for status in self._statuses if status.name in last.unsettled]
+        return Outcome(self._statuses, unsettled, self._deployed)
+
+    def _follow(self, first: PlanProgress) -> PlanProgress:
+        print_notices(self._app, first.warnings)
+        progress = first
+        with ExitStack() as screen:
+            view = None
+            for progress in self._reports(first):
+                self.progress = progress
+                if progress.taken or progress.awaited_jobs != self._awaited_jobs:
+                    if not isinstance(view, wait.PlainProgress):
+                        screen.close()  # lines must not be printed into the bars
+                        view = None
+                    self._show_news(progress)
+                self._read_services(progress)
+                if shown := list(filter(self._is_shown, self._statuses)):
+                    view = view or screen.enter_context(wait.progress_view(self._app))
+                    view.show(shown, stable_in=self._stable_in(progress))
+                if progress.state != PlanState.RUNNING:
+                    break
+        return progress
+
+    def _reports(self, first: PlanProgress) -> Iterator[PlanProgress]:
+        def fetch() -> PlanProgress:
+            return self._turn.ask(plan_routes.PROGRESS, ProgressQuery(len(self._taken)))
+
+        yield first
+        timeout = self._request.timeout / NANOS
+        yield from poll(self._app, fetch, timeout + _VERDICT_WITHIN if timeout else None)
+        yield fetch()  # the time may have passed while this computer slept
+
+    def _show_news(self, progress: PlanProgress) -> None:
+        app = self._app
+        for step in progress.taken:
+            self._taken.append(step)
+            print_notices(app, step.warnings)
+            for name in step.without:
+                app.warn(f"{name} has failed; started without it: {step.service}")
+            self._show_step(step)
+        for job in progress.awaited_jobs:
+            if job not in self._awaited_jobs:
+                app.note(f"waiting for the end of {job}; to cut it short: swarmlet stop {job}")
+        self._awaited_jobs = progress.awaited_jobs
+
+    def _read_services(self, progress: PlanProgress) -> None:
+        self._deployed = sorted(
+            decode(progress.services, list[ApiService]), key=lambda s: s.spec.name
+        )
+        by_name = {service.spec.name: service for service in self._deployed}
+        self._statuses = []
+        for step in self._request.steps:
+            service = by_name.get(step.service)
+            if (
+                service is None
+                or step.action is StepAction.IDLE
+                or step.service in progress.pending
+            ):
+                continue
+            status = self._shortages.added_to(service.id, parse_progress(service))
+            is_accepted = status.partial and progress.state == PlanState.SUCCEEDED
+            self._statuses.append(status._replace(accepts_partial=is_accepted))
+            if status.problems or (status.failing_checks and status.updating):
+                self._troubles[status.name] = status.troubles[0]
+            if status.rolled_back:
+                # Only the first message has the reason: a completed rollback no longer names it.
+                self._rollbacks.setdefault(status.name, status.rolled_back)
+
+    def _is_shown(self, status: ServiceProgress) -> bool:
+        return not self._is_brief or not status.converged or self.has_changed(status.name)
+
+    def has_changed(self, name: str) -> bool:
+        own = (step for step in self._taken if step.service == name)
+        return any(step.effect != StepEffect.UNCHANGED or step.was_started for step in own)
+
+    def _stable_in(self, progress: PlanProgress) -> float | None:
+        now = self._app.monotonic()
+        if not progress.monitor:
+            self._all_run_since = None
+            return None
+        if self._all_run_since is None:
+            self._all_run_since = now
+        return max(0.0, progress.monitor / NANOS - (now - self._all_run_since))
+
+    # --- failures ---------------------------------------------------------------------------------
+
+    def _error_of(self, progress: PlanProgress, failure: FailureReport) -> SwarmletError:
+        turn = self._turn
+        if failure.cause == FailureCause.REFUSED:
+            return REFUSALS.get(failure.code, FailedPrecondition)(failure.message)
+        if failure.cause in {FailureCause.CANCELLED, FailureCause.OVERTAKEN}:
+            return DidNotConverge(
+                f"this {turn.kind} of {turn.stack} did not run to its end: {failure.message}",
+                advice=f"see swarmlet stack history {turn.stack}",
+            )
+        error = self._service_error(failure)
+        trouble = self._troubles.get(failure.service)
+        if trouble is not None and trouble.task_id:
+            wait.print_failure_log(self._app, [trouble.task_id])
+        else:  # its tasks were replaced before this command saw them fail
+            print_failed_log(self._app, failure.service, progress.began_at)
+        if turn.kind is PlanKind.DEPLOYMENT and not self._request.atomic:
+            self._name_dependents(error, progress.pending)
+        return error
+
+    def _service_error(self, failure: FailureReport) -> ServiceDidNotConverge:
+        name = failure.service
+        status = next((each for each in self._statuses if each.name == name), None)
+        if failure.cause == FailureCause.ENDLESS:
+            return ServiceDidNotConverge(name, failure.message, advice=one_shots.ADVICE)
+        if failure.cause == FailureCause.TIMEOUT and self._request.timeout and (status or not name):
+            return self._timeout_error(name)
+        trouble = self._troubles.get(name)
+        if status is not None and (reason := status.failed or self._rollbacks.get(name)):
+            return wait.failure_error(status, reason, trouble)
+        why = wait.describe_obstacle(status, trouble) if status else ""
+        advice = f"swarmlet service why {name}" if name else ""
+        return ServiceDidNotConverge(name, failure.message, why=why, advice=advice)
+
+    def _timeout_error(self, name: str) -> ServiceDidNotConverge:
+        named = (status for status in self._statuses if status.name == name)
+        culprit = next(named, None) or wait.service_to_blame(self._statuses, self._troubles)
+        trouble = self._troubles.get(culprit.name) if culprit else None
+        error = wait.timeout_error(self._statuses, culprit, self._request.timeout / NANOS, trouble)
+        if any(not status.converged and not status.problems for status in self._statuses):
+            return StillStarting(error.service, error.message, why=error.why, advice=error.advice)
+        return error
+
+    def _name_dependents(self, error: ServiceDidNotConverge, pending: Sequence[str]) -> None:
+        steps = (step for step in self._request.steps if step.service in pending)
+        waiting = [s.service for s in steps if any(n.service == error.service for n in s.after)]
+        if waiting:
+            effect = "depends on it and was" if len(waiting) == 1 else "depend on it and were"
+            error.message += f"; {', '.join(sorted(waiting))} {effect} not changed"
+            error.advice += "; then repeat the command, which continues from there"
+
+
+@contextmanager
+def _interrupted_by_sigterm() -> Generator[None]:
+    """A cancelled pipeline sends SIGTERM, and its log must say too that the work goes on."""
+    if threading.current_thread() is not threading.main_thread():
+        yield
+        return
+    handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGTERM, handler)

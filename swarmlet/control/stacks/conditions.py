@@ -1,0 +1,100 @@
+"""Judges the conditions of ``depends_on`` by the health of the service that is waited for."""
+
+from swarmlet.control.health import ServiceHealth, SlotProblem, total_completions
+from swarmlet.control.releases.status import awaits_promotion
+from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.model.dependencies import DependencyCondition
+from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.objects import Service, TaskCause, TaskState
+from swarmlet.model.schedules.labels import has_schedule
+from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import may_run
+
+
+def judge_condition(
+    view: StoreView,
+    condition: DependencyCondition,
+    service: Service,
+    health: ServiceHealth,
+    verdict: Verdict,
+) -> Verdict:
+    """RUNNING if a condition holds, FAILED if it never will, and else what it waits for.
+
+    ``verdict`` is that on the service itself.
+    """
+    met = Verdict(Readiness.RUNNING)
+    if verdict.progress is Readiness.IN_RELEASE and awaits_promotion(release_owner(view, service)):
+        return met
+    if AS_COMPOSE_LABEL in service.spec.labels:
+        return _as_compose_judges(condition, service, health, verdict)
+    if condition is DependencyCondition.STARTED and verdict.progress is not Readiness.FAILED:
+        up = _count_done(service, health) + health.others.get("starting", 0)
+        if up >= _count_wanted(service, health) and not service.is_updating:
+            return met
+    return verdict
+
+
+def _as_compose_judges(
+    condition: DependencyCondition, service: Service, health: ServiceHealth, verdict: Verdict
+) -> Verdict:
+    if condition is DependencyCondition.STARTED:
+        # The tasks that a rollback has brought back are not those that were waited for.
+        is_undone = health.automatic and verdict.progress is not Readiness.RUNNING
+        if has_had_processes(service, health) and not is_undone:
+            return Verdict(Readiness.RUNNING)
+        return verdict
+    if service.spec.is_job or verdict.progress is Readiness.FAILED:
+        return verdict
+    if condition is DependencyCondition.COMPLETED:
+        if health.counts.running:
+            return Verdict(Readiness.STARTING, "it has not completed")
+        return verdict
+    if health.ended:
+        return Verdict(Readiness.FAILED, "it has ended, with exit code 0")
+    if any(check.cause is SlotProblemCause.UNHEALTHY for check in health.failing_checks):
+        return Verdict(Readiness.FAILED, "it is unhealthy")
+    return verdict
+
+
+def has_had_processes(service: Service, health: ServiceHealth) -> bool:
+    """Whether each task has started, even if it has exited since, and no old one serves."""
+    if health.state is ServiceState.STOPPED:
+        return False
+    is_replacing = health.state in {ServiceState.UPDATING, ServiceState.PAUSED}
+    if is_replacing and health.counts.running > health.updated:
+        return False
+    if any(map(never_started, health.reasons)):
+        return False  # each further attempt counts as starting for a moment
+    crashed = sum(map(_has_crashed, health.reasons))
+    active = sum(health.others.get(state, 0) for state in ("starting", "unready", "running"))
+    return _count_done(service, health) + max(active, crashed) >= _count_wanted(service, health)
+
+
+def never_started(problem: SlotProblem) -> bool:
+    """Whether the engine has refused to start a container, as for a command that does not exist."""
+    return problem.task.status.cause is TaskCause.NOT_STARTED
+
+
+def _has_crashed(problem: SlotProblem) -> bool:
+    has_exited = problem.task.status.state in {TaskState.FAILED, TaskState.COMPLETE}
+    return has_exited and problem.cause is not SlotProblemCause.ENDED
+
+
+def _count_done(service: Service, health: ServiceHealth) -> int:
+    return health.counts.completed if service.spec.is_job else health.counts.running + health.ended
+
+
+def _count_wanted(service: Service, health: ServiceHealth) -> int:
+    """At least one: a new global service wants no task until the leader has made its first."""
+    counts = health.counts
+    return max(1, total_completions(service, counts) if service.spec.is_job else counts.wanted)
+
+
+def is_at_work(view: StoreView, service: Service) -> bool:
+    """Whether a job without a schedule has a task that runs, or may start at any moment."""
+    if not service.spec.is_job or has_schedule(service.spec.labels):
+        return False
+    tasks = view.active_tasks(service.id)
+    return any(task.desired is TaskState.RUNNING and may_run(view, task) for task in tasks)

@@ -1,0 +1,339 @@
+"""Carries out the running plan of a stack: takes its steps in order, and decides how it ends.
+
+All progress is in the plan's record, so a new leader goes on where the last one has stopped.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from swarmlet.control.releases.status import awaits_promotion
+from swarmlet.control.sidecars.versions import release_owner
+from swarmlet.control.stacks import conditions, turns
+from swarmlet.control.stacks.files import unused_files
+from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
+from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.verdict import Readiness, Verdict
+from swarmlet.errors import SwarmletError
+from swarmlet.model.objects import Service
+from swarmlet.model.quantities import format_duration
+from swarmlet.model.service_health import SlotProblemCause
+from swarmlet.model.stack_plans import (
+    FailureCause,
+    Goal,
+    Plan,
+    PlanFailure,
+    PlanKind,
+    PlanState,
+    PlanStep,
+    StepAction,
+    StepEffect,
+    TakenStep,
+)
+from swarmlet.model.stacks import DEFAULT_TIMEOUT, DeploymentState
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state.commands import AnyCommand, EndPlan, ServiceWrite, SetStopped, TakeSteps
+from swarmlet.state.plans import open_plans
+from swarmlet.state.store import StoreView
+
+#: With the goal STARTED: how long new tasks must keep running, and how long a service that has
+#: started is given to serve.
+STEADY: Final = 2 * SECOND
+PATIENCE: Final = 20 * SECOND
+
+#: A plan that has been stuck this long gives way to the next one, which may bring the correction.
+GIVES_WAY_AFTER: Final = 30 * SECOND
+#: A plan without a timeout fails when it has been stuck this long.
+STUCK_LIMIT: Final = 120 * SECOND
+
+
+@dataclass
+class PlanTimers:
+    """Since when each thing has held without a break, by this leader's clock."""
+
+    plan_id: str
+    state: PlanState
+    began: Instant
+    _since: dict[str, Instant] = field(default_factory=dict[str, Instant])
+
+    def lasted(self, what: str, now: Instant, *, holds: bool) -> int:
+        """Record whether something holds now, and return for how long it has; -1 if it does not."""
+        if not holds:
+            self._since.pop(what, None)
+            return -1
+        return now - self._since.setdefault(what, now)
+
+
+class PlanRunner:
+    """Computes the next command for a running plan."""
+
+    def __init__(
+        self, view: StoreView, stack: str, plan: Plan, timers: PlanTimers, now: Instant
+    ) -> None:
+        self._view = view
+        self._stack = stack
+        self._plan = plan
+        self._timers = timers
+        self._now = now
+        self._judge = PlanJudge(view, stack, plan, now)
+
+    def decide(self, new_id: Callable[[], str]) -> AnyCommand | None:
+        if ending := self._reason_to_end():
+            return ending
+        if not self._judge.pending:
+            return self._await_goal()
+        if jobs := turns.awaited_jobs(self._view, self._stack, self._plan):
+            return self._wait([Verdict(Readiness.STARTING, "its last run goes on").of(jobs[0])])
+        return self._take_steps(new_id) or self._await_dependencies()
+
+    def _reason_to_end(self) -> EndPlan | None:
+        """End a plan that must take no further step."""
+        judge = self._judge
+        version = judge.version
+        if version is not None and version.state is DeploymentState.FAILED:
+            failure = Verdict(Readiness.FAILED, version.message, service=version.failed_service)
+            is_late = 0 < self._plan.timeout <= self._now - self._timers.began
+            return self._fail(failure, FailureCause.TIMEOUT if is_late else FailureCause.SERVICE)
+        recovery = self._view.recovery
+        if recovery is not None and self._plan.began_at < recovery.began_at <= self._now:
+            # Its jobs would run, and its services start, before their data is back.
+            failure = Verdict(Readiness.FAILED, "the cluster was restored from a backup")
+            return self._fail(failure, FailureCause.CANCELLED)
+        for name, step in judge.steps.items():
+            if name in judge.pending or step.action is not StepAction.RUN:
+                continue
+            # After ``docker stack rm``, the remaining steps would bring half of the stack back.
+            is_removed = self._view.service_by_name(name) is None
+            if is_removed or (judge.is_atomic and not self._is_overtaken()):
+                if (verdict := judge.of_step(name)).progress is Readiness.FAILED:
+                    return self._fail(verdict.of(name))
+        return None
+
+    def _is_overtaken(self) -> bool:
+        """Whether a client that hands over no plan has since changed what this one stands for."""
+        version = self._judge.version
+        if version is None or version.state is not DeploymentState.SUPERSEDED:
+            return False
+        later = (d for d in self._view.deployments[self._stack] if d.number > version.number)
+        changed = {name for d in later if d.author != self._plan.author for name in d.changes}
+        return version.atomic or not changed.isdisjoint(self._judge.steps)
+
+    # --- steps ------------------------------------------------------------------------------------
+
+    def _take_steps(self, new_id: Callable[[], str]) -> AnyCommand | None:
+        """Take the steps that are due. Only the last may write, since it may free a port."""
+        taken: list[TakenStep] = []
+        for step in self._due_steps():
+            bystanders = self._bystanders(step)
+            if running := [s for s in bystanders if s.id not in self._view.stopped]:
+                taken += (TakenStep(service.spec.name, StepEffect.HELD) for service in running)
+                stops = [SetStopped(id=s.id, is_stopped=True, for_job=True) for s in running]
+                return self._record(taken, stops)
+            if any(self._judge.of_ending(s.id).progress > Readiness.RUNNING for s in bystanders):
+                continue
+            try:
+                effect, writes = self._writes_of(step, new_id)
+            except SwarmletError as error:
+                refusal = PlanFailure(
+                    FailureCause.REFUSED, error.message, step.service, code=error.code
+                )
+                return self._end(DeploymentState.FAILED, refusal)
+            verdicts = {need.service: self._judge.of_dependency(need) for need in step.after}
+            without = (name for name in verdicts if verdicts[name].progress is Readiness.FAILED)
+            taken.append(TakenStep(step.service, effect, tuple(without)))
+            if writes:
+                return self._record(taken, writes)
+        return self._record(taken, ()) if taken else None
+
+    def _due_steps(self) -> Iterator[PlanStep]:
+        for position, step in enumerate(self._judge.pending.values()):
+            # The old versions of the services before it may still need the one that is pruned.
+            is_pruning = step.action is StepAction.REMOVE and self._plan.kind is PlanKind.DEPLOYMENT
+            if not (is_pruning and position) and not any(self._unmet_dependencies(step)):
+                yield step
+
+    def _unmet_dependencies(self, step: PlanStep) -> Iterator[Verdict]:
+        for need in step.after:
+            verdict = self._judge.of_dependency(need)
+            may_fail = not need.required and not self._judge.is_atomic
+            is_given_up = may_fail and verdict.progress is Readiness.FAILED
+            if verdict.progress is not Readiness.RUNNING and not is_given_up:
+                yield verdict.of(need.service)
+
+    def _bystanders(self, job: PlanStep) -> list[Service]:
+        """The services whose old version must not run while this job changes their data."""
+        steps = (step for step in self._judge.pending.values() if job.service in step.stops_for)
+        return list(filter(None, (self._view.service(step.service_id) for step in steps)))
+
+    def _writes_of(self, step: PlanStep, new_id: Callable[[], str]) -> StepWrites:
+        service = self._view.service_by_name(step.service)
+        if service and service.written > self._plan.began_index and self._is_overtaken():
+            # The stack ends as if the other client had come after the whole plan.
+            return StepWrites(StepEffect.SKIPPED)
+        return writes_of(self._view, self._plan, step, "" if service else new_id(), self._now)
+
+    def _record(self, taken: Sequence[TakenStep], writes: Sequence[ServiceWrite]) -> TakeSteps:
+        return TakeSteps(
+            stack=self._stack,
+            id=self._plan.id,
+            expect=len(self._plan.taken),
+            taken=tuple(taken),
+            writes=tuple(writes),
+        )
+
+    def _await_dependencies(self) -> EndPlan | None:
+        pending = self._judge.pending
+        unmet = (each for step in pending.values() for each in self._unmet_dependencies(step))
+        return self._wait([verdict for verdict in unmet if verdict.service not in pending])
+
+    # --- the goal ---------------------------------------------------------------------------------
+
+    def _await_goal(self) -> EndPlan | None:
+        judge = self._judge
+        if self._is_overtaken():
+            return self._give_way(f"somebody else changed {self._stack} meanwhile")
+        if self._plan.goal is Goal.WRITTEN:
+            return self._succeed(None)
+        verdicts = {name: judge.of_step(name).of(name) for name in judge.steps}
+        promotable = [
+            service.spec.name
+            for service in judge.services()
+            if verdicts[service.spec.name].progress is Readiness.IN_RELEASE
+            if awaits_promotion(release_owner(self._view, service))
+        ]
+        awaited = {
+            name: verdict
+            for name, verdict in verdicts.items()
+            if verdict.progress is not Readiness.RUNNING and name not in promotable
+        }
+        if self._plan.goal is Goal.STARTED:
+            return self._await_start(awaited, is_released=not promotable)
+        return self._await_serving(awaited, is_released=not promotable)
+
+    def _await_serving(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
+        judge = self._judge
+        endless = [s.spec.name for s in judge.services() if judge.is_endless(s)]
+        # While another service still starts, a one-shot may only be waiting for it.
+        if endless and awaited.keys() <= set(endless):
+            reason = "it ends with status 0, and is started again for ever"
+            return self._fail(
+                Verdict(Readiness.FAILED, reason).of(endless[0]), FailureCause.ENDLESS
+            )
+        # A task that crashes soon after its start also counts as running for a moment.
+        running_for = self._timers.lasted("all run", self._now, holds=not awaited)
+        if awaited or running_for < judge.monitor_period():
+            return self._wait(list(awaited.values()))
+        if not is_released:
+            return self._succeed(None)
+        version = judge.version
+        if version is not None and version.obsolete and version.state.is_open:
+            return None  # its obsolete services are about to be removed
+        return self._succeed(DeploymentState.SUCCEEDED)
+
+    def _await_start(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
+        judge = self._judge
+        unsettled = []
+        starting = []
+        for service in judge.services():
+            name = service.spec.name
+            verdict = awaited.get(name)
+            if verdict is None and judge.has_run_for(service, STEADY):
+                continue
+            verdict = verdict or Verdict(Readiness.RUNNING, "it must keep running").of(name)
+            if self._has_had_its_time(service, verdict):
+                unsettled.append(name)
+            else:
+                starting.append(verdict)
+        if starting:
+            return self._wait(starting)
+        # The supervisor decides on the version. If the next one comes first, this one has run.
+        has_run = is_released and not unsettled
+        return self._succeed(DeploymentState.MONITORING if has_run else None, unsettled)
+
+    def _has_had_its_time(self, service: Service, verdict: Verdict) -> bool:
+        """Whether a service has started, and has then exited for good or used up the patience."""
+        health = self._judge.health(service)
+        is_undone = health.automatic and service.written > self._plan.began_index
+        has_started = conditions.has_had_processes(service, health) and not is_undone
+        if verdict.progress is Readiness.FAILED:
+            final = {SlotProblemCause.ENDED, SlotProblemCause.FAILED}
+            return has_started and any(reason.cause in final for reason in health.reasons)
+        return self._timers.lasted(service.id, self._now, holds=has_started) >= PATIENCE
+
+    # --- the end ----------------------------------------------------------------------------------
+
+    def _wait(self, awaited: Sequence[Verdict]) -> EndPlan | None:
+        """Wait for some services, unless one has failed or the plan's time is up."""
+        plan = self._plan
+        idle = Verdict(Readiness.RUNNING, "the tasks have not settled")
+        worst = max(
+            awaited, key=lambda v: (v.progress is Readiness.FAILED, v.is_stuck), default=idle
+        )
+        if worst.progress is Readiness.FAILED:
+            return self._fail(worst)
+        is_wanted = len(open_plans(self._view, self._stack)) > 1
+        is_releasing = bool(awaited) and all(v.progress is Readiness.IN_RELEASE for v in awaited)
+        if is_releasing and is_wanted and not self._judge.pending:
+            return self._give_way("another command began during the steps of its release")
+
+        # A service may crash only because another one still starts. Between its crashes it runs
+        # for a moment, which must not count as progress.
+        is_stuck = all(v.is_stuck or v.progress is Readiness.RUNNING for v in awaited)
+        phase = len(plan.taken)
+        stuck_for = self._timers.lasted(f"stuck at {phase}", self._now, holds=is_stuck)
+        if (
+            worst.is_stuck
+            and is_wanted
+            and stuck_for > GIVES_WAY_AFTER
+            and not self._judge.is_atomic
+        ):
+            return self._fail(worst.with_ending("; another command waits for the stack"))
+
+        # Nobody has chosen the default limit. To end by it would leave the old program on the
+        # schema of a long migration, or take back a release that is meant to last for hours.
+        is_meant_to_last = is_releasing or (self._runs_job() and not self._judge.is_atomic)
+        counts = not (plan.is_default_timeout and is_meant_to_last)
+        if 0 < plan.timeout < self._timers.lasted("time counts", self._now, holds=counts):
+            return self._time_out(worst, plan.timeout)
+        if not plan.timeout and worst.is_stuck and stuck_for > STUCK_LIMIT:
+            return self._time_out(worst, STUCK_LIMIT)
+        is_hindered = any(v.progress is Readiness.HINDERED for v in awaited)
+        hindered_for = self._timers.lasted(f"hindered at {phase}", self._now, holds=is_hindered)
+        if not plan.timeout and hindered_for > DEFAULT_TIMEOUT:
+            return self._time_out(worst, DEFAULT_TIMEOUT)
+        return None
+
+    def _runs_job(self) -> bool:
+        """Whether a job of the plan is at work, and has not failed before."""
+        jobs = (s for s in self._judge.services() if conditions.is_at_work(self._view, s))
+        return any(not self._judge.health(job).reasons for job in jobs)
+
+    def _time_out(self, awaited: Verdict, limit: int) -> EndPlan:
+        late = awaited.with_ending(f", after {format_duration(limit)}")
+        return self._fail(late, FailureCause.TIMEOUT)
+
+    def _fail(self, verdict: Verdict, cause: FailureCause = FailureCause.SERVICE) -> EndPlan:
+        failure = PlanFailure(cause, verdict.reason, verdict.service, verdict.plain_reason)
+        return self._end(DeploymentState.FAILED, failure)
+
+    def _give_way(self, reason: str) -> EndPlan:
+        return self._end(None, PlanFailure(FailureCause.OVERTAKEN, reason))
+
+    def _end(self, version_state: DeploymentState | None, failure: PlanFailure) -> EndPlan:
+        return EndPlan(
+            stack=self._stack, id=self._plan.id, version_state=version_state, failure=failure
+        )
+
+    def _succeed(
+        self, version_state: DeploymentState | None, unsettled: Sequence[str] = ()
+    ) -> EndPlan:
+        # An idle service is about to get a one-off, with files that no spec names.
+        has_idle = any(step.action is StepAction.IDLE for step in self._plan.steps)
+        cleans_up = self._judge.version is not None and not has_idle
+        return EndPlan(
+            stack=self._stack,
+            id=self._plan.id,
+            version_state=version_state,
+            unsettled=tuple(unsettled),
+            unused_files=tuple(unused_files(self._view, self._stack)) if cleans_up else (),
+        )

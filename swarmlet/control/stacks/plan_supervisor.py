@@ -1,0 +1,101 @@
+"""The leader's part in plans: it runs the first one of each stack, and keeps the line moving."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
+from swarmlet.control.stacks import turns
+from swarmlet.control.stacks.conditions import is_at_work
+from swarmlet.control.stacks.plan_runner import PlanRunner, PlanTimers
+from swarmlet.model.objects import Service
+from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
+from swarmlet.model.stacks import stack_of
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state.commands import AnyCommand, EndPlan, SetStopped
+from swarmlet.state.plans import open_plans, running_plan
+from swarmlet.state.stacks import stack_services
+from swarmlet.state.stopping import is_stopped_since_loss
+from swarmlet.state.store import ChangeSet, StoreView
+
+#: The interval at which an open plan is checked. Each level of ``depends_on`` may wait this long.
+CHECK_INTERVAL: Final = SECOND // 5
+
+#: A command whose turn has come has this long to hand its plan over if another one waits, and the
+#: second time in any case. After that it counts as gone, so that it locks nothing.
+TURN_IF_WANTED: Final = 30 * SECOND
+TURN: Final = 120 * SECOND
+
+
+class PlanSupervisor:
+    """A new leader, or a jump of the clock, starts all its timers again."""
+
+    def __init__(self, new_id: Callable[[], str]) -> None:
+        self._new_id = new_id
+        self._timers: dict[str, PlanTimers] = {}
+
+    @staticmethod
+    def dirty(view: StoreView, change: ChangeSet) -> set[str]:
+        return set(change.of(view.plans))
+
+    def decide(
+        self,
+        view: StoreView,
+        stacks: Iterable[str],
+        now: Instant,
+        steady_since: Instant = ALWAYS_STEADY,
+    ) -> Decision:
+        commands: list[AnyCommand | None] = []
+        wakeups: dict[DirtyKey, Instant] = {}
+        for stack in sorted(stacks):
+            held = _held_services(view, stack)
+            if held and _may_start_again(view, stack):
+                commands += (SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held)
+            line = open_plans(view, stack)
+            if line or held:
+                wakeups[stack] = Instant(now + CHECK_INTERVAL)
+            if not line:
+                self._timers.pop(stack, None)
+                continue
+            timers = self._timers_of(stack, line[0], now, steady_since)
+            if line[0].state is PlanState.RUNNING:
+                commands.append(PlanRunner(view, stack, line[0], timers, now).decide(self._new_id))
+            else:
+                commands.append(_end_if_gone(view, stack, line, timers, now))
+        return build_decision(list(filter(None, commands)), wakeups)
+
+    def _timers_of(self, stack: str, plan: Plan, now: Instant, steady_since: Instant) -> PlanTimers:
+        timers = self._timers.get(stack)
+        is_own = timers is not None and (timers.plan_id, timers.state) == (plan.id, plan.state)
+        if timers is None or not is_own or not steady_since <= timers.began <= now:
+            timers = self._timers[stack] = PlanTimers(plan.id, plan.state, now)
+        return timers
+
+
+def _end_if_gone(
+    view: StoreView, stack: str, line: list[Plan], timers: PlanTimers, now: Instant
+) -> EndPlan | None:
+    first, *others = line
+    has_turn = not turns.ahead_of(view, stack, first.id)
+    if timers.lasted("its turn", now, holds=has_turn) <= (TURN_IF_WANTED if others else TURN):
+        return None
+    failure = PlanFailure(FailureCause.CANCELLED, "its command did not answer when its turn came")
+    return EndPlan(stack=stack, id=first.id, expect=PlanState.WAITING, failure=failure)
+
+
+def _held_services(view: StoreView, stack: str) -> list[Service]:
+    """The services that a plan has stopped for a job. After a recovery, they lack their data."""
+    services = filter(None, map(view.service, sorted(view.held_for_jobs)))
+    return [s for s in services if stack_of(s.spec) == stack and not is_stopped_since_loss(view, s)]
+
+
+def _may_start_again(view: StoreView, stack: str) -> bool:
+    """Whether the services that a failed plan has left stopped can serve as they did before."""
+    if running_plan(view, stack) or turns.unfinished_version(view, stack):
+        return False
+    return not any(is_at_work(view, service) for service in stack_services(view, stack))
+
+
+def notes(view: StoreView, service: Service) -> Iterator[str]:
+    """The line of ``service why`` about a service that is stopped for a job."""
+    if service.id in view.held_for_jobs:
+        yield "a deployment has stopped it for a job that it depends on, and it starts after that"

@@ -1,0 +1,163 @@
+"""Judges the services of a running plan, by what that plan has asked of each."""
+
+from typing import Final
+
+from swarmlet.control.health import ServiceHealth, SlotProblem
+from swarmlet.control.stacks import conditions, verdict
+from swarmlet.control.stacks.verdict import CRASH_LOOP, MONITOR, Readiness, Verdict
+from swarmlet.model.dependencies import Dependency
+from swarmlet.model.objects import Service, TaskState
+from swarmlet.model.service_health import ServiceState, SlotProblemCause
+from swarmlet.model.stack_plans import Goal, Plan, PlanKind, StepAction
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state.sidecars import main_of
+from swarmlet.state.store import StoreView
+from swarmlet.state.task_claims import may_run
+
+#: After this time, a global service without any task is taken to have no suitable node.
+NO_NODE: Final = 5 * SECOND
+
+
+class PlanJudge:
+    """Answers for one state of the cluster. A verdict's reason does not name its service."""
+
+    def __init__(self, view: StoreView, stack: str, plan: Plan, now: Instant) -> None:
+        self._view = view
+        self._plan = plan
+        self._now = now
+        self._health: dict[str, ServiceHealth] = {}
+        self.steps = {step.service: step for step in plan.steps}
+        self.pending = {step.service: step for step in plan.pending()}
+        #: The plan's entry in the history of its stack, if it has one.
+        self.version = next((d for d in view.deployments.get(stack, ()) if d.id == plan.id), None)
+        self.is_atomic = self.version is not None and self.version.atomic
+
+    def health(self, service: Service) -> ServiceHealth:
+        if service.id not in self._health:
+            self._health[service.id] = verdict.health_of(self._view, service)
+        return self._health[service.id]
+
+    def services(self) -> list[Service]:
+        """The services that must run, of the steps that have been taken."""
+        names = (name for name, step in self.steps.items() if step.action is StepAction.RUN)
+        taken = (name for name in names if name not in self.pending)
+        return list(filter(None, map(self._view.service_by_name, taken)))
+
+    def of_dependency(self, need: Dependency) -> Verdict:
+        """RUNNING if a step need not wait for this any more, FAILED if it would wait in vain."""
+        step = self.steps.get(need.service)
+        if step is None or step.action is StepAction.IDLE:
+            return Verdict(Readiness.RUNNING)
+        if need.service in self.pending:
+            return Verdict(Readiness.STARTING, "its turn has not come")
+        own = self.of_step(need.service)
+        service = self._view.service_by_name(need.service)
+        if service is None or step.action is not StepAction.RUN:
+            return own
+        if (self._plan.kind, self._plan.goal) == (PlanKind.RESTART, Goal.SERVING):
+            # A service that does not survive its restart must not take the others down too.
+            if own.progress is Readiness.RUNNING and not self.has_run_for(service, MONITOR):
+                return Verdict(Readiness.STARTING, "it must keep running")
+            return own
+        health = self.health(service)
+        return conditions.judge_condition(self._view, need.condition, service, health, own)
+
+    def of_step(self, name: str) -> Verdict:
+        """The verdict on a step that has been taken; RUNNING if it has its whole effect."""
+        step = self.steps[name]
+        service = self._view.service_by_name(name)
+        if step.action is StepAction.RUN:
+            if service is None:
+                return Verdict(Readiness.FAILED, "somebody has removed it")
+            return self._of_service(service)
+        if step.action is StepAction.IDLE or self._plan.kind is PlanKind.DEPLOYMENT:
+            return Verdict(Readiness.RUNNING)
+        if step.action is StepAction.STOP and service is not None:
+            is_followers = main_of(self._view, service) is not None
+            if self.health(service).state is not ServiceState.STOPPED and not is_followers:
+                return Verdict(Readiness.FAILED, "somebody has started it")
+        return self.of_ending(step.service_id)
+
+    def of_ending(self, service_id: str) -> Verdict:
+        """RUNNING if no task of a stopped or removed service is left on a live node."""
+        tasks = self._view.tasks_of_service(service_id)
+        if any(task.is_active or may_run(self._view, task) for task in tasks):
+            return Verdict(Readiness.STARTING, "it is still stopping")
+        return Verdict(Readiness.RUNNING)
+
+    def _of_service(self, service: Service) -> Verdict:
+        health = self.health(service)
+        if health.state is ServiceState.STOPPED:
+            main = main_of(self._view, service)
+            if main is not None and main.spec.name in self.pending:
+                return Verdict(Readiness.STARTING, "its main service has yet to start")
+            # It has converged without any task, and the plan would pass untried.
+            return Verdict(Readiness.FAILED, "somebody has stopped it")
+        change = self.version.changes.get(service.spec.name) if self.version else None
+        own = verdict.judge_service(self._view, service, change, health)
+        if health.automatic and service.written > self._plan.began_index:
+            return self._of_rollback(service, own)
+        if own.progress is Readiness.FAILED:
+            return own
+        return self._objection(service, health) or own
+
+    def _of_rollback(self, service: Service, own: Verdict) -> Verdict:
+        if service.is_updating and not self.is_atomic:
+            # Else the command would end before the old version is back.
+            return Verdict(Readiness.STARTING, "it is being rolled back")
+        if own.progress is Readiness.FAILED:
+            return own
+        return Verdict(Readiness.FAILED, "the update was rolled back")
+
+    def _objection(self, service: Service, health: ServiceHealth) -> Verdict | None:
+        """What a plan holds against a service, beyond what the history of a stack does."""
+        if health.state is ServiceState.SCHEDULED:
+            return None
+        if service.is_stopped and not health.converged and not health.counts.running:
+            return Verdict(Readiness.FAILED, "a rollback has kept the job from completing")
+        for problem in health.reasons:
+            # An update decides by its own settings, and may be about to roll back.
+            if self._can_never_start(problem) and not service.is_updating:
+                return Verdict(Readiness.FAILED, problem.message, problem.plain_message)
+            # Who gives a timeout expects room to appear within it.
+            needs_all = self._plan.timeout and not self._plan.is_default_timeout
+            if needs_all and problem.cause is SlotProblemCause.NO_PLACE:
+                return Verdict(Readiness.HINDERED, problem.message, is_stuck=True)
+        # A global service looks converged until the leader has made its first task.
+        is_global = not (service.spec.mode.replicated or service.spec.mode.replicated_job)
+        has_no_task = not health.counts.wanted and not health.counts.completed
+        if is_global and has_no_task and abs(self._now - service.updated_at) < NO_NODE:
+            return Verdict(Readiness.STARTING, "it has no task yet")
+        return None
+
+    def _can_never_start(self, problem: SlotProblem) -> bool:
+        # Its cause may have been mended since a failure from before the plan.
+        if problem.task.version <= self._plan.began_index:
+            return False
+        # One attempt may fail for a port that is about to be free, and two for a busy registry.
+        if conditions.never_started(problem):
+            return problem.times > 1
+        return problem.task.status.state is TaskState.REJECTED and problem.times >= CRASH_LOOP
+
+    def has_run_for(self, service: Service, period: int) -> bool:
+        """Whether a service that runs has no task which started within this time."""
+        return service.spec.is_job or abs(self._now - self.health(service).since) >= period
+
+    def monitor_period(self) -> int:
+        """For how long the services must keep running; 0 if all have done so before the plan."""
+        services = self.services()
+        configs = filter(None, (service.spec.update_config for service in services))
+        period = max((config.monitor for config in configs if config.monitor), default=MONITOR)
+        for service in services:
+            is_written = self.steps[service.spec.name].writes
+            has_tasks = self.health(service).counts.wanted and not service.spec.is_job
+            if has_tasks and (is_written or not self.has_run_for(service, period)):
+                return period
+        return 0
+
+    def is_endless(self, service: Service) -> bool:
+        """Whether a one-shot is started again and again, although its file does not ask so."""
+        if service.spec.task_template.restart_policy is not None:
+            return False
+        exits = (r for r in self.health(service).reasons if r.cause is SlotProblemCause.RESTARTING)
+        return any(reason.times >= CRASH_LOOP for reason in exits)

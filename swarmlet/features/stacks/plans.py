@@ -1,0 +1,291 @@
+"""``/swarmlet/stacks/{name}/plans``: takes plans over, and reports on them."""
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import trio
+from msgspec.structs import asdict, replace
+
+from swarmlet.api.access.ownership import require_own_stack
+from swarmlet.api.core import shapes
+from swarmlet.api.handler import ApiCall, fresh_view
+from swarmlet.api.routes import admission, service_history, services
+from swarmlet.api.routing import typed_route
+from swarmlet.control.decision import without_rpc_prefix
+from swarmlet.control.stacks import turns
+from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.verdict import Readiness
+from swarmlet.errors import (
+    FailedPrecondition,
+    InvalidInput,
+    NotAllowed,
+    NotFound,
+    NotSupported,
+    OutOfSequence,
+)
+from swarmlet.features.stacks.handover import admit_plan
+from swarmlet.model import plan_routes
+from swarmlet.model.api_routes import Nothing
+from swarmlet.model.plan_routes import (
+    FailureReport,
+    PlanProgress,
+    PlanRequest,
+    PlanSummary,
+    ProgressQuery,
+    StackTurns,
+    StepReport,
+    TurnRequest,
+)
+from swarmlet.model.stack_plans import (
+    FailureCause,
+    Goal,
+    Plan,
+    PlanFailure,
+    PlanKind,
+    PlanState,
+    StepAction,
+    StepEffect,
+    TakenStep,
+)
+from swarmlet.model.stacks import Deployment, DeploymentState
+from swarmlet.runtime.pacing import run_steps
+from swarmlet.state import formats
+from swarmlet.state.commands import BeginPlan, EndPlan, JoinLine
+from swarmlet.state.plans import find_plan, open_plans
+from swarmlet.state.stacks import latest, service_versions, stack_services
+from swarmlet.state.store import StoreView
+
+#: Seconds for which a handover waits for the end of its plan. One that changes nothing ends sooner,
+#: and its command needs no further request.
+_FIRST_LOOK: Final = 0.2
+
+
+async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
+    """``GET /swarmlet/stacks/{name}/plans``: what a new plan would have to wait for."""
+    view = await _supported_view(call)
+    return StackTurns(ahead=_ahead(view, call.params["name"], ""), next_id=call.backend.new_id())
+
+
+async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
+    """``POST /swarmlet/stacks/{name}/plans/{id}/wait``: take a place in line."""
+    _require_new_id(call, await _supported_view(call))
+    plan = Plan(
+        id=call.params["id"],
+        kind=request.kind,
+        author=await service_history.identify_author(call),
+        by_deployer=not call.caller.is_admin,
+    )
+    await call.backend.propose(JoinLine(stack=call.params["name"], plan=plan))
+    return await _progress(call, known=0)
+
+
+async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
+    """``POST /swarmlet/stacks/{name}/plans/{id}``: let the leader carry out a plan.
+
+    It is a conflict if another plan comes first, or if the stack is not as the client has seen it.
+    """
+    stack, ident = call.params["name"], call.params["id"]
+    view = await _supported_view(call)
+    _require_new_id(call, view)
+    known = find_plan(view, stack, ident)
+    if known is not None and known.state is not PlanState.WAITING:
+        return await _progress(call, known=0)
+    replaced = _replaced_plans(call, view, request)
+    if request.seen is not None and request.seen != service_versions(view, stack):
+        raise OutOfSequence(f"stack {stack}")
+    last = latest(view, stack)
+    admitted = await admit_plan(call, request)
+    command = BeginPlan(
+        stack=stack,
+        plan=admitted.plan,
+        deployment=admitted.deployment,
+        after_deployment=last.id if last else "",
+        seen=request.seen,
+        replaced=replaced,
+    )
+    await call.backend.propose(command)
+    with trio.move_on_after(_FIRST_LOOK), call.backend.changes() as next_change:
+        while _find(call).is_open:
+            await next_change()
+    return replace(await _progress(call, known=0), warnings=tuple(admitted.warnings))
+
+
+def _replaced_plans(call: ApiCall, view: StoreView, request: PlanRequest) -> tuple[str, ...]:
+    """The IDs of the plans that a new one ends. Raises OutOfSequence if it must wait instead."""
+    stack, ident = call.params["name"], call.params["id"]
+    if not request.replaces:
+        if turns.ahead_of(view, stack, ident):
+            raise OutOfSequence(f"stack {stack}")
+        return ()
+    # Those in line were asked for earlier, and would undo this one.
+    others = [plan for plan in open_plans(view, stack) if plan.id != ident]
+    for plan in others:
+        _require_may_end(call, plan)
+    return tuple(plan.id for plan in others)
+
+
+async def inspect_plan(call: ApiCall, query: ProgressQuery) -> PlanProgress:
+    """``GET /swarmlet/stacks/{name}/plans/{id}``: how far a plan is, or how it has ended."""
+    view = await _supported_view(call)
+    plan = find_plan(view, call.params["name"], call.params["id"])
+    if plan is None or plan.is_open:
+        # A manager without a quorum would say for ever that the plan runs, or that there is none.
+        for reason in filter(None, (call.backend.stale_reason(), *call.stale_reasons)):
+            raise reason
+    return await _progress(call, known=query.known)
+
+
+async def cancel_plan(call: ApiCall, _: Nothing) -> Nothing:
+    """``POST /swarmlet/stacks/{name}/plans/{id}/cancel``: let a plan take no further step."""
+    await _supported_view(call)
+    plan = _find(call)
+    _require_may_end(call, plan)
+    if not plan.is_open:
+        raise FailedPrecondition(f"the {plan.kind} has ended already")
+    author = await service_history.identify_author(call)
+    command = EndPlan(
+        stack=call.params["name"],
+        id=plan.id,
+        expect=plan.state,
+        version_state=DeploymentState.FAILED,
+        failure=PlanFailure(FailureCause.CANCELLED, f"{author.name} has cancelled it"),
+    )
+    await call.backend.propose(command)
+    return Nothing()
+
+
+async def _supported_view(call: ApiCall) -> StoreView:
+    view = await fresh_view(call)
+    if view.format < formats.V0_6:
+        raise NotSupported(
+            "a manager with an older release of swarmlet cannot carry out plans",
+            advice="upgrade swarmlet on all managers",
+        )
+    return view
+
+
+def _require_new_id(call: ApiCall, view: StoreView) -> None:
+    """Refuse an ID that would take another's place in line, or pass for an earlier version."""
+    stack, ident = call.params["name"], call.params["id"]
+    require_own_stack(call.caller, stack)
+    if known := find_plan(view, stack, ident):
+        _require_may_end(call, known)
+    elif not re.fullmatch(r"[a-z0-9]{1,64}", ident):
+        raise InvalidInput("the ID of a plan has up to 64 lower-case letters and digits")
+    elif any(
+        d.id == ident for history in call.unfiltered.view().deployments.values() for d in history
+    ):
+        raise InvalidInput(f"the ID {ident} was used before")
+
+
+def _require_may_end(call: ApiCall, plan: Plan) -> None:
+    if not (call.caller.is_admin or plan.by_deployer):
+        raise NotAllowed(
+            f"an admin's {plan.kind} of {call.params['name']} is under way",
+            advice="wait for its end, or ask an admin to cancel it",
+        )
+
+
+def _find(call: ApiCall) -> Plan:
+    stack, ident = call.params["name"], call.params["id"]
+    if plan := find_plan(call.backend.view(), stack, ident):
+        return plan
+    raise NotFound(f"stack {stack} has no plan {ident}", advice=f"swarmlet stack history {stack}")
+
+
+# --- reports --------------------------------------------------------------------------------------
+
+
+async def _progress(call: ApiCall, *, known: int) -> PlanProgress:
+    stack = call.params["name"]
+    view = call.backend.view()
+    plan = _find(call)
+    progress = PlanProgress(**asdict(_summary(view, plan)), state=plan.state)
+    if plan.state is PlanState.WAITING:
+        jobs = tuple(_jobs_run_since(view, stack, plan))
+        return replace(progress, ahead=_ahead(view, stack, plan.id), jobs_run=jobs)
+    if plan.is_open:
+        unfiltered = call.unfiltered.view()  # only that has the specs of the steps
+        jobs = tuple(
+            turns.awaited_jobs(unfiltered, stack, find_plan(unfiltered, stack, plan.id) or plan)
+        )
+        progress = replace(progress, awaited_jobs=jobs, monitor=_monitor_period(call, plan))
+    progress = replace(
+        progress,
+        taken=tuple(_step_report(view, plan, taken) for taken in plan.taken[known:]),
+        pending=tuple(step.service for step in plan.pending()),
+        failure=plan.failure and _failure_report(plan.failure),
+        unsettled=plan.unsettled,
+        cleaned=plan.cleaned,
+        successor=_successor(view, stack, plan),
+    )
+    entries = services.list_entries(view, stack_services(view, stack), with_health=True)
+    return replace(progress, services=tuple(await run_steps(entries)))
+
+
+def _ahead(view: StoreView, stack: str, plan_id: str) -> tuple[PlanSummary, ...]:
+    return tuple(_summary(view, each) for each in turns.ahead_of(view, stack, plan_id))
+
+
+def _summary(view: StoreView, work: Plan | Deployment) -> PlanSummary:
+    if isinstance(work, Plan):
+        kind, began_at = str(work.kind), work.began_at
+    else:
+        kind = PlanKind.DEPLOYMENT if work.returns_to is None else "rollback"
+        began_at = work.started_at
+    author = service_history.author_to_json(work.author, view)
+    return PlanSummary(id=work.id, kind=kind, author=author, began_at=shapes.rfc3339(began_at))
+
+
+def _jobs_run_since(view: StoreView, stack: str, waiting: Plan) -> Iterator[str]:
+    for plan in view.plans[stack]:
+        if plan.state is PlanState.SUCCEEDED and plan.ended_at >= waiting.began_at:
+            names = (step.service for step in plan.steps if step.action is StepAction.RUN)
+            for service in filter(None, map(view.service_by_name, names)):
+                if service.spec.is_job and service.spec.name not in plan.unsettled:
+                    yield service.spec.name
+
+
+def _monitor_period(call: ApiCall, plan: Plan) -> int:
+    judge = PlanJudge(call.backend.view(), call.params["name"], plan, call.backend.now())
+    if plan.goal is not Goal.SERVING or judge.pending:
+        return 0
+    all_run = all(judge.of_step(name).progress is Readiness.RUNNING for name in judge.steps)
+    return judge.monitor_period() if all_run else 0
+
+
+def _step_report(view: StoreView, plan: Plan, taken: TakenStep) -> StepReport:
+    report = StepReport(service=taken.service, effect=taken.effect, without=taken.without)
+    if taken.effect in {StepEffect.HELD, StepEffect.SKIPPED}:
+        return report
+    service = view.service_by_name(taken.service)
+    if service is not None and taken.effect in {StepEffect.CREATED, StepEffect.UPDATED}:
+        before = service.previous_spec
+        warnings = admission.state_warnings(view, service.spec, before, in_stack=True)
+        report = replace(report, warnings=tuple(warnings))
+    was_started = any(step.starts for step in plan.steps if step.service == taken.service)
+    return replace(report, was_started=was_started)
+
+
+def _failure_report(failure: PlanFailure) -> FailureReport:
+    message = without_rpc_prefix(failure.message) if failure.code else failure.message
+    return FailureReport(
+        cause=failure.cause, message=message, service=failure.service, code=failure.code
+    )
+
+
+def _successor(view: StoreView, stack: str, plan: Plan) -> PlanSummary | None:
+    last = latest(view, stack)
+    if plan.is_open or last is None or last.id == plan.id or not last.has_changes:
+        return None
+    return _summary(view, last) if last.started_at > plan.ended_at else None
+
+
+ROUTES: Final = (
+    typed_route(plan_routes.TURNS, list_turns),
+    typed_route(plan_routes.JOIN_LINE, join_line),
+    typed_route(plan_routes.HAND_OVER, hand_over),
+    typed_route(plan_routes.PROGRESS, inspect_plan),
+    typed_route(plan_routes.CANCEL, cancel_plan),
+)

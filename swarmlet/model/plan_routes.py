@@ -1,0 +1,128 @@
+"""The routes by which a command hands a plan over, and follows it (:mod:`.stack_plans`)."""
+
+from typing import Annotated, Final
+
+import msgspec
+
+from swarmlet.model.access.roles import Permission
+from swarmlet.model.api_routes import ApiBody, Nothing, TypedRoute
+from swarmlet.model.dependencies import Dependency
+from swarmlet.model.json_types import Json
+from swarmlet.model.notices import SpecNotice
+from swarmlet.model.stack_plans import Goal, PlanKind, StepAction
+
+#: The largest request with a plan. Stored, the plan must fit into one entry of the Raft log.
+MAX_PLAN_BYTES: Final = 900 * 1024
+
+
+class PlanSummary(ApiBody, frozen=True, kw_only=True):
+    """A plan, a rollback, or a deployment that an older command drives."""
+
+    id: str
+    kind: str
+    author: Json
+    began_at: str
+
+
+class StackTurns(ApiBody, frozen=True, kw_only=True):
+    #: What a new plan would have to wait for, the first one first.
+    ahead: tuple[PlanSummary, ...]
+    #: An ID for that plan. With it, a request whose answer was lost can be repeated.
+    next_id: str
+
+
+class TurnRequest(ApiBody, frozen=True, kw_only=True):
+    kind: PlanKind
+
+
+class StepRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
+    """A :class:`.stack_plans.PlanStep`. ``spec`` is as for ``POST /services/create``."""
+
+    service: str
+    action: StepAction = StepAction.RUN
+    after: tuple[Dependency, ...] = ()
+    stops_for: tuple[str, ...] = ()
+    spec: Json = None
+    #: Without a spec: the service gets new tasks.
+    restarts: bool = False
+    registry_auth: str = ""
+
+
+class PlanRequest(ApiBody, frozen=True, kw_only=True):
+    kind: PlanKind
+    #: Of the steps that may be taken, the first one is. In a deployment, a removal also waits for
+    #: all steps before it.
+    steps: tuple[StepRequest, ...]
+    #: The version of each service of the stack on which the steps rest; None if they rest on none.
+    seen: dict[str, int] | None = None
+    goal: Goal = Goal.SERVING
+    #: In nanoseconds; 0 for none.
+    timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
+    is_default_timeout: bool = True
+    atomic: bool = False
+    #: Services that are removed when the deployment has succeeded.
+    obsolete: tuple[str, ...] = ()
+    #: Whether the history gets a version even if no service changes.
+    is_always_recorded: bool = False
+    #: It ends the plans that run or wait, in place of being refused for them.
+    replaces: bool = False
+    #: Services start also without the data that a recovery could not bring back.
+    starts_without_data: bool = False
+
+
+class ProgressQuery(ApiBody, frozen=True):
+    #: The number of taken steps that the client knows already.
+    known: Annotated[int, msgspec.Meta(ge=0)] = 0
+
+
+class StepReport(ApiBody, frozen=True, kw_only=True):
+    """A :class:`.stack_plans.TakenStep`."""
+
+    service: str
+    effect: str
+    was_started: bool = False
+    without: tuple[str, ...] = ()
+    warnings: tuple[SpecNotice, ...] = ()
+
+
+class FailureReport(ApiBody, frozen=True, kw_only=True):
+    """A :class:`.stack_plans.PlanFailure`."""
+
+    cause: str
+    message: str
+    service: str = ""
+    code: str = ""
+
+
+class PlanProgress(PlanSummary, frozen=True, kw_only=True):
+    state: str
+    #: While it waits: what comes before it. Without any, its turn has come.
+    ahead: tuple[PlanSummary, ...] = ()
+    #: The jobs that other plans have run, or waited for, while this one was in line.
+    jobs_run: tuple[str, ...] = ()
+    #: The steps that were taken after the known ones, and the services of those that are left.
+    taken: tuple[StepReport, ...] = ()
+    pending: tuple[str, ...] = ()
+    #: The jobs of an earlier deployment that must end before it takes a step.
+    awaited_jobs: tuple[str, ...] = ()
+    #: Nanoseconds for which all services must keep running, once they run; else 0.
+    monitor: int = 0
+    failure: FailureReport | None = None
+    unsettled: tuple[str, ...] = ()
+    cleaned: tuple[str, ...] = ()
+    #: The newest later deployment or rollback of the stack, if there is one.
+    successor: PlanSummary | None = None
+    #: The services of the stack, as from ``GET /services?health=true``.
+    services: tuple[Json, ...] = ()
+    #: Only in the answer to the handover: the warnings about its specs.
+    warnings: tuple[SpecNotice, ...] = ()
+
+
+_PLANS: Final = "/swarmlet/stacks/{name}/plans"
+_PLAN: Final = _PLANS + "/{id}"
+
+TURNS: Final = TypedRoute("GET", _PLANS, Permission.VIEW, Nothing, StackTurns)
+JOIN_LINE: Final = TypedRoute("POST", f"{_PLAN}/wait", Permission.DEPLOY, TurnRequest, PlanProgress)
+HAND_OVER: Final = TypedRoute("POST", _PLAN, Permission.DEPLOY, PlanRequest, PlanProgress)
+PROGRESS: Final = TypedRoute("GET", _PLAN, Permission.VIEW, ProgressQuery, PlanProgress)
+CANCEL: Final = TypedRoute("POST", f"{_PLAN}/cancel", Permission.DEPLOY, Nothing, Nothing)

@@ -1,0 +1,165 @@
+"""A plan: what a command has handed over for the leader to do to a stack, and how far that is.
+
+A stack has at most one running plan. A command that finds one takes a place in line, as a plan
+without steps. It works out its steps only when its turn has come, so they never rest on a state
+that the plan before it has changed.
+"""
+
+import enum
+from collections.abc import Iterator
+
+import msgspec
+from msgspec.structs import replace
+
+from swarmlet.model.dependencies import Dependency
+from swarmlet.model.objects import Author
+from swarmlet.runtime.clock import Instant
+
+
+class PlanKind(enum.StrEnum):
+    """The value is the noun for it in messages."""
+
+    DEPLOYMENT = "deployment"
+    RESTART = "restart"
+    START = "start"
+    STOP = "stop"
+    REMOVAL = "removal"
+
+
+class PlanState(enum.StrEnum):
+    #: Its command has a place in line, and has not handed its steps over.
+    WAITING = "waiting"
+    RUNNING = "running"
+    SUCCEEDED = "succeeded"
+    FAILED = "failed"
+
+
+class Goal(enum.StrEnum):
+    """What a plan must reach to succeed. Until then, the next one waits."""
+
+    #: All steps are taken.
+    WRITTEN = "written"
+    #: All services have started. An application may be unhealthy, or crash, until its user runs the
+    #: next command of its guide.
+    STARTED = "started"
+    #: All services serve, and keep running.
+    SERVING = "serving"
+
+
+class StepAction(enum.StrEnum):
+    #: The service gets the step's spec, if there is one, and must run.
+    RUN = "run"
+    #: A new service is created, and stays stopped. An existing one is left alone.
+    IDLE = "idle"
+    STOP = "stop"
+    REMOVE = "remove"
+
+
+class StepEffect(enum.StrEnum):
+    CREATED = "created"
+    UPDATED = "updated"
+    UNCHANGED = "unchanged"
+    STOPPED = "stopped"
+    REMOVED = "removed"
+    #: Somebody else has given the service a later version, which stays.
+    SKIPPED = "skipped"
+    #: The service was stopped for a job that it waits for. Its own step comes later.
+    HELD = "held"
+
+
+class FailureCause(enum.StrEnum):
+    #: A service does not run, and will not without a change.
+    SERVICE = "service"
+    #: A service ends with status 0, and is started again for ever.
+    ENDLESS = "endless"
+    TIMEOUT = "timeout"
+    #: The cluster has refused a step.
+    REFUSED = "refused"
+    CANCELLED = "cancelled"
+    #: Somebody else has changed the stack, or has replaced the plan.
+    OVERTAKEN = "overtaken"
+
+
+class _Record(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    pass
+
+
+class PlanStep(_Record, frozen=True, kw_only=True):
+    """What a plan does to one service, once the conditions in ``after`` hold.
+
+    A service that the plan stops or removes meets any condition when its tasks have ended.
+    """
+
+    service: str
+    action: StepAction = StepAction.RUN
+    #: The ID of the service when the plan began; "" if it is new.
+    service_id: str = ""
+    after: tuple[Dependency, ...] = ()
+    #: The jobs before whose steps this service is stopped.
+    stops_for: tuple[str, ...] = ()
+    #: Whether the service is created or updated. Without a ``spec``, its tasks are replaced.
+    writes: bool = False
+    #: The admitted spec as msgpack, and a new registry login. An ended plan has neither.
+    spec: bytes = b""
+    registry_auth: str = ""
+    #: It was stopped when the plan began. A later stop is somebody's wish, and is not undone.
+    starts: bool = False
+
+
+class TakenStep(_Record, frozen=True):
+    service: str
+    effect: StepEffect
+    #: The dependencies that have failed, and were not required.
+    without: tuple[str, ...] = ()
+
+
+class PlanFailure(_Record, frozen=True):
+    cause: FailureCause
+    message: str
+    #: The name of the service that caused it; "" if no single one did.
+    service: str = ""
+    #: ``message`` without Docker's phrases and task IDs; "" if it has none.
+    plain_message: str = ""
+    #: For a refusal, the code of its type in :mod:`swarmlet.errors`.
+    code: str = ""
+
+
+class Plan(_Record, frozen=True, kw_only=True):
+    """If it makes a version of its stack, that :class:`.stacks.Deployment` has the same ``id``."""
+
+    id: str
+    kind: PlanKind
+    state: PlanState = PlanState.WAITING
+    author: Author = Author()
+    #: The leader's writes for a deployer must follow the stack's policy.
+    by_deployer: bool = False
+    goal: Goal = Goal.SERVING
+    #: In nanoseconds; 0 for none.
+    timeout: int = 0
+    is_default_timeout: bool = True
+    steps: tuple[PlanStep, ...] = ()
+    #: In the order in which they were taken.
+    taken: tuple[TakenStep, ...] = ()
+    #: When it took its place in line or, if it has, began; and the index of that log entry.
+    began_at: Instant = Instant(0)
+    began_index: int = 0
+    ended_at: Instant = Instant(0)
+    failure: PlanFailure | None = None
+    #: The services that had started when it succeeded, but did not serve.
+    unsettled: tuple[str, ...] = ()
+    #: The unused files that it has removed at its end, such as ``secret shop_key.1a2b``.
+    cleaned: tuple[str, ...] = ()
+
+    @property
+    def is_open(self) -> bool:
+        return self.state in {PlanState.WAITING, PlanState.RUNNING}
+
+    def pending(self) -> Iterator[PlanStep]:
+        """The steps that have not been taken."""
+        taken = {each.service for each in self.taken if each.effect is not StepEffect.HELD}
+        return (step for step in self.steps if step.service not in taken)
+
+    def without_specs(self) -> "Plan":
+        """The plan without what is large or secret."""
+        steps = tuple(replace(step, spec=b"", registry_auth="") for step in self.steps)
+        return replace(self, steps=steps)

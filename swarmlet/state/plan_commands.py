@@ -1,0 +1,157 @@
+"""Applies the commands that begin a plan, take its steps and end it."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.errors import FailedPrecondition
+from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanKind, PlanState
+from swarmlet.model.stacks import DeploymentState
+from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.state import formats
+from swarmlet.state.commands import (
+    STALE,
+    BeginDeployment,
+    BeginPlan,
+    Command,
+    DeleteSecret,
+    EndPlan,
+    JoinLine,
+    Outcome,
+    Refusal,
+    SetDeploymentState,
+    TakeSteps,
+)
+from swarmlet.state.plans import close_plan, find_plan, open_plans, running_plan, store_plan
+from swarmlet.state.stacks import latest, service_versions
+from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
+
+#: The most plans of one stack that run or wait.
+MAX_LINE: Final = 20
+
+#: The plans of a removed stack are forgotten after this time.
+_FORGOTTEN_AFTER: Final = 3600 * SECOND
+
+
+@applies
+def _join_line(store: Store, command: JoinLine, _now: Instant) -> Outcome:
+    if store.effective_format < formats.V0_6:
+        return STALE
+    if find_plan(store, command.stack, command.plan.id):
+        return None
+    if len(open_plans(store, command.stack)) >= MAX_LINE:
+        message = f"{MAX_LINE} commands wait for stack {command.stack} already"
+        return Refusal(FailedPrecondition.code, message)
+    _add(store, command.stack, command.plan, PlanState.WAITING)
+    return None
+
+
+@applies
+def _begin_plan(store: Store, command: BeginPlan, _now: Instant) -> Outcome:
+    stack = command.stack
+    plan = command.plan
+    known = find_plan(store, stack, plan.id)
+    if known is not None and known.state is not PlanState.WAITING:
+        return None
+    if store.effective_format < formats.V0_6 or _is_outdated(store, command):
+        return STALE
+    line = open_plans(store, stack)
+    others = [each for each in line if each.id not in command.replaced]
+    if others and others[0].id != plan.id:
+        return STALE
+    for other in line:
+        if other.id in command.replaced and other.id != plan.id:
+            _replace_plan(store, stack, other, plan)
+    if command.deployment is not None:
+        _apply(store, BeginDeployment(stack=stack, deployment=command.deployment))
+    _add(store, stack, plan, PlanState.RUNNING)
+    return None
+
+
+def _is_outdated(store: Store, command: BeginPlan) -> bool:
+    """Whether the stack has changed since a plan was worked out, which would then undo that."""
+    last = latest(store, command.stack)
+    if command.after_deployment != (last.id if last else ""):
+        return True
+    return command.seen is not None and command.seen != service_versions(store, command.stack)
+
+
+def _replace_plan(store: Store, stack: str, old: Plan, new: Plan) -> None:
+    failure = PlanFailure(FailureCause.OVERTAKEN, f"a {new.kind} by {new.author.name} replaced it")
+    # A stop brings no version of its own. So an atomic deployment must fail, to be taken back.
+    is_failure = new.kind is PlanKind.STOP
+    state = DeploymentState.FAILED if is_failure else DeploymentState.SUPERSEDED
+    _set_version_state(store, stack, old, state, failure)
+    close_plan(store, stack, old, failure)
+
+
+def _add(store: Store, stack: str, plan: Plan, state: PlanState) -> None:
+    for other, plans in list(store.plans.items()):
+        is_old = all(not p.is_open and store.at - p.ended_at > _FORGOTTEN_AFTER for p in plans)
+        if is_old and other not in store.deployments:
+            store.delete(store.plans, other)
+    store_plan(store, stack, replace(plan, state=state, began_at=store.at, began_index=store.index))
+
+
+@applies
+def _take_steps(store: Store, command: TakeSteps, _now: Instant) -> Outcome:
+    stack = command.stack
+    plan = running_plan(store, stack)
+    if plan is None or (plan.id, len(plan.taken)) != (command.id, command.expect):
+        return STALE
+    for write in command.writes:
+        refusal = _apply(store, write)
+        if refusal == STALE:
+            return STALE
+        if refusal is not None:
+            # The leader's loop would repeat a refused command for ever, and nobody would learn why.
+            service = command.taken[-1].service if command.taken else ""
+            failure = PlanFailure(FailureCause.REFUSED, refusal.message, service, code=refusal.code)
+            _set_version_state(store, stack, plan, DeploymentState.FAILED, failure)
+            close_plan(store, stack, plan, failure)
+            return None
+    plan = replace(plan, taken=plan.taken + command.taken)
+    store_plan(store, stack, plan)
+    if not any(plan.pending()):
+        _set_version_state(store, stack, plan, DeploymentState.CONVERGING)
+    return None
+
+
+@applies
+def _end_plan(store: Store, command: EndPlan, _now: Instant) -> Outcome:
+    plan = find_plan(store, command.stack, command.id)
+    if plan is None or not plan.is_open or plan.state is not command.expect:
+        return STALE
+    if command.version_state is not None:
+        _set_version_state(store, command.stack, plan, command.version_state, command.failure)
+    cleaned = []
+    for removal in command.unused_files:
+        is_secret = isinstance(removal, DeleteSecret)
+        file = store.secrets.get(removal.id) if is_secret else store.configs.get(removal.id)
+        if file is not None and _apply(store, removal) is None:
+            cleaned.append(f"{'secret' if is_secret else 'config'} {file.spec.name}")
+    plan = replace(plan, unsettled=command.unsettled, cleaned=tuple(cleaned))
+    close_plan(store, command.stack, plan, command.failure)
+    return None
+
+
+def _set_version_state(
+    store: Store, stack: str, plan: Plan, state: DeploymentState, failure: PlanFailure | None = None
+) -> None:
+    """Set the state of a plan's version in the history, if it has one that is still open."""
+    last = latest(store, stack)
+    if last is None or last.id != plan.id or not last.state.is_open:
+        return
+    command = SetDeploymentState(stack=stack, id=plan.id, state=state)
+    if failure is not None:
+        command = replace(
+            command,
+            message=failure.message,
+            plain_message=failure.plain_message or failure.message,
+            failed_service=failure.service,
+        )
+    _apply(store, command)
+
+
+def _apply(store: Store, command: Command) -> Outcome:
+    return APPLY_FUNCTIONS[type(command)](store, command, store.at)

@@ -1,0 +1,48 @@
+"""The plans of each stack, the oldest first: some that have ended, the running one, the line."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_plans import Plan, PlanFailure, PlanState
+from swarmlet.model.stacks import decode_spec
+from swarmlet.state.store import Store, StoreView
+
+#: So many ended plans of a stack are kept, for commands that wake up and ask for their outcome.
+KEPT: Final = 20
+
+
+def find_plan(view: StoreView, stack: str, ident: str) -> Plan | None:
+    return next((plan for plan in view.plans.get(stack, ()) if plan.id == ident), None)
+
+
+def open_plans(view: StoreView, stack: str) -> list[Plan]:
+    """The running plan, if there is one, and then those that wait, in their order."""
+    return [plan for plan in view.plans.get(stack, ()) if plan.is_open]
+
+
+def running_plan(view: StoreView, stack: str) -> Plan | None:
+    return next((p for p in view.plans.get(stack, ()) if p.state is PlanState.RUNNING), None)
+
+
+def planned_specs(view: StoreView) -> Iterator[ServiceSpec]:
+    """The specs that running plans have yet to write. What they refer to must not be removed."""
+    for stack in sorted(view.plans):
+        if plan := running_plan(view, stack):
+            yield from filter(None, (decode_spec(step.spec) for step in plan.pending()))
+
+
+def store_plan(store: Store, stack: str, plan: Plan) -> None:
+    """Replace the plan with this ID, or add it after the others."""
+    by_id = {each.id: each for each in (*store.plans.get(stack, ()), plan)}
+    ended = [each for each in by_id.values() if not each.is_open]
+    still_open = [each for each in by_id.values() if each.is_open]
+    store.put(store.plans, stack, (*ended[-KEPT:], *still_open))
+
+
+def close_plan(store: Store, stack: str, plan: Plan, failure: PlanFailure | None) -> None:
+    state = PlanState.FAILED if failure else PlanState.SUCCEEDED
+    ended = replace(plan.without_specs(), state=state, failure=failure, ended_at=store.at)
+    store_plan(store, stack, ended)
