@@ -18,7 +18,12 @@ from swarmlet.cli.errors import CliError
 from swarmlet.client.api import RemoteError
 from swarmlet.errors import SwarmletError
 from swarmlet.host.core import checks, network_checks
-from swarmlet.host.core.network_checks import CheckResult, CheckTarget, QueryFailure
+from swarmlet.host.core.network_checks import (
+    NODE_CHECK_TIMEOUT,
+    CheckResult,
+    CheckTarget,
+    QueryFailure,
+)
 from swarmlet.model.json_types import Json
 from swarmlet.model.objects import NodeCause
 from swarmlet.runtime.plain_text import one_line
@@ -32,9 +37,6 @@ COLUMNS: Final = (
     Column("DETAIL", "Detail"),
     Column("FIX", "Fix"),
 )
-
-#: Timeout in seconds for a node to check itself and its connections to all others.
-NODE_CHECK_TIMEOUT: Final = 120.0
 
 #: The number of nodes queried concurrently. Each probes all others, and answers their probes.
 AT_ONCE: Final = 32

@@ -10,6 +10,7 @@ from swarmlet.features.cluster_backups.feature import CLUSTER_BACKUPS
 from swarmlet.features.daemon_ports.feature import DAEMON_PORTS
 from swarmlet.features.dashboard.feature import DASHBOARD
 from swarmlet.features.diagnostics.feature import DIAGNOSTICS
+from swarmlet.features.encryption.feature import ENCRYPTION
 from swarmlet.features.https.feature import HTTPS
 from swarmlet.features.images.feature import IMAGES
 from swarmlet.features.logs.feature import LOGS
@@ -33,6 +34,7 @@ FEATURES: Final = (
     DAEMON_PORTS,
     DASHBOARD,
     DIAGNOSTICS,
+    ENCRYPTION,
     IMAGES,
     LOGS,
     NETWORK_POLICIES,

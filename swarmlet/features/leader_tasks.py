@@ -3,6 +3,7 @@
 from swarmlet.features.autoscaling.leader import Autoscaler
 from swarmlet.features.base import FeatureContext
 from swarmlet.features.cluster_backups.leader import StateSaver
+from swarmlet.features.encryption.leader import EncryptionLeader
 from swarmlet.features.https.certificates.leader import CertificateLeader
 from swarmlet.features.images.node import ImageLeaderTask
 from swarmlet.features.notifications.leader import NotificationLeader
@@ -21,6 +22,7 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         Autoscaler(leader, node),
         CertificateLeader(leader, node),
         saver,
+        EncryptionLeader(leader, node),
         ImageLeaderTask(leader, node),
         NotificationLeader(leader, node),
         UsageRecorder(leader, node),

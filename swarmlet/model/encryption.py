@@ -22,6 +22,10 @@ class Encryption(enum.IntEnum):
         """The stage as a value of the cluster's label."""
         return _TEXTS[self]
 
+    def towards(self, goal: "Encryption") -> "Encryption":
+        """The next stage on the way to another one."""
+        return Encryption(self + 1 if goal > self else self - 1)
+
 
 _TEXTS: Final = ("false", "receive", "send", "true")
 

@@ -14,6 +14,8 @@ import msgspec
 
 from swarmlet.errors import About, Damaged, OutOfSequence
 from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.encryption_changes import EncryptionChange
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
 from swarmlet.model.notifications.records import NotificationReceiver, ReportedProblem, Silence
@@ -554,6 +556,14 @@ class RequestVolumeBackups(Command, frozen=True, kw_only=True):
 
     A late or repeated one only causes another backup.
     """
+
+
+class PutEncryptionChange(Command, frozen=True, kw_only=True):
+    """Store a change, and give the cluster its stage, if both are as expected. Since format 10."""
+
+    change: EncryptionChange
+    expect: EncryptionChange | None
+    expect_stage: Encryption
 
 
 class NoteExpiredBackups(Command, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from swarmlet.model.access.grants import StackGrants
 from swarmlet.model.cluster_backups.settings import ROW, BackupProgress, ClusterBackups
+from swarmlet.model.encryption_changes import EncryptionChange
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.https.routes import RouteRecord
@@ -192,6 +193,8 @@ class StoreView:
         self.plans = KeyedTable(tuple[Plan, ...], since=formats.V0_6)
         #: When a plan stopped each service for a job. The leader starts these again.
         self.held_for_jobs = KeyedTable(Instant, since=formats.V0_6, watched=False)
+        #: One row, once an admin has asked to turn the encryption of all traffic on or off.
+        self.encryption_changes = KeyedTable(EncryptionChange, since=formats.V0_6)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

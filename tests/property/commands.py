@@ -6,6 +6,8 @@ import msgspec
 from hypothesis import strategies as st
 from swarmlet.model.access.roles import ClientRole
 from swarmlet.model.cluster_backups.settings import BackupProgress, ClusterBackups
+from swarmlet.model.encryption import Encryption
+from swarmlet.model.encryption_changes import EncryptionChange
 from swarmlet.model.forwarding import Attachment
 from swarmlet.model.https.certificates import CertificateIssuers, HostCertificate
 from swarmlet.model.lineage import Epoch
@@ -90,6 +92,7 @@ from swarmlet.state.commands import (
     PutCertificateIssuers,
     PutCluster,
     PutConfig,
+    PutEncryptionChange,
     PutGrants,
     PutImage,
     PutNetwork,
@@ -513,6 +516,14 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
         ),
         st.just(RequestVolumeBackups()),
+        st.builds(
+            PutEncryptionChange,
+            change=st.sampled_from(
+                [EncryptionChange(goal=Encryption.ON, stage=s) for s in Encryption]
+            ),
+            expect=st.none(),
+            expect_stage=st.sampled_from([Encryption.OFF, Encryption.SEND]),
+        ),
         st.builds(NoteExpiredBackups, repository=_repositories, ids=_some(_backup_ids)),
         st.builds(PutRepositoryCheck, check=_repository_checks, heals=_some(st.sampled_from("ab"))),
         st.builds(DeleteReceiver, name=st.sampled_from("ab")),

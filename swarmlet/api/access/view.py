@@ -169,6 +169,7 @@ class ScopedView(StoreView):
                 settings, secret=b"", volumes_secret=b""
             ),
             "backup_progress": lambda _, row: row if self._caller.sees_all_stacks else None,
+            "encryption_changes": lambda _, row: row if self._caller.sees_all_stacks else None,
             "recoveries": lambda _, recovery: recovery,  # only rows of own services are shown
             "repository_checks": self._repository_check,
             "reported_problems": self._reported_problem,

@@ -37,6 +37,7 @@ _SHOWN: Final = {
     "network.disconnect": "Container",
     "node.update": "Role Availability",
     "service.create": "TaskTemplate.ContainerSpec.Image",
+    "encryption.change": "Enabled",
     "service.forward": "Port",
     "service.run": "User WriteVolumes",
     "service.update": "Mode.Replicated.Replicas TaskTemplate.ContainerSpec.Image",

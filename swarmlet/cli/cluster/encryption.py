@@ -1,21 +1,26 @@
-"""``update --encrypt``: turns the encryption of traffic between nodes on or off, in stages."""
+"""``update --encrypt``: has the leader turn the encryption of all traffic on or off."""
 
 from collections.abc import Sequence
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.polling import poll
 from swarmlet.cli.diagnostics import ChecksFailed, check_networks, list_check_targets
-from swarmlet.errors import FailedPrecondition
-from swarmlet.host.core.network_checks import CONTROL, ENCRYPTED, PROBLEM, TUNNEL, CheckResult
+from swarmlet.cli.errors import CliError
+from swarmlet.client.api import RemoteError, is_unknown_route
+from swarmlet.client.typed import ask
+from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.host.core.network_checks import (
+    TUNNEL_TRIES,
+    CheckResult,
+    tunnel_failures,
+)
+from swarmlet.model.api_routes import Nothing
 from swarmlet.model.encryption import LABEL, Encryption, encryption_of
+from swarmlet.model.encryption_changes import CHANGE, PROGRESS, SPREAD, EncryptionRequest
 from swarmlet.model.paths import name_some
 
-#: Attempts to check new tunnels; a failing one takes about 4 s. Handshakes that both ends begin at
-#: once undo each other, and WireGuard repeats them only after 5 s, when they may cross again.
-TRIES: Final = 6
-
-#: Seconds for a stage to reach the nodes: the leader may batch changes for that long.
-_SPREAD: Final = 2.0
+_GOES_ON: Final = "the change of encryption goes on in the cluster; repeat the command to follow it"
 
 
 def require_support(app: App) -> None:
@@ -28,23 +33,18 @@ def require_support(app: App) -> None:
 
 
 def set_encryption(app: App, *, enabled: bool) -> None:
-    """Turn encryption on or off, stage by stage. Raises ChecksFailed if tunnels do not work."""
+    """Turn encryption on or off, and wait for that. Raises ChecksFailed if tunnels do not work."""
     if enabled:
         require_support(app)
-    first = stage = encryption_of(app.client.get("/swarm")["Spec"].get("Labels") or {})
     goal = Encryption.ON if enabled else Encryption.OFF
-    while stage is not goal:
-        if enabled and stage is Encryption.RECEIVE and (failures := _failing_tunnels(app)):
-            if first is Encryption.OFF:
-                _set_stage(app, first)
-            raise ChecksFailed(
-                f"traffic is not encrypted: {failures[0].where}: {failures[0].detail}",
-                why="tunnels must work between all nodes before they are used",
-                advice=failures[0].fix,
-            )
-        stage = Encryption(stage + (1 if enabled else -1))
-        _set_stage(app, stage)
-        app.sleep(_SPREAD)
+    try:
+        ask(app.client, CHANGE, EncryptionRequest(enabled=enabled))
+    except RemoteError as error:
+        if error.status != 501 and not is_unknown_route(error):
+            raise
+        _step_for_older_managers(app, goal)
+    else:
+        _watch(app, goal)
     if not enabled:
         app.note("Traffic between nodes is encrypted only in encrypted networks, and behind NAT.")
         return
@@ -59,6 +59,47 @@ def set_encryption(app: App, *, enabled: bool) -> None:
         app.note("All traffic between nodes is encrypted.")
 
 
+def _watch(app: App, goal: Encryption) -> None:
+    reports = poll(app, lambda: ask(app.client, PROGRESS, Nothing()))
+    try:
+        with app.note_if_slow("the nodes change over, stage by stage …"):
+            last = next(report for report in reports if report.goal != goal.text)
+    except KeyboardInterrupt:
+        app.warn(_GOES_ON)
+        raise
+    except SwarmletError as error:
+        error.outcome = _GOES_ON
+        raise
+    if last.stage == goal.text and not last.goal:
+        return
+    if last.failure:
+        raise _not_encrypted(last.failure, last.advice)
+    raise CliError(
+        "somebody else has changed the encryption meanwhile", advice="swarmlet audit shows who"
+    )
+
+
+def _not_encrypted(reason: str, advice: str) -> ChecksFailed:
+    return ChecksFailed(
+        f"traffic is not encrypted: {reason}",
+        why="tunnels must work between all nodes before they are used",
+        advice=advice,
+    )
+
+
+def _step_for_older_managers(app: App, goal: Encryption) -> None:
+    first = stage = encryption_of(app.client.get("/swarm")["Spec"].get("Labels") or {})
+    while stage is not goal:
+        begins_to_send = goal is Encryption.ON and stage is Encryption.RECEIVE
+        if begins_to_send and (failures := _failing_tunnels(app)):
+            if first is Encryption.OFF:
+                _set_stage(app, first)
+            raise _not_encrypted(f"{failures[0].where}: {failures[0].detail}", failures[0].fix)
+        stage = stage.towards(goal)
+        _set_stage(app, stage)
+        app.sleep(SPREAD)
+
+
 def _set_stage(app: App, stage: Encryption) -> None:
     swarm = app.client.get("/swarm")
     spec = swarm["Spec"]
@@ -69,16 +110,9 @@ def _set_stage(app: App, stage: Encryption) -> None:
 def _failing_tunnels(app: App) -> Sequence[CheckResult]:
     """Return the failed checks of tunnels, and of nodes that are up but do not answer."""
     failures: list[CheckResult] = []
-    for _ in range(TRIES):
+    for _ in range(TUNNEL_TRIES):
         nodes = [node for node in list_check_targets(app) if node.up or node.heard]
-        names = {node.name for node in nodes}
-        failures = [
-            finding
-            for finding in check_networks(app, nodes)
-            if finding.result == PROBLEM
-            if finding.check in {ENCRYPTED, TUNNEL}
-            or (finding.check == CONTROL and finding.where in names)
-        ]
+        failures = tunnel_failures(nodes, check_networks(app, nodes))
         if not failures:
             break
     return failures

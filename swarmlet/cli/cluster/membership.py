@@ -249,7 +249,8 @@ def _report_network(app: App, command: str) -> None:
             f"this machine has several addresses: swarmlet chose {reach.data_address}, not "
             f"{others}. To use another, run {leave}, and {command} again with --advertise-addr"
         )
-    if not reach.peers and not reach.encryption and is_public(reach.data_address):
+    is_encrypted = reach.encryption is encryption.Encryption.ON
+    if not reach.peers and not is_encrypted and is_public(reach.data_address):
         app.warn(
             f"{reach.data_address} is a public address, and packets of networks between nodes are "
             "not encrypted. To encrypt them: swarmlet update --encrypt"

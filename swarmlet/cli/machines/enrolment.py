@@ -307,7 +307,8 @@ class Enrolment:
 
 
 def is_encrypted(swarm: Json) -> bool:
-    return bool(encryption.encryption_of(swarm["Spec"].get("Labels") or {}))
+    """In the stages before the last one, nodes send or accept plain packets."""
+    return encryption.encryption_of(swarm["Spec"].get("Labels") or {}) is encryption.Encryption.ON
 
 
 def check_encrypted_if_public(read: ClusterReader, nodes: Sequence[plan.ClusterNode]) -> None:

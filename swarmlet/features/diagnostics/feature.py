@@ -51,10 +51,10 @@ async def _run_check(call: ApiCall, *, fix: bool) -> ApiResponse:
         own_id if reference in {"", own_id} else lookup.find_node(call.backend.view(), reference).id
     )
     check = await call.backend.part(NetworkChecker).check(node_id, fix=fix)
-    return ApiResponse(_check_to_json(node_id, check))
+    return ApiResponse(check_to_json(node_id, check))
 
 
-def _check_to_json(node_id: str, check: NodeCheck) -> Json:
+def check_to_json(node_id: str, check: NodeCheck) -> Json:
     return {
         "NodeID": node_id,
         "ClockOffset": check.offset / SECOND,

@@ -24,6 +24,13 @@ REPAIRED: Final = "repaired"
 #: Seconds by which clocks may differ: certificates and logs tolerate that, and NTP does better.
 CLOCK: Final = 1.0
 
+#: Timeout in seconds for a node to check itself and its connections to all others.
+NODE_CHECK_TIMEOUT: Final = 120.0
+
+#: Attempts to check new tunnels; a failing one takes about 4 s. Handshakes that both ends begin at
+#: once undo each other, and WireGuard repeats them only after 5 s, when they may cross again.
+TUNNEL_TRIES: Final = 6
+
 FORWARDING: Final = "forwarding"
 NAMES: Final = "names"
 FIREWALL: Final = "firewall"
@@ -123,6 +130,20 @@ def evaluate_network_checks(
     for first, other in combinations(answering, 2):
         findings += _pair_findings(first, other, reports)
     return findings
+
+
+def tunnel_failures(
+    nodes: Sequence[CheckTarget], findings: Sequence[CheckResult]
+) -> list[CheckResult]:
+    """The failed checks of tunnels, and of those of the nodes that do not answer."""
+    names = {node.name for node in nodes}
+    return [
+        finding
+        for finding in findings
+        if finding.result == PROBLEM
+        if finding.check in {ENCRYPTED, TUNNEL}
+        or (finding.check == CONTROL and finding.where in names)
+    ]
 
 
 def _silent_node_advice(node: CheckTarget) -> str:

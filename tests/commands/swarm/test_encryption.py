@@ -1,9 +1,11 @@
 """``update --encrypt`` goes through its stages only while the tunnels work."""
 
 import pytest
+from swarmlet.cli.machines.enrolment import is_encrypted
 from swarmlet.net.plan.constants import ENCRYPTED_DEVICE
 
 from tests.commands.outages import silence, take_down
+from tests.commands.polls import polls_each_second  # noqa: F401
 
 LABEL = "swarmlet.network.encrypt"
 
@@ -13,34 +15,58 @@ def cluster(make_cluster):
     return make_cluster(workers=1)
 
 
-def stages(cluster):
-    return [request.body["Labels"][LABEL] for request in cluster.sent("POST /swarm/update")]
-
-
 def stage(cluster):
     return cluster.get("/swarm")["Spec"]["Labels"].get(LABEL)
 
 
+def pass_through(cluster, *stages):
+    for wanted in stages:
+        cluster.until(lambda wanted=wanted: stage(cluster) == wanted)
+
+
 def test_encryption_is_switched_in_stages_and_goes_off_also_with_broken_tunnels(cluster):
-    assert "All traffic" in cluster.ok("update", "--encrypt").err
-    assert stages(cluster) == ["receive", "send", "true"]
-    cluster.machines["n2"].host.blocked_devices.add(ENCRYPTED_DEVICE)
-    assert "4793" not in cluster.ok("update", "--no-encrypt").err
-    assert stages(cluster)[3:] == ["send", "receive", "false"]
-
-
-def test_an_interrupted_switch_to_encryption_goes_on_at_the_stage_where_it_stopped(cluster):
     command = cluster.start("update", "--encrypt")
-    cluster.until(lambda: stage(cluster) == "send")
+    pass_through(cluster, "receive", "send", "true")
+    assert "All traffic" in cluster.finish(command).err
+    cluster.machines["n2"].host.blocked_devices.add(ENCRYPTED_DEVICE)
+    command = cluster.start("update", "--no-encrypt")
+    pass_through(cluster, "send", "receive", "false")
+    assert cluster.finish(command).status == 0
+
+
+def test_a_new_leader_finishes_the_encryption_of_a_killed_command(make_cluster):
+    cluster = make_cluster(managers=3)
+    command = cluster.start("update", "--encrypt")
+    pass_through(cluster, "receive")
     command.kill()
-    cluster.ok("update", "--encrypt")
-    assert stages(cluster) == ["receive", "send", "true"]
+    take_down(cluster, "n1")
+    pass_through(cluster, "true")
 
 
-def test_encryption_stays_off_if_a_firewall_blocks_the_tunnels(cli, cluster):
+def test_the_leader_gives_way_to_an_older_command_that_turns_encryption_off(cluster):
+    command = cluster.start("update", "--encrypt")
+    pass_through(cluster, "send")
+    cluster.script("POST /swarmlet/encryption/change", (501, {"message": "an older manager"}))
+    cluster.ok("update", "--no-encrypt")
+    sent = [request.body["Labels"][LABEL] for request in cluster.sent("POST /swarm/update")]
+    assert sent == ["receive", "false"]
+    result = cluster.finish(command)
+    assert (result.status, stage(cluster)) == (1, "false")
+    assert "somebody else" in result.err
+
+
+def test_only_the_last_stage_lets_machines_join_over_a_public_address():
+    stages = ("false", "receive", "send", "true")
+    assert [s for s in stages if is_encrypted({"Spec": {"Labels": {LABEL: s}}})] == ["true"]
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_encryption_stays_off_if_a_firewall_blocks_the_tunnels(cli, cluster, is_older):
+    if is_older:
+        cluster.script("POST /swarmlet/encryption/change", (501, {"message": "an older manager"}))
     cluster.machines["n2"].host.blocked_devices.add(ENCRYPTED_DEVICE)
     result = cli("update", "--encrypt")
-    assert (result.status, stages(cluster)) == (1, ["receive", "false"])
+    assert (result.status, stage(cluster)) == (1, "false")
     assert "4793" in result.err
 
 

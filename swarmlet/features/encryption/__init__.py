@@ -1,0 +1,1 @@
+"""Turns the encryption of all traffic between nodes on or off."""
