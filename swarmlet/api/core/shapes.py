@@ -625,13 +625,15 @@ def keep_unchanged_parts(spec: ServiceSpec, stored: ServiceSpec) -> ServiceSpec:
     """Keep the stored endpoint spec and task template if the new ones have the same JSON.
 
     Clients send back the empty objects that the API adds. Stored as a change, they would rerun
-    jobs.
+    jobs, and make a restart a new version of its stack, which ends an atomic deployment.
     """
     new = service_spec_to_json(spec)
     old = service_spec_to_json(stored)
     if new["EndpointSpec"] == old["EndpointSpec"]:
         spec = replace(spec, endpoint_spec=stored.endpoint_spec)
-    if new["TaskTemplate"] == old["TaskTemplate"]:
+    forced = spec.task_template.force_update
+    if new["TaskTemplate"] == old["TaskTemplate"] | {"ForceUpdate": forced}:
         networks = spec.task_template.networks
-        spec = replace(spec, task_template=replace(stored.task_template, networks=networks))
+        template = replace(stored.task_template, networks=networks, force_update=forced)
+        spec = replace(spec, task_template=template)
     return spec
