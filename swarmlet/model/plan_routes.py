@@ -29,6 +29,8 @@ class StackTurns(ApiBody, frozen=True, kw_only=True):
     ahead: tuple[PlanSummary, ...]
     #: An ID for that plan. With it, a request whose answer was lost can be repeated.
     next_id: str
+    #: The cluster's time, in nanoseconds.
+    now: int = 0
 
 
 class TurnRequest(ApiBody, frozen=True, kw_only=True):
@@ -55,6 +57,8 @@ class PlanRequest(ApiBody, frozen=True, kw_only=True):
     steps: tuple[StepRequest, ...]
     #: The version of each service of the stack on which the steps rest; None if they rest on none.
     seen: dict[str, int] | None = None
+    #: :attr:`StackTurns.now` when the command began. It does not undo a later command's work.
+    asked_at: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0
     goal: Goal = Goal.SERVING
     #: In nanoseconds; 0 for none.
     timeout: Annotated[int, msgspec.Meta(ge=0, le=2**62)] = 0

@@ -140,6 +140,8 @@ class Plan(_Record, frozen=True, kw_only=True):
     steps: tuple[PlanStep, ...] = ()
     #: In the order in which they were taken.
     taken: tuple[TakenStep, ...] = ()
+    #: When its command began, by the cluster's clock; 0 if that is not known.
+    asked_at: Instant = Instant(0)
     #: When it took its place in line or, if it has, began; and the index of that log entry.
     began_at: Instant = Instant(0)
     began_index: int = 0

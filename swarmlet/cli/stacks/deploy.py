@@ -142,8 +142,8 @@ def deploy_stack(
 ) -> dict[str, changes.DesiredService]:
     """Deploy a loaded stack over its ``existing`` services, and return what was asked of each."""
     start = app.monotonic()
-    planner = Planner(app, loaded, name, existing, options)
     turn = Turn.ask_for(app, name, options.kind)
+    planner = Planner(app, loaded, name, existing, options)
     if options.dry:
         change = planner.work_out(stores_needs=turn is not None)
         _print_plan(app, change, options, turn)

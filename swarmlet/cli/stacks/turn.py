@@ -4,11 +4,13 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge
-from swarmlet.client.api import RemoteError, is_unknown_route
+from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask
 from swarmlet.display.changes import author_cells
 from swarmlet.errors import OutOfSequence, SwarmletError
@@ -41,6 +43,7 @@ class Turn:
         #: The jobs that other deployments have run meanwhile.
         self.jobs_run: tuple[str, ...] = ()
         self._app = app
+        self._asked_at = turns.now
         self._is_in_line = False
 
     @classmethod
@@ -50,7 +53,7 @@ class Turn:
             return cls(app, stack, kind, ask(app.client, plan_routes.TURNS, Nothing(), name=stack))
         except RemoteError as error:
             # An older manager refuses a deployer every route that it does not know.
-            if error.status in {403, 501} or is_unknown_route(error):
+            if error.status in {403, 404, 501}:
                 return None
             raise
 
@@ -65,7 +68,7 @@ class Turn:
             with self._leaving_line_on(BaseException):
                 if (self.ahead or self.has_waited) and not replaces:
                     self._wait(timeout)
-                request = work_out()
+                request = replace(work_out(), asked_at=self._asked_at)
             with self._leaving_line_on(RemoteError):
                 if progress := self._send(request):
                     return progress

@@ -85,6 +85,8 @@ class PlanWatcher:
             raise
         if last.state == PlanState.RUNNING:
             late = self._timeout_error("")
+            if not late.service:
+                late.message = f"the {self._turn.kind} of {self._turn.stack} did not end in time"
             late.outcome = goes_on
             late.advice = self._turn.ways_on
             raise late

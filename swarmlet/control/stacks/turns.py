@@ -1,16 +1,21 @@
 """Decides what a plan must wait for, so that a stack has one writer at a time."""
 
 from itertools import takewhile
+from typing import Final
 
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
 from swarmlet.model.dependencies import dependencies_in
-from swarmlet.model.stack_plans import Plan, PlanKind, StepAction
+from swarmlet.model.stack_plans import Plan, PlanKind, PlanState, PlanStep, StepAction
 from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec
+from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.plans import open_plans
 from swarmlet.state.stacks import is_same_version, latest, stack_services
 from swarmlet.state.store import StoreView
+
+#: Commands that began within this time of each other may take their turns in either order.
+AT_ONCE: Final = 5 * SECOND
 
 
 def ahead_of(view: StoreView, stack: str, plan_id: str) -> list[Plan | Deployment]:
@@ -35,6 +40,32 @@ def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
         return None  # that may last for days
     # The next deployment may be the cure for a rollback that does not come up.
     return None if worst.is_stuck and not last.atomic else last
+
+
+def later_deployment(view: StoreView, stack: str, plan: Plan, now: Instant) -> Plan | None:
+    """A deployment that was asked for after a plan, and has succeeded, which the plan would undo.
+
+    A laptop has then slept before its handover, or an older pipeline has had the slower build.
+    """
+    if not plan.asked_at:
+        return None
+    changed = {
+        s.service for s in plan.steps if brings_version(view, s) or s.action is StepAction.REMOVE
+    }
+    for other in view.plans.get(stack, ()):
+        # A time ahead of now is from a wrong clock, and would refuse every deployment until then.
+        is_later = plan.asked_at + AT_ONCE < other.asked_at <= now
+        if is_later and (other.kind, other.state) == (PlanKind.DEPLOYMENT, PlanState.SUCCEEDED):
+            if any(step.writes and step.service in changed for step in other.steps):
+                return other
+    return None
+
+
+def brings_version(view: StoreView, step: PlanStep) -> bool:
+    """Whether a step creates its service, or does more than restart or adjust it."""
+    spec = decode_spec(step.spec)
+    old = view.service(step.service_id)
+    return spec is not None and (old is None or not is_same_version(old.spec, spec))
 
 
 def awaited_jobs(view: StoreView, stack: str, plan: Plan) -> list[str]:

@@ -13,6 +13,7 @@ from swarmlet.api.routes import admission, service_history
 from swarmlet.control import updater
 from swarmlet.control.access import client_rights
 from swarmlet.control.sidecars.admission import Planned
+from swarmlet.control.stacks.turns import brings_version
 from swarmlet.errors import AlreadyExists, InvalidInput, NotFound, OutOfSequence
 from swarmlet.model.dependencies import deployment_stages
 from swarmlet.model.notices import SpecNotice
@@ -20,10 +21,10 @@ from swarmlet.model.objects import Service
 from swarmlet.model.plan_routes import PlanRequest, StepRequest
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
-from swarmlet.model.stacks import Deployment, DeploymentState, decode_spec, stack_of
+from swarmlet.model.stacks import Deployment, DeploymentState, stack_of
+from swarmlet.runtime.clock import Instant
 from swarmlet.state import secrets
 from swarmlet.state.sidecars import main_of
-from swarmlet.state.stacks import is_same_version
 from swarmlet.state.store import StoreView
 
 
@@ -59,6 +60,7 @@ async def admit_plan(call: ApiCall, request: PlanRequest) -> AdmittedPlan:
         kind=request.kind,
         author=await service_history.identify_author(call),
         by_deployer=not call.caller.is_admin,
+        asked_at=Instant(request.asked_at),
         goal=request.goal,
         timeout=request.timeout,
         is_default_timeout=request.is_default_timeout,
@@ -146,7 +148,7 @@ def _version_of(view: StoreView, request: PlanRequest, plan: Plan) -> Deployment
         changes = (s.writes or s.starts or s.action is StepAction.REMOVE for s in plan.steps)
         is_version = request.is_always_recorded or bool(request.obsolete) or any(changes)
     else:
-        is_version = any(_brings_version(view, step) for step in plan.steps)
+        is_version = any(brings_version(view, step) for step in plan.steps)
     if not is_version:
         return None
     return Deployment(
@@ -159,9 +161,3 @@ def _version_of(view: StoreView, request: PlanRequest, plan: Plan) -> Deployment
         obsolete=request.obsolete,
         by_deployer=plan.by_deployer,
     )
-
-
-def _brings_version(view: StoreView, step: PlanStep) -> bool:
-    spec = decode_spec(step.spec)
-    old = view.service(step.service_id)
-    return spec is not None and (old is None or not is_same_version(old.spec, spec))

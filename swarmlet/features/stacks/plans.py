@@ -64,7 +64,11 @@ _FIRST_LOOK: Final = 0.2
 async def list_turns(call: ApiCall, _: Nothing) -> StackTurns:
     """``GET /swarmlet/stacks/{name}/plans``: what a new plan would have to wait for."""
     view = await _supported_view(call)
-    return StackTurns(ahead=_ahead(view, call.params["name"], ""), next_id=call.backend.new_id())
+    return StackTurns(
+        ahead=_ahead(view, call.params["name"], ""),
+        next_id=call.backend.new_id(),
+        now=call.backend.now(),
+    )
 
 
 async def join_line(call: ApiCall, request: TurnRequest) -> PlanProgress:
@@ -96,6 +100,13 @@ async def hand_over(call: ApiCall, request: PlanRequest) -> PlanProgress:
         raise OutOfSequence(f"stack {stack}")
     last = latest(view, stack)
     admitted = await admit_plan(call, request)
+    later = turns.later_deployment(call.unfiltered.view(), stack, admitted.plan, call.backend.now())
+    if later is not None and not request.replaces:
+        raise FailedPrecondition(
+            f"{later.author.name} began a deployment of {stack} later than this command, and was "
+            "first; nothing was changed, since that would undo it",
+            advice=f"see swarmlet stack history {stack}; to undo it, repeat the command",
+        )
     command = BeginPlan(
         stack=stack,
         plan=admitted.plan,
